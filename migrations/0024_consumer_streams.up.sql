@@ -1,0 +1,424 @@
+-- Lets workers name their stream, keeps the workers of a copy apart from the original's, notices restores, and lets an
+-- operator bind a consumer to a role. Older programs ignore these columns.
+
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS stream text,
+    ADD COLUMN IF NOT EXISTS bound_role text;
+
+COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its workers have named. NULL: nats.stream of the dispatcher.';
+COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
+
+ALTER TABLE waljet.consumer_type
+    ADD COLUMN IF NOT EXISTS counts_after bigint,
+    ADD COLUMN IF NOT EXISTS unsure_until timestamptz;
+
+COMMENT ON COLUMN waljet.consumer_type.counts_after IS 'All events after this sequence count, whenever they were committed. A restore or a rewind sets it.';
+COMMENT ON COLUMN waljet.consumer_type.unsure_until IS 'While this equals since, the type may be older, because the database may have been restored.';
+
+ALTER TABLE waljet.consumer_dispatch
+    ADD COLUMN IF NOT EXISTS database_history text,
+    ADD COLUMN IF NOT EXISTS server_started_at timestamptz,
+    ADD COLUMN IF NOT EXISTS rival_stream text,
+    ADD COLUMN IF NOT EXISTS rival_seen_at timestamptz;
+
+COMMENT ON COLUMN waljet.consumer_dispatch.database_history IS 'What waljet.database_history returned when the consumer last had workers.';
+COMMENT ON COLUMN waljet.consumer_dispatch.server_started_at IS 'When the server of that time had started.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_stream IS 'The stream that another dispatcher would have given the consumer, since its workers name none.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_seen_at IS 'When that dispatcher last said so.';
+
+-- Returns the subject at which the workers of a consumer ask for tasks. No copy of the database has the same subject:
+-- a restored dump has other tables, a copy on the same server is another database, and a base backup or a snapshot
+-- runs in a server that has started at another time. So the subject also changes with each restart and failover, and
+-- the workers then call waljet.add_consumer again.
+CREATE OR REPLACE FUNCTION waljet.work_subject(identity uuid) RETURNS text
+    LANGUAGE sql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+    SELECT format('_WALJET_WORK.%s.%s-%s-%s', replace($1::text, '-', ''), oid,
+        to_regclass('waljet.consumer_type')::oid, (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint)
+    FROM pg_database WHERE datname = current_database()
+$$;
+
+-- Returns a text that changes if a dump is restored, if a backup is recovered to a point in time, or if a standby is
+-- promoted. A restart does not change it, and neither does a snapshot of the disk that is put back.
+CREATE OR REPLACE FUNCTION waljet.database_history() RETURNS text
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    objects constant text := (SELECT format('%s %s', oid, to_regclass('waljet.consumer_type')::oid)
+        FROM pg_database WHERE datname = current_database());
+BEGIN
+    -- The name of a WAL file begins with its timeline.
+    RETURN format('%s %s %s', objects, (pg_control_system()).system_identifier,
+        left(pg_walfile_name(pg_current_wal_insert_lsn()), 8));
+EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
+    -- Some managed services do not offer these functions.
+    RETURN objects;
+END
+$$;
+
+-- Returns whether a dump is being restored. A dump creates empty tables first, then their rows, and then their keys.
+-- A row that somebody adds meanwhile would come twice, and the key could not be created.
+CREATE OR REPLACE FUNCTION waljet.is_being_restored() RETURNS boolean
+    LANGUAGE sql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+    SELECT count(*) < 7 FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
+    WHERE k.contype = 'p' AND c.relnamespace = to_regnamespace('waljet') AND c.relname IN ('consumer',
+        'consumer_position', 'consumer_done', 'consumer_event', 'consumer_declaration', 'consumer_type',
+        'consumer_dispatch')
+$$;
+
+-- Raises WJ005 unless the session's login is the role to which a consumer is bound, or a member of it.
+CREATE OR REPLACE FUNCTION waljet.check_bound_role(consumer text, bound_role text) RETURNS void
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    hint constant text := 'to change that: waljet consumers bind NAME ROLE';
+BEGIN
+    IF pg_has_role(session_user, to_regrole(quote_ident(bound_role))::oid, 'MEMBER') IS NOT TRUE THEN
+        RAISE SQLSTATE 'WJ005' USING HINT = hint, MESSAGE = format(
+            'consumer "%s" is bound to role "%s", and role "%s" is no member of it; %s',
+            consumer, bound_role, session_user, hint);
+    END IF;
+END
+$$;
+
+-- Adds types to a declaration. A new type counts from now on, unless the database may have lost an earlier declaration
+-- of it. That is possible as long as no worker has been served since the database came back.
+CREATE OR REPLACE FUNCTION waljet.add_types(consumer text, types text[], since timestamptz) RETURNS void
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    served record;
+    counts_from timestamptz := $3;
+    counts_after bigint;
+    unsure_until timestamptz;
+BEGIN
+    SELECT s.database_history, s.server_started_at, p.done_to, p.stored_at INTO served
+    FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
+        JOIN waljet.consumer_dispatch s ON s.consumer = c.id
+    WHERE c.name = $1 AND $3 IS NOT NULL;
+    IF served.database_history <> waljet.database_history() THEN
+        -- The database was restored. The effects after its position are lost, so the type counts from there.
+        counts_after := served.done_to;
+        counts_from := least($3, timestamptz '2000-01-01 00:00+00' + served.stored_at * interval '1 microsecond');
+    ELSIF served.server_started_at <> pg_postmaster_start_time() THEN
+        -- A restart looks like a snapshot that was put back. If it matters which one it was, the dispatcher stops.
+        unsure_until := $3;
+    END IF;
+    INSERT INTO waljet.consumer_type (name, pattern, since, counts_after, unsure_until)
+    SELECT $1, t, counts_from, counts_after, unsure_until FROM unnest($2) t ON CONFLICT DO NOTHING;
+    IF (SELECT count(*) FROM waljet.consumer_type t WHERE t.name = $1) > 1000 THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('waljet.add_consumer: consumer %s would have more than 1000 types', $1),
+            HINT = 'Use patterns such as order.*, and remove old types with: waljet consumers drop-type NAME TYPE';
+    END IF;
+END
+$$;
+
+-- Raises WJ004 if a consumer has another stream than the one that is wanted.
+CREATE OR REPLACE FUNCTION waljet.check_stream(consumer text, present text, wanted text) RETURNS void
+    LANGUAGE plpgsql IMMUTABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- A name that a shell would change is left for the reader to fill in.
+    plain constant text := '^[A-Za-z0-9_][A-Za-z0-9_.-]*$';
+    hint constant text := format('to move it: waljet consumers move %s --stream %s',
+        CASE WHEN consumer COLLATE "C" ~ plain THEN consumer ELSE 'NAME' END,
+        CASE WHEN wanted COLLATE "C" ~ plain THEN wanted ELSE 'STREAM' END);
+BEGIN
+    IF present COLLATE "C" <> wanted THEN
+        RAISE SQLSTATE 'WJ004' USING HINT = hint,
+            MESSAGE = format('consumer "%s" has the stream "%s", not "%s"; %s', consumer, present, wanted, hint);
+    END IF;
+END
+$$;
+
+-- A worker calls this at its start. It declares a consumer or adds types to it, and returns the consumer's subject.
+-- With NULL as stream, the consumer keeps its stream, and a new one gets nats.stream of the dispatcher.
+--
+--   WJ004   The consumer has another stream.
+--   WJ005   The consumer is bound to a role, and the session's login is no member of it.
+--   WJ006   The consumer is new, and the database has as many as it may have.
+--   55000   A dump is being restored. The worker tries again.
+--   22023   An argument is wrong.
+CREATE OR REPLACE FUNCTION waljet.add_consumer(name text, types text[], start text, attempts integer, stream text)
+    RETURNS text
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    wrong constant text := CASE
+        WHEN coalesce(octet_length($1), 0) NOT BETWEEN 1 AND 200 THEN
+            format('the name has %s bytes, expected 1 to 200', coalesce(octet_length($1), 0))
+        WHEN coalesce(cardinality($2), 0) NOT BETWEEN 1 AND 1000 THEN
+            format('there are %s types, expected 1 to 1000, such as order.created', coalesce(cardinality($2), 0))
+        WHEN EXISTS (SELECT FROM unnest($2) t WHERE coalesce(octet_length(t), 0) NOT BETWEEN 1 AND 255) THEN
+            'a type is empty or too long, expected 1 to 255 bytes'
+        WHEN coalesce($3, '') NOT IN ('first', 'new') THEN format('start is %L, expected first or new', $3)
+        WHEN coalesce($4, 0) < 1 THEN format('attempts is %L, expected at least 1', $4)
+        WHEN octet_length($5) NOT BETWEEN 1 AND 255 OR $5 COLLATE "C" ~ E'[[:space:][:cntrl:].*>/\\\\]' THEN
+            format('stream is %L, expected a name of 1 to 255 bytes, such as SHIPPING', left($5, 300))
+    END;
+    counts_from timestamptz := clock_timestamp();
+    declared record;
+BEGIN
+    IF wrong IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
+    END IF;
+    IF waljet.is_being_restored() THEN
+        RAISE object_not_in_prerequisite_state USING
+            MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
+    END IF;
+    -- If a crash lost the declaration, events of its types would be skipped.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    INSERT INTO waljet.consumer_declaration (name, attempts, declared_at, stream) VALUES ($1, $4, counts_from, $5)
+    ON CONFLICT DO NOTHING RETURNING identity, stream, bound_role INTO declared;
+    IF NOT FOUND THEN
+        UPDATE waljet.consumer_declaration SET attempts = $4, declared_at = counts_from, stream = coalesce(stream, $5)
+        WHERE name = $1 RETURNING identity, stream, bound_role INTO STRICT declared;
+    ELSIF (SELECT count(*) FROM waljet.consumer_declaration) > 1000 THEN
+        RAISE SQLSTATE 'WJ006' USING MESSAGE = format(
+            'consumer "%s" is new, but the database has 1000 consumers, which is the most; all replicas of a service '
+            'need the same name; to remove one: waljet consumers remove NAME', $1);
+    -- A consumer of the crate that becomes one of workers continues at its position.
+    ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
+        counts_from := NULL;
+    END IF;
+    IF declared.bound_role IS NOT NULL THEN
+        PERFORM waljet.check_bound_role($1, declared.bound_role);
+    END IF;
+    PERFORM waljet.check_stream($1, coalesce((SELECT stream FROM waljet.consumer WHERE name = $1), declared.stream), $5);
+    PERFORM waljet.add_types($1, $2, counts_from);
+    RETURN waljet.work_subject(declared.identity);
+END
+$$;
+COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) IS
+    'Declares a consumer of a stream, or adds types to it. Returns the subject at which its workers ask for events.';
+
+-- The same for a worker that names no stream.
+CREATE OR REPLACE FUNCTION waljet.add_consumer(
+    name text, types text[], start text DEFAULT 'first', attempts integer DEFAULT 15
+) RETURNS text
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN waljet.add_consumer($1, $2, $3, $4, NULL);
+END
+$$;
+
+-- A dispatcher of release 0.2.0 gives every new consumer its own stream. It must not do that if the workers have named
+-- another one. The function has its owner's privileges, because a service with the crate may not read declarations.
+CREATE OR REPLACE FUNCTION waljet.keep_declared_stream() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    PERFORM waljet.check_stream(d.name, d.stream, NEW.stream) FROM waljet.consumer_declaration d WHERE d.name = NEW.name;
+    RETURN NEW;
+END
+$$;
+
+-- Workers have declared their types to this database as it is now. So a type that comes later is really new.
+CREATE OR REPLACE FUNCTION waljet.note_database_history() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.database_history := waljet.database_history();
+    NEW.server_started_at := pg_postmaster_start_time();
+    RETURN NEW;
+END
+$$;
+
+CREATE OR REPLACE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
+CREATE OR REPLACE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
+    FOR EACH ROW WHEN (NEW.workers > 0) EXECUTE FUNCTION waljet.note_database_history();
+
+-- Makes the effect of an event happen once, however many workers get the event.
+--
+-- One dispatcher at a time owns a consumer. It gives workers tasks, each with one or more events and a ticket. A worker
+-- calls this function with the ticket, runs its handler in the same transaction, and commits. The function marks the
+-- events as done, so the mark and the handler's effect are committed together or not at all.
+--
+-- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,1,77,851040000000000':
+--
+--   1                consumer_id     the consumer's row in waljet.consumer
+--   4                owner_epoch     the epoch of that row; each new owner raises it by one
+--   8231907          owner_lock      a random number, on which the owner's connection holds an exclusive advisory lock
+--   19               task            the number of the task
+--   31000            time_limit_ms   for each later statement, and for the idle time between statements
+--   1                stream_count    how many of the events come straight from the stream
+--   77               sequences       for each of those, its sequence in the stream
+--   851040000000000  stored_at       for each of those, when the stream stored it, which tells two events apart if a
+--                                    stream that lost messages has used a sequence again
+--   (none here)      row_numbers     the rest: for each event that waits in waljet.consumer_event, such as a retry,
+--                                    the number of its row
+--
+-- THE MARK. An event can have several tickets: if a worker seems dead, another one gets the event, and the first may
+-- still wake up. For an event from the stream, the mark is a new row in waljet.consumer_done. The owner keeps that row
+-- as long as one of its tickets for the event may still be claimed. For an event that waits, the mark is that its row
+-- is deleted. Only one transaction can insert or delete the same row. A second one waits for the end of the first, and
+-- gets the event only if the first was rolled back.
+--
+-- THE FENCE refuses the tickets of a former owner. That is needed because a new owner deletes old marks, and goes on to
+-- later events of the same aggregate. The fence has three parts, which are numbered below.
+--
+-- THE OUTCOMES. After an error, the transaction can only roll back, which also undoes the marks of this call.
+--
+--   true    All events of the ticket belong to this transaction. The result is never false.
+--   WJ001   Another transaction has committed at least one of the events, or an operator has removed its row.
+--   WJ002   The ticket's owner is replaced or disconnected, or the ticket is for another database. The next owner hands
+--           the events out again, unless they are done.
+--   WJ005   The consumer is bound to a role, and the session's login is no member of it.
+--   22023   The text is no ticket. A malformed or very large number in it gives 22P02 or 22003 instead.
+--
+-- Above READ COMMITTED, PostgreSQL may report a serialization failure (40001) instead of WJ001 or WJ002.
+--
+-- With guard => true, COMMIT fails with WJ003 unless the worker has run CLOSE waljet_guard. So a handler that commits
+-- by itself, in the middle of its work, gets an error, and its work so far is rolled back.
+--
+-- The function runs for every task. Its settings make a session plan each statement once, and use the indexes even if
+-- the tables were almost empty at that time.
+CREATE OR REPLACE FUNCTION waljet.claim(ticket text, guard boolean DEFAULT false) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+    SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off
+    SET jit = off
+AS $$
+DECLARE
+    -- If the text has other characters, this and all values below are NULL.
+    numbers constant bigint[] :=
+        CASE WHEN translate(ticket, '0123456789,-', '') = '' THEN string_to_array(ticket, ',') END;
+    consumer_id   constant integer  := numbers[1];
+    owner_epoch   constant bigint   := numbers[2];
+    owner_lock    constant bigint   := numbers[3];
+    task          constant bigint   := numbers[4];
+    time_limit_ms constant bigint   := numbers[5];
+    stream_count  constant integer  := numbers[6];
+    waiting_count constant integer  := cardinality(numbers) - 6 - 2 * stream_count;
+    sequences     constant bigint[] := numbers[7 : 6 + stream_count];
+    stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
+    row_numbers bigint[];
+    inserted integer := 0;
+    deleted integer := 0;
+    setting text;
+BEGIN
+    IF (stream_count >= 0 AND waiting_count >= 0 AND stream_count + waiting_count > 0) IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
+    END IF;
+
+    -- Every role can read the numbers of a ticket in pg_locks, so a ticket does not prove who may use it.
+    PERFORM waljet.check_bound_role(d.name, d.bound_role)
+    FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
+    WHERE c.id = consumer_id AND d.bound_role IS NOT NULL;
+
+    -- The server ends a transaction that its worker has given up. If the session has a shorter limit, that one stays.
+    FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
+        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND time_limit_ms * interval '1 ms' THEN
+            -- An assignment costs less than PERFORM.
+            setting := set_config(setting, time_limit_ms::text, true);
+        END IF;
+    END LOOP;
+
+    -- Fence 1: the owner cannot change before this transaction ends. A new owner needs this lock exclusively to raise
+    -- the epoch. 1463897418 is WALJ in ASCII. The attempt without waiting comes first only because it costs less.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, consumer_id) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, consumer_id);
+    END IF;
+
+    -- Fence 2: the ticket's owner is still connected to this database. Its connection holds owner_lock, so the attempt
+    -- to get that lock has to FAIL. The epoch alone would not prove this: epochs repeat after a restore and in a copy.
+    IF NOT pg_try_advisory_xact_lock_shared(owner_lock)
+        -- This lock is only a label in pg_locks. By it, the owner finds the transaction of a task that it has to end.
+        -- Nobody takes it exclusively, so this attempt succeeds.
+        AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
+    THEN
+        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Fence 2 is
+        -- not enough, because the connection of a replaced owner may still be open. Above READ COMMITTED, the snapshot
+        -- may be older than the lock of fence 1, and show an old epoch. Then locking the row fails.
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
+        END IF;
+
+        -- The two branches do the same. The first is faster, and most tickets have one event.
+        IF stream_count = 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, sequences[1], stored_at[1] FROM waljet.consumer c
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            inserted := FOUND::integer;
+        ELSIF stream_count > 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, sequences[i], stored_at[i] FROM waljet.consumer c, generate_series(1, stream_count) i
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
+        END IF;
+        IF waiting_count > 0 THEN
+            row_numbers := numbers[7 + 2 * stream_count :];
+            -- "+ 0" keeps the planner from using an index on the consumer, so it uses the primary key.
+            DELETE FROM waljet.consumer_event e
+            WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id
+                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch);
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+        END IF;
+
+        IF inserted = stream_count AND deleted = waiting_count THEN
+            IF guard THEN
+                -- COMMIT reads a cursor WITH HOLD that is still open, and so calls the function that raises WJ003.
+                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+            END IF;
+            RETURN true;
+        END IF;
+        -- An event was not marked. If the epoch is right, another transaction was first.
+        IF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch) THEN
+            RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
+        END IF;
+    END IF;
+    -- Fence 2 or fence 3 has refused the ticket.
+    RAISE SQLSTATE 'WJ002' USING
+        MESSAGE = 'waljet.claim: the ticket is from a former dispatcher, or for another database';
+END
+$$;
+
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text), waljet.add_types,
+    waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.is_being_restored TO PUBLIC;
+
+-- The roles of today's workers may name a stream, and the roles that watch consumers may see it.
+DO $$
+DECLARE
+    grantee text;
+BEGIN
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.oid = 'waljet.add_consumer(text, text[], text, integer)'::regprocedure AND a.grantee <> p.proowner
+    LOOP
+        EXECUTE format('GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) TO %s', grantee);
+    END LOOP;
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_attribute c, aclexplode(c.attacl) a
+        WHERE c.attrelid = 'waljet.consumer_declaration'::regclass AND c.attname = 'declared_at'
+            AND a.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE format('GRANT SELECT (stream, bound_role) ON waljet.consumer_declaration TO %s', grantee);
+    END LOOP;
+END
+$$;
+
+CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
