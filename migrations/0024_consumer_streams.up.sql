@@ -222,8 +222,14 @@ CREATE OR REPLACE FUNCTION waljet.keep_declared_stream() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+    named constant text := (SELECT stream FROM waljet.consumer_declaration WHERE name = NEW.name);
 BEGIN
-    PERFORM waljet.check_stream(d.name, d.stream, NEW.stream) FROM waljet.consumer_declaration d WHERE d.name = NEW.name;
+    IF named <> NEW.stream THEN
+        RAISE SQLSTATE 'WJ004' USING MESSAGE = format(
+            'consumer "%s" names the stream "%s", not "%s"; it needs a dispatcher of waljet 0.3.0 or later',
+            NEW.name, named, NEW.stream);
+    END IF;
     RETURN NEW;
 END
 $$;
@@ -395,7 +401,6 @@ $$;
 
 REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text), waljet.add_types,
     waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION waljet.is_being_restored TO PUBLIC;
 
 -- The roles of today's workers may name a stream, and the roles that watch consumers may see it.
 DO $$

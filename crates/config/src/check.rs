@@ -291,7 +291,7 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
             faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
         }
     }
-    let own = values.text_if("nats.stream").map(|stream| ("nats.stream", stream.to_owned()));
+    let own = values.text_if("nats.stream").map(|stream| ("nats.stream", stream));
     let others = values.list("dispatch.streams").into_iter().map(|stream| ("dispatch.streams", stream));
     for (path, stream) in own.into_iter().chain(others) {
         if stream.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {

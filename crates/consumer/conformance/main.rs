@@ -30,6 +30,7 @@ struct Options {
     attempts: Option<u32>,
     timeout: Option<f64>,
     max_silence: Option<f64>,
+    stream: Option<String>,
     retry_for: Option<f64>,
     #[serde(default)]
     fair: bool,
@@ -100,6 +101,9 @@ impl Options {
         }
         if let Some(seconds) = self.timeout {
             worker = worker.timeout(Duration::from_secs_f64(seconds));
+        }
+        if let Some(stream) = &self.stream {
+            worker = worker.stream(stream);
         }
         if let Some(seconds) = self.max_silence {
             worker = worker.max_silence(Duration::from_secs_f64(seconds));

@@ -14,6 +14,7 @@ mod remote;
 mod results;
 pub(crate) mod rules;
 mod scout;
+mod size_limit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
 use waljet_stream::Broker;
 
+pub use self::hints::UNSURE_TYPE_GAP;
 use self::remote::RemoteWorkers;
 use self::rules::{Beginning, Dispatch};
 use crate::owner::database::Abandoned;
@@ -107,7 +109,7 @@ pub enum Role {
     Starting,
     /// Another process is the owner.
     StandBy,
-    /// It is the owner, and cannot read the stream for this reason.
+    /// It is the owner, and for this reason cannot read the stream or reach the workers.
     Blocked(String),
     /// It is the owner.
     Owner(Census),
@@ -118,8 +120,12 @@ pub enum Role {
 pub struct Dispatcher {
     /// The consumer, as it was last read.
     pub consumer: watch::Receiver<DeclaredConsumer>,
+    /// The subjects that it had before restarts of its database. Workers that ask there are told to declare again.
+    pub former_subjects: Vec<String>,
     /// The connection to the workers.
     pub client: Client,
+    /// The largest message that the server takes from this connection.
+    pub max_payload: watch::Receiver<usize>,
     /// The stream.
     pub broker: Broker,
     /// The most events that are moved into the database, so that other events can start.
@@ -141,7 +147,16 @@ impl Dispatcher {
     }
 
     async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
-        let Self { consumer: last_read, client, broker, max_moved_events, mut stop, role } = self;
+        let Self {
+            consumer: last_read,
+            former_subjects,
+            client,
+            max_payload,
+            broker,
+            max_moved_events,
+            mut stop,
+            role,
+        } = self;
         let consumer = last_read.borrow().clone();
         let mut service = Service {
             start: consumer.start(),
@@ -181,7 +196,7 @@ impl Dispatcher {
             // One that cannot be read costs only the pauses in it.
             let handover = handover.and_then(|(json, age)| Some((serde_json::from_str(&json).ok()?, age)));
             let beginning = Beginning { declaration, handover, max_moved_events, now: ownership.since.elapsed() };
-            let post = post::Post::open(client, consumer.subject, issuer).await?;
+            let post = post::Post::open(client, (consumer.subject, former_subjects), issuer, max_payload).await?;
             let workers = RemoteWorkers::new(
                 post,
                 Dispatch::new(&mut flow, beginning),
@@ -190,7 +205,10 @@ impl Dispatcher {
                 role,
                 results::ResultLog::new(service.name.clone()),
             );
-            service.own(ownership, &takeover, flow, workers).await
+            match service.own(ownership, &takeover, flow, workers).await? {
+                End::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),
+                end => Ok(end),
+            }
         };
         let ended: Result<End, Halt> = ended.await;
         let gap = ended.as_ref().err().and_then(|halt| halt.gap.clone());

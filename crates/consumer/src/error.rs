@@ -21,6 +21,8 @@ pub const STREAM_RECREATED: Code = Code::gap("consumer-stream-recreated");
 pub const STREAM_WENT_BACK: Code = Code::gap("consumer-stream-went-back");
 /// The stream has lost messages that were not read.
 pub const EVENTS_EXPIRED: Code = Code::gap("consumer-events-expired");
+/// It is not known from when a type counts, because the database may have been restored.
+pub const TYPE_UNSURE: Code = Code::gap("consumer-type-unsure");
 
 /// All codes of this crate, each with what it means and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -62,6 +64,12 @@ pub const CODES: &[(Code, &str)] = &[
         EVENTS_EXPIRED,
         "The stream has lost messages that the consumer had not read: they expired or were purged. The message says \
          how to fill the gap, or to accept it. To avoid it, let the stream keep messages for longer than any outage.",
+    ),
+    (
+        TYPE_UNSURE,
+        "Workers have declared a type right after a restart of their database, and the stream has earlier events of \
+         that type. If the type is new, they are skipped. If a snapshot was put back that lacked the type, they have \
+         to take effect. `waljet consumers accept-gap` prints the command for each case.",
     ),
 ];
 

@@ -1,30 +1,41 @@
 //! A database in which workers declare their consumers.
 
+use std::time::{Duration, Instant};
+
 use futures_util::future::BoxFuture;
+use serde::Deserialize;
 use waljet_consumer::Pool;
 use waljet_consumer::dispatcher::{Connection, DeclaredConsumer, SqlError, Types};
 use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
-use crate::error::{POOLER, TABLES};
+use crate::error::{POOLER, RESTORING, TABLES};
 use crate::memory::Memory;
 
 /// The SQLSTATE of a table that does not exist.
 const UNDEFINED_TABLE: &str = "42P01";
+/// How often the database is told that a consumer is [contested](Listed::is_contested).
+const NOTE_CONTESTED: Duration = Duration::from_secs(10);
 
-/// One row of JSON: the incarnation of the database, and its consumers. Times are microseconds since 2000.
+/// One row of JSON, for a [`Snapshot`]. Times are microseconds since 2000.
 ///
-/// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that version 3 of the
-/// tables lacks.
+/// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that older versions of
+/// the tables lack. Those versions also lack `waljet.is_being_restored`, which does the same as the test here.
 const DECLARED: &str = "
-    SELECT json_build_array(
-        concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
+    SELECT json_build_object(
+        'incarnation', concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
             (SELECT oid FROM pg_database WHERE datname = current_database()),
             pg_relation_filenode(to_regclass('waljet.consumer_type'))),
-        ARRAY(
+        'is_being_restored', (
+            SELECT count(*) < 7 FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
+            WHERE k.contype = 'p' AND c.relnamespace = to_regnamespace('waljet') AND c.relname IN ('consumer',
+                'consumer_position', 'consumer_done', 'consumer_event', 'consumer_declaration', 'consumer_type',
+                'consumer_dispatch')),
+        'has_streams', to_regproc('waljet.check_stream') IS NOT NULL,
+        'consumers', ARRAY(
             SELECT json_build_object(
-                'name', name, 'subject', waljet.work_subject(identity),
+                'name', name, 'identity', identity, 'subject', waljet.work_subject(identity),
                 'accepted_gaps', accepted_gaps, 'replays', replays,
                 'stream_marks', coalesce(nullif(to_jsonb(d) -> 'stream_marks', 'null'), '[]'),
                 'declared_at', (extract(epoch FROM
@@ -32,8 +43,49 @@ const DECLARED: &str = "
                 ) * 1e6)::bigint,
                 'types', coalesce((
                     SELECT json_object_agg(pattern, (extract(epoch FROM since - '2000-01-01 00:00+00') * 1e6)::bigint)
-                    FROM waljet.consumer_type t WHERE t.name = d.name), '{}'))
-            FROM waljet.consumer_declaration d))";
+                    FROM waljet.consumer_type t WHERE t.name = d.name), '{}'),
+                'last_declared_at', extract(epoch FROM declared_at),
+                'named_stream', to_jsonb(d) -> 'stream', 'read_stream', c.stream,
+                'has_owner', coalesce(p.backend IS NOT NULL AND p.seen_at > now() - interval '10 s', false),
+                'workers', coalesce(s.workers, 0))
+            FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
+                LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
+                LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id))";
+
+/// What a database says at one moment.
+#[derive(Debug, Deserialize)]
+struct Snapshot {
+    incarnation: String,
+    is_being_restored: bool,
+    /// Whether the tables have the columns for streams, which came with their version 7.
+    has_streams: bool,
+    consumers: Vec<Listed>,
+}
+
+/// A declared consumer, with what decides whether this process serves it.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Listed {
+    #[serde(flatten)]
+    pub(crate) declared: DeclaredConsumer,
+    /// Tells it from an earlier consumer with the same name.
+    pub(crate) identity: String,
+    /// In seconds since 1970.
+    pub(crate) last_declared_at: f64,
+    /// The stream that its workers have named, and the one in which it has its position.
+    pub(crate) named_stream: Option<String>,
+    pub(crate) read_stream: Option<String>,
+    /// Whether a process has been its owner in the last seconds, and how many workers that one has reported.
+    pub(crate) has_owner: bool,
+    pub(crate) workers: u32,
+}
+
+impl Listed {
+    /// Returns whether a dispatcher with this `nats.stream` would have given the consumer another stream, had it seen the
+    /// consumer first.
+    fn is_contested(&self, own_stream: &str) -> bool {
+        self.named_stream.is_none() && self.read_stream.as_ref().is_some_and(|stream| stream != own_stream)
+    }
+}
 
 /// Opens the connection that the owner of a consumer keeps.
 #[derive(Debug)]
@@ -55,14 +107,17 @@ pub(crate) struct Declarations<'a> {
     /// `None` after a fault: the database may be another one then, whose version has to be checked.
     session: Option<SqlSession>,
     memory: Memory,
+    /// When the contested consumers were last noted.
+    noted_at: Option<Instant>,
 }
 
 impl<'a> Declarations<'a> {
     pub(crate) fn new(options: &'a ConnectOptions) -> Self {
-        Self { options, session: None, memory: Memory::default() }
+        Self { options, session: None, memory: Memory::default(), noted_at: None }
     }
 
-    pub(crate) async fn read(&mut self) -> Result<Vec<DeclaredConsumer>, Fault> {
+    /// `own_stream` is the stream of the consumers whose workers name none.
+    pub(crate) async fn read(&mut self, own_stream: &str) -> Result<Vec<Listed>, Fault> {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
@@ -71,26 +126,58 @@ impl<'a> Declarations<'a> {
                 session
             }
         };
-        let (mut incarnation, mut declared) = self.query(&session).await?;
-        while let Some((consumer, lost)) = self.memory.compare(&incarnation, &declared) {
-            self.put_back(&session, &consumer, &lost).await?;
-            (incarnation, declared) = self.query(&session).await?;
+        let snapshot = loop {
+            let snapshot = self.query(&session).await?;
+            let declared: Vec<_> = snapshot.consumers.iter().map(|listed| &listed.declared).collect();
+            match self.memory.compare(&snapshot.incarnation, &declared) {
+                Some((consumer, lost)) => self.put_back(&session, &consumer, &lost).await?,
+                None => break snapshot,
+            }
+        };
+        if snapshot.has_streams {
+            self.note_contested(&session, &snapshot.consumers, own_stream).await?;
         }
         self.session = Some(session);
-        Ok(declared)
+        Ok(snapshot.consumers)
     }
 
-    async fn query(&self, session: &SqlSession) -> Result<(String, Vec<DeclaredConsumer>), Fault> {
+    async fn query(&self, session: &SqlSession) -> Result<Snapshot, Fault> {
         let rows = session.first_column("read the declared consumers", DECLARED).await;
-        serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat()).map_err(|cause| {
-            Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)
-        })
+        let snapshot: Snapshot =
+            serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat()).map_err(|cause| {
+                Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)
+            })?;
+        if snapshot.is_being_restored {
+            let what = format!("the tables of consumers in database {} lack their primary keys", name(self.options));
+            return Err(Fault::new(RESTORING, what).hint("if a dump is being restored, wait for its end"));
+        }
+        Ok(snapshot)
+    }
+
+    /// Leaves a note for `waljet status`, which does not ask this process.
+    async fn note_contested(&mut self, session: &SqlSession, all: &[Listed], own_stream: &str) -> Result<(), Fault> {
+        let contested = all.iter().filter(|listed| listed.is_contested(own_stream));
+        let names: Vec<_> = contested.map(|listed| quote_literal(&listed.declared.name)).collect();
+        if names.is_empty() || self.noted_at.is_some_and(|at| at.elapsed() < NOTE_CONTESTED) {
+            return Ok(());
+        }
+        self.noted_at = Some(Instant::now());
+        let statement = format!(
+            "INSERT INTO waljet.consumer_dispatch (consumer, rival_stream, rival_seen_at)
+            SELECT id, {}, now() FROM waljet.consumer WHERE name IN ({})
+            ON CONFLICT (consumer) DO UPDATE SET rival_stream = excluded.rival_stream, rival_seen_at = now()
+            RETURNING NULL::text",
+            quote_literal(own_stream),
+            names.join(", ")
+        );
+        let noted = session.value_as_owner("note a consumer without a stream", "consumer_dispatch", &statement).await;
+        noted.map(drop).map_err(|fault| self.explain(fault))
     }
 
     async fn put_back(&self, session: &SqlSession, consumer: &str, Types(lost): &Types) -> Result<(), Fault> {
         let statement = format!(
             "INSERT INTO waljet.consumer_type (name, pattern, since)
-            SELECT {}, key, timestamptz '2000-01-01 00:00+00' + (value || ' microseconds')::interval
+            SELECT {}, key, timestamptz '2000-01-01 00:00+00' + value::bigint * interval '1 microsecond'
             FROM json_each_text({})
             ON CONFLICT (name, pattern) DO UPDATE SET since = excluded.since RETURNING pattern",
             quote_literal(consumer),

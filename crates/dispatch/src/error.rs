@@ -9,6 +9,10 @@ pub const TABLES: Code = Code::retry("dispatch-tables");
 pub const POOLER: Code = Code::halt("dispatch-pooler");
 /// A consumer makes no progress.
 pub const STALLED: Code = Code::retry("dispatch-stalled");
+/// A dump is being restored into a database.
+pub const RESTORING: Code = Code::retry("dispatch-restoring");
+/// No dispatcher serves the stream that a consumer names.
+pub const STREAM_NOT_SERVED: Code = Code::halt("dispatch-stream");
 
 /// All codes of this crate, each with what it means and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -22,5 +26,15 @@ pub const CODES: &[(Code, &str)] = &[
         STALLED,
         "The dispatcher gives out no events of a consumer: NATS or the database does not answer, or the dispatcher \
          may not publish to inboxes. The log has the cause. It continues by itself.",
+    ),
+    (
+        RESTORING,
+        "The tables of consumers lack their primary keys, as they do while a dump is being restored. Dispatcher and \
+         workers wait until the restore has ended. If it has failed, restore the dump again, into an empty database.",
+    ),
+    (
+        STREAM_NOT_SERVED,
+        "Workers name a stream that no running dispatcher of their database reads. Add it to `dispatch.streams`, or \
+         correct the name in the workers and with `waljet consumers move`.",
     ),
 ];

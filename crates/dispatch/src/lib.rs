@@ -1,4 +1,4 @@
-//! `waljet dispatch`: gives the events of a stream to the workers of all declared consumers.
+//! `waljet dispatch`: gives the events of streams to the workers of all declared consumers.
 //!
 //! Workers declare their consumers in their databases. This crate finds them there, and runs the engine of
 //! `waljet-consumer` for each, so that one that has to stop holds back no other. A [`Monitor`] shows them all.
@@ -7,29 +7,28 @@
 
 #![forbid(unsafe_code)]
 
+mod consumer;
 mod database;
 pub mod error;
 mod memory;
+mod nats;
 mod status;
+mod streams;
 mod supervisor;
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
-pub use waljet_consumer::dispatcher::{Failures, HandlerReport, Hindrance, Report};
-use waljet_fault::{Action, Fault};
+pub use waljet_consumer::dispatcher::{Failures, HandlerReport, Hindrance, Report, UNSURE_TYPE_GAP};
+use waljet_fault::Fault;
 use waljet_jetstream::NatsOptions;
 use waljet_job::{Job, Shutdown};
 use waljet_postgres::ConnectOptions;
-use waljet_stream::Requests;
 
+use self::nats::Nats;
 pub use self::status::{ConsumerState, ConsumerStatus, Monitor, Problem, Status};
 use self::supervisor::Supervisor;
-
-/// The pause before the NATS server is tried again at the start.
-const CONNECT_AGAIN: Duration = Duration::from_secs(1);
 
 /// The settings of a dispatcher.
 #[derive(Clone, Debug)]
@@ -59,26 +58,12 @@ pub fn run<'a>(options: &'a Options, monitor: &'a Monitor, mut shutdown: Shutdow
     Box::pin(async move {
         let mut tasks = JoinSet::new();
         tasks.spawn(monitor.clone().show_life());
-        let requests = tokio::select! {
-            requests = connect(&options.nats, monitor) => requests?,
+        let nats = tokio::select! {
+            nats = Nats::connect(&options.nats, monitor, &mut tasks) => nats?,
             () = shutdown.draining() => return Ok(()),
         };
-        let supervise = |database| Supervisor::new(options, database, &requests, monitor).run(shutdown.clone());
+        let supervise = |database| Supervisor::new(options, database, &nats, monitor).run(shutdown.clone());
         join_all(options.databases.iter().map(supervise)).await;
         Ok(())
     })
-}
-
-async fn connect(nats: &NatsOptions, monitor: &Monitor) -> Result<Requests, Fault> {
-    loop {
-        match Box::pin(waljet_jetstream::connect(nats)).await {
-            Ok(client) => {
-                monitor.connected(client.clone());
-                return Ok(Requests::new(client, &nats.js_prefix()));
-            }
-            Err(fault) if fault.action == Action::Retry => monitor.not_connected(&fault),
-            Err(fault) => return Err(fault),
-        }
-        sleep(CONNECT_AGAIN).await;
-    }
 }

@@ -17,7 +17,7 @@ impl Memory {
     /// Returns a consumer that has lost types, and these types. If there is none, it remembers what was read.
     ///
     /// A consumer that is lost as a whole is remembered until a worker declares it again.
-    pub(crate) fn compare(&mut self, incarnation: &str, declared: &[DeclaredConsumer]) -> Option<(String, Types)> {
+    pub(crate) fn compare(&mut self, incarnation: &str, declared: &[&DeclaredConsumer]) -> Option<(String, Types)> {
         for consumer in declared {
             let Some((_, known)) = self.0.get(&consumer.name).filter(|(had, _)| had != incarnation) else { continue };
             let lost = consumer.types.lacking(known);

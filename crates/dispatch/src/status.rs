@@ -73,6 +73,8 @@ pub enum ConsumerState {
     /// It has not looked for an owner yet, or is becoming the owner.
     #[default]
     Starting,
+    /// It has no workers, so the process only waits for their first request.
+    Idle,
     /// Another process is the owner.
     Standby,
     /// It gives the events to workers.

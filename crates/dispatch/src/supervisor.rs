@@ -1,69 +1,63 @@
-//! Runs an engine for each consumer of one database, and starts it again when it ends.
+//! Runs an engine for each consumer of one database that needs one, and starts it again when it ends.
+//!
+//! An engine has a connection to the database. So a consumer without workers gets an engine only if it is among the few
+//! that were declared last. For the others, the supervisor just listens for the first request of a worker.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{Instrument, error, info, info_span, warn};
-use waljet_consumer::dispatcher::{Census, DeclaredConsumer, Dispatcher, Role};
+use tracing::{Instrument, info, info_span, warn};
+use waljet_consumer::dispatcher::{Dispatcher, Role};
 use waljet_consumer::error::{BROKER, DATABASE, REMOVED, STREAM};
 use waljet_fault::{Fault, shell_option};
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
-use waljet_stream::{Broker, Requests};
+use waljet_stream::Broker;
 
 use crate::Options;
-use crate::database::{self, Connector, Declarations};
-use crate::error::STALLED;
-use crate::status::{ConsumerState, ConsumerStatus, Monitor, Problem};
+use crate::consumer::{Consumer, Engine};
+use crate::database::{self, Connector, Declarations, Listed};
+use crate::error::RESTORING;
+use crate::nats::Nats;
+use crate::status::{Monitor, Problem};
+use crate::streams::Source;
 
 /// The pause between two looks for new consumers.
 const LOOK: Duration = Duration::from_secs(1);
 /// The pause after a consumer has stopped again with a fault that needs a person. Accepting its gap ends the pause.
 const RESTART: Duration = Duration::from_secs(10);
-/// An engine reports each second. After this time without a report, it is stuck.
-const STALE: Duration = Duration::from_secs(10);
+/// So many consumers without workers have an engine. It records where a new consumer begins, and finds gaps.
+const OPEN_WITHOUT_WORKERS: usize = 4;
 
 /// The engines of one database.
 pub(crate) struct Supervisor<'a> {
     options: &'a Options,
     database: &'a ConnectOptions,
     name: String,
-    requests: &'a Requests,
+    nats: &'a Nats,
     monitor: &'a Monitor,
     problem: Option<Problem>,
-    /// By their subjects: a consumer that is removed and declared again is another one.
+    /// By their identities: a consumer that is removed and declared again is another one.
     consumers: BTreeMap<String, Consumer>,
     engines: JoinSet<Result<(), Fault>>,
-}
-
-struct Consumer {
-    declared: watch::Sender<DeclaredConsumer>,
-    engine: Option<Engine>,
-    /// Why its last engine has ended. It is shown until another one works.
-    problem: Option<Problem>,
-    next_start: Instant,
-}
-
-struct Engine {
-    task: AbortHandle,
-    stop: watch::Sender<bool>,
-    role: watch::Receiver<Role>,
-    /// When the role was last reported.
-    reported: Instant,
+    /// Each ends with the identity of its consumer when a worker asks.
+    listeners: JoinSet<String>,
 }
 
 impl<'a> Supervisor<'a> {
     pub(crate) fn new(
         options: &'a Options,
         database: &'a ConnectOptions,
-        requests: &'a Requests,
+        nats: &'a Nats,
         monitor: &'a Monitor,
     ) -> Self {
-        let (name, consumers, engines) = (database::name(database), BTreeMap::new(), JoinSet::new());
-        Self { options, database, name, requests, monitor, problem: None, consumers, engines }
+        let (name, consumers) = (database::name(database), BTreeMap::new());
+        let (engines, listeners) = (JoinSet::new(), JoinSet::new());
+        Self { options, database, name, nats, monitor, problem: None, consumers, engines, listeners }
     }
 
     pub(crate) async fn run(mut self, mut shutdown: Shutdown) {
@@ -88,66 +82,114 @@ impl<'a> Supervisor<'a> {
     async fn supervise(&mut self) {
         let mut declarations = Declarations::new(self.database);
         loop {
-            let declared = declarations.read().await;
-            let problem = declared.as_ref().err().map(Problem::from);
-            match &problem {
-                Some(new) if problem != self.problem => {
-                    warn!(code = new.code, error = new.message, hint = new.hint, "waiting for the database");
-                }
-                None if self.problem.is_some() => info!(database = self.name, "the database can be read again"),
-                _ => {}
+            let listed = declarations.read(&self.options.stream).await;
+            self.note_problem(listed.as_ref().err());
+            match listed {
+                Ok(listed) => self.follow(listed),
+                // An engine that stands by would become the owner, and write to tables that are not complete.
+                Err(fault) if fault.code == RESTORING => self.consumers.values_mut().for_each(Consumer::abort),
+                Err(_) => {}
             }
-            self.problem = problem;
-            if let Ok(declared) = declared {
-                self.follow(declared);
-            }
-            let consumers = self.consumers.values_mut().map(|consumer| consumer.status(&self.name)).collect();
+            let consumers = self.consumers.values_mut().filter_map(|consumer| consumer.status(&self.name)).collect();
             self.monitor.observe(&self.name, consumers, self.problem.clone());
-            tokio::select! {
-                () = sleep(LOOK) => {}
-                Some(ended) = self.engines.join_next_with_id() => match ended {
-                    Ok((task, result)) => self.ended(task, result),
-                    Err(error) => self.ended(error.id(), Ok(())),
-                },
+            self.wait().await;
+        }
+    }
+
+    fn note_problem(&mut self, fault: Option<&Fault>) {
+        let problem = fault.map(Problem::from);
+        match &problem {
+            Some(new) if problem != self.problem => {
+                warn!(code = new.code, error = new.message, hint = new.hint, "waiting for the database");
+            }
+            None if self.problem.is_some() => info!(database = self.name, "the database can be read again"),
+            _ => {}
+        }
+        self.problem = problem;
+    }
+
+    /// Waits until it is time for the next look, an engine has ended, or a worker has come.
+    async fn wait(&mut self) {
+        tokio::select! {
+            () = sleep(LOOK) => {}
+            Some(ended) = self.engines.join_next_with_id() => match ended {
+                Ok((task, result)) => self.ended(task, result),
+                Err(error) => self.ended(error.id(), Ok(())),
+            },
+            Some(heard) = self.listeners.join_next() => {
+                let others = std::iter::from_fn(|| self.listeners.try_join_next());
+                for identity in others.chain([heard]).flatten() {
+                    if let Some(consumer) = self.consumers.get_mut(&identity) {
+                        consumer.listener = None;
+                        consumer.heard_a_worker();
+                    }
+                }
             }
         }
     }
 
-    /// Starts engines. Only what has just been read may start: an engine adds a consumer that the database lacks.
-    fn follow(&mut self, declared: Vec<DeclaredConsumer>) {
-        let mut known = std::mem::take(&mut self.consumers);
-        for declared in declared {
-            let new = || {
-                let declared = watch::Sender::new(declared.clone());
-                Consumer { declared, engine: None, problem: None, next_start: Instant::now() }
-            };
-            let mut consumer = known.remove(&declared.subject).unwrap_or_else(new);
-            let old = consumer.declared.send_replace(declared.clone());
-            if (old.accepted_gaps, old.replays) != (declared.accepted_gaps, declared.replays) {
-                consumer.engine.iter().for_each(|engine| engine.task.abort());
-                (consumer.problem, consumer.next_start) = (None, Instant::now());
-            }
-            if consumer.engine.is_none() && consumer.next_start <= Instant::now() {
-                consumer.engine = Some(self.start(consumer.declared.subscribe()));
-            }
-            self.consumers.insert(declared.subject, consumer);
+    /// Starts and stops engines. Only what has just been read may start: an engine adds a consumer that the database
+    /// lacks.
+    fn follow(&mut self, listed: Vec<Listed>) {
+        let (mut known, mut current) = (std::mem::take(&mut self.consumers), BTreeMap::new());
+        for listed in listed {
+            let (identity, service) = (listed.identity.clone(), listed.service(self.options));
+            let mut consumer = known.remove(&identity).unwrap_or_else(|| Consumer::new(listed.declared.clone()));
+            consumer.follow(listed, service);
+            current.insert(identity, consumer);
         }
-        for removed in known.into_values() {
+        for mut removed in known.into_values() {
             info!(consumer = removed.name(), database = self.name, "the consumer was removed");
-            removed.engine.iter().for_each(|engine| engine.task.abort());
+            removed.abort();
+        }
+        let mut newest_first: Vec<_> = current.iter_mut().collect();
+        newest_first.sort_by(|(_, one), (_, other)| other.last_declared_at.total_cmp(&one.last_declared_at));
+        let mut open_without_workers = 0;
+        for (identity, consumer) in newest_first {
+            open_without_workers += usize::from(consumer.source.is_some() && !consumer.has_workers());
+            self.tend(identity, consumer, consumer.has_workers() || open_without_workers <= OPEN_WITHOUT_WORKERS);
+        }
+        self.consumers = current;
+    }
+
+    /// Lets a consumer have an engine or a listener.
+    fn tend(&mut self, identity: &str, consumer: &mut Consumer, needs_engine: bool) {
+        match (&consumer.engine, consumer.source.clone()) {
+            (Some(engine), _) if !needs_engine => drop(engine.stop.send_replace(true)),
+            (None, Some(source)) if needs_engine && consumer.next_start <= Instant::now() => {
+                consumer.engine = Some(self.start(consumer, source));
+            }
+            // No engine will find out whether the problem of the last one is over.
+            (None, Some(_)) if !needs_engine => consumer.problem = None,
+            _ => {}
+        }
+        if !consumer.needs_listener() {
+            consumer.listener.take().iter().for_each(AbortHandle::abort);
+        } else if consumer.listener.is_none() {
+            let (client, identity) = (self.nats.requests.client().clone(), identity.to_owned());
+            let subject = consumer.declared.borrow().subject.clone();
+            consumer.listener = Some(self.listeners.spawn(async move {
+                // If the subscription fails, the engine that is started then reports why.
+                if let Ok(mut requests) = client.subscribe(subject).await {
+                    requests.next().await;
+                }
+                identity
+            }));
         }
     }
 
-    fn start(&mut self, consumer: watch::Receiver<DeclaredConsumer>) -> Engine {
+    fn start(&mut self, consumer: &Consumer, Source { stream, subjects }: Source) -> Engine {
         let ((stopping, stop), (role, roles)) = (watch::channel(false), watch::channel(Role::default()));
-        let (requests, database) = (self.requests.clone(), Connector(self.database.clone()));
-        let (stream, subjects) = (self.options.stream.clone(), self.options.subjects.clone());
-        let span = info_span!("dispatch", consumer = consumer.borrow().name, database = self.name);
-        let max_moved_events = self.options.max_moved_events;
+        let (Nats { requests, max_payload }, database) = (self.nats.clone(), Connector(self.database.clone()));
+        let span = info_span!("dispatch", consumer = consumer.name(), database = self.name);
+        let (former_subjects, max_moved_events) = (consumer.former_subjects.clone(), self.options.max_moved_events);
+        let consumer = consumer.declared.subscribe();
         let engine = async move {
             let client = requests.client().clone();
             let broker = Box::pin(Broker::find(requests, Some(stream), subjects)).await?;
-            Dispatcher { consumer, client, broker, max_moved_events, stop, role }.run(database).await
+            let dispatcher =
+                Dispatcher { consumer, former_subjects, client, max_payload, broker, max_moved_events, stop, role };
+            dispatcher.run(database).await
         };
         Engine {
             task: self.engines.spawn(engine.instrument(span)),
@@ -161,61 +203,19 @@ impl<'a> Supervisor<'a> {
         let has_task =
             |consumer: &&mut Consumer| consumer.engine.as_ref().is_some_and(|engine| engine.task.id() == task);
         let Some(consumer) = self.consumers.values_mut().find(has_task) else { return };
-        consumer.engine = None;
+        let was_stopped = consumer.engine.take().is_some_and(|engine| *engine.stop.borrow());
         let name = &consumer.name();
         let Some(fault) = result.err().filter(|fault| fault.code != REMOVED) else {
+            if was_stopped {
+                return info!(consumer = name, "the consumer has no workers, so its connection is closed");
+            }
             return info!(consumer = name, "not the owner any more: disconnected, taken over, rewound or removed");
         };
         let pause = if [BROKER, STREAM].contains(&fault.code) { LOOK } else { RESTART };
-        let problem = Problem::from(&with_hint(fault, self.database));
-        if consumer.problem.as_ref() == Some(&problem) {
-            consumer.next_start = Instant::now() + pause;
-        } else {
-            let Problem { code, message, hint } = &problem;
-            error!(consumer = name, code, error = message, hint, "the consumer has stopped; the others continue");
-            // A gap that is found while reading gets its id at the next start.
-            (consumer.problem, consumer.next_start) = (Some(problem), Instant::now() + LOOK / 2);
-        }
-    }
-}
-
-impl Consumer {
-    fn name(&self) -> String {
-        self.declared.borrow().name.clone()
-    }
-
-    fn status(&mut self, database: &str) -> ConsumerStatus {
-        let (mut state, mut census, mut stall) = (ConsumerState::Starting, Census::default(), None);
-        if let Some(engine) = &mut self.engine {
-            if engine.role.has_changed().unwrap_or_default() {
-                engine.reported = Instant::now();
-            }
-            let is_stale = engine.reported.elapsed() > STALE;
-            match engine.role.borrow_and_update().clone() {
-                _ if is_stale => stall = Some("NATS or the database does not answer".to_owned()),
-                Role::Starting => {}
-                Role::StandBy => (state, self.problem) = (ConsumerState::Standby, None),
-                Role::Owner(owned) => (state, census, self.problem) = (ConsumerState::Owner, owned, None),
-                Role::Blocked(obstacle) => stall = Some(obstacle),
-            }
-        }
-        let stall = stall.map(|why| Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())));
-        let problem = stall.as_ref().map(Problem::from).or_else(|| self.problem.clone());
-        let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } = census;
-        ConsumerStatus {
-            name: self.name(),
-            database: database.to_owned(),
-            state: if problem.is_some() { ConsumerState::Stopped } else { state },
-            problem,
-            workers,
-            idle_workers,
-            tasks,
-            unserved_types,
-            succeeded,
-            failed,
-            failures,
-            report,
-        }
+        let problem = Some(Problem::from(&with_hint(fault, self.database)));
+        // A gap that is found while reading gets its id at the next start, so that one comes soon.
+        consumer.next_start = Instant::now() + if consumer.problem == problem { pause } else { LOOK / 2 };
+        consumer.stop_with(problem);
     }
 }
 

@@ -26,7 +26,7 @@ pub use connect::version::Version;
 pub use error::CODES;
 pub use options::{Auth, LaneOptions, Matching, ModeChoice, NatsOptions, Secret, StreamOptions, TlsOptions};
 pub use publish::lane::JetStreamSink;
-pub use publish::limits::largest_message;
+pub use publish::limits::{largest_message, max_payload};
 pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
 pub use read::bulk::{BulkReader, Expiry, StreamMessage};

@@ -7,16 +7,18 @@ pub(crate) mod monitor;
 mod pause;
 pub(crate) mod problems;
 pub(crate) mod reading;
+mod settings;
 mod workers;
 
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
+use waljet_event::headers::commit_time;
 use waljet_fault::plain_text;
 use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::Backlog;
+use waljet_postgres::consumers::{Backlog, TypesAtRewind};
 
 pub use self::causes::Cause;
 pub use self::handlers::{Handler, HandlerState};
@@ -24,7 +26,8 @@ pub use self::pause::{PauseChange, PauseRequest};
 use self::problems::of_consumer;
 pub use self::reading::{ConsumerState, WorkersState};
 use self::reading::{Location, Reader, database_name, find, gap, locate, stream_of};
-pub use self::workers::{GapAcceptance, TypeRemoval};
+pub use self::settings::{Binding, Move, MoveRequest};
+pub use self::workers::{GapAcceptance, GapDecision, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::{Effect, Operation, Outcome};
 
@@ -34,6 +37,17 @@ pub struct Consumers {
     /// Where they are.
     pub databases: Vec<ConnectOptions>,
     nats: NatsOptions,
+}
+
+/// How far a consumer is to go back.
+#[derive(Clone, Copy, Debug)]
+pub struct RewindRequest<'a> {
+    /// The consumer.
+    pub name: &'a str,
+    /// It processes the events again that its stream has stored since this time.
+    pub since: Timestamp,
+    /// Whether it also gets the events that are older than the declaration of their type.
+    pub before_declaration: bool,
 }
 
 /// How a position is moved back.
@@ -49,6 +63,8 @@ pub struct Rewind {
     pub to: u64,
     /// The messages between them, including those of other subjects.
     pub messages: u64,
+    /// The types that were declared later than the time. Their earlier events come only with `before_declaration`.
+    pub later_types: Vec<String>,
     /// `false` in a dry run.
     pub rewound: bool,
 }
@@ -111,9 +127,17 @@ impl Consumers {
     }
 
     /// Lets a consumer process the events again that its stream has stored since a time.
-    pub fn rewind<'a>(&'a self, name: &'a str, since: Timestamp, effect: Effect) -> Operation<'a, Rewind> {
+    pub fn rewind<'a>(&'a self, request: RewindRequest<'a>, effect: Effect) -> Operation<'a, Rewind> {
         Box::pin(async move {
+            let RewindRequest { name, since, before_declaration } = request;
             let (tables, consumer) = find(&self.databases, name).await?;
+            let is_declared = tables.declarations().await?.iter().any(|row| row.name == name);
+            let later = if is_declared { tables.types_after(name, since).await? } else { Vec::new() };
+            let types = match (is_declared, before_declaration) {
+                (false, _) => TypesAtRewind::Undeclared,
+                (true, false) => TypesAtRewind::Unchanged,
+                (true, true) => TypesAtRewind::From(since),
+            };
             let client = waljet_jetstream::connect(&self.nats).await?;
             let stream = stream_of(&client, &self.nats, &consumer).await?;
             // A new position would hide the gap.
@@ -135,13 +159,21 @@ impl Consumers {
             });
             let rewound = effect.is_confirmed();
             if rewound {
-                tables.rewind(&consumer, after, stream.stored_at(after).await?).await?;
+                tables.rewind(&consumer, after, stream.stored_at(after).await?, types).await?;
             }
             let (from, to) = (consumer.position, after.min(consumer.position));
-            let report =
-                Rewind { name: consumer.name, stream: consumer.stream, from, to, messages: from - to, rewound };
+            let skipped = later.iter().filter(|_| !before_declaration).map(|(pattern, declared_at)| {
+                let declared_at = commit_time(*declared_at).unwrap_or_default();
+                plain_text(&format!(
+                    "events of {pattern} from before {declared_at} do not come, because the type was declared only \
+                     then; to get them, too, add --before-declaration"
+                ))
+            });
+            let later_types = later.iter().map(|(pattern, _)| pattern.clone()).collect();
+            let (stream, messages) = (consumer.stream, from - to);
+            let report = Rewind { name: consumer.name, stream, from, to, messages, later_types, rewound };
             let what = format!("consumer {name:?} would repeat the effects of its events after sequence {after}");
-            Ok(Outcome::of(report).remarks(expired).and(effect.confirm(&what)))
+            Ok(Outcome::of(report).remarks(expired).remarks(skipped).and(effect.confirm(&what)))
         })
     }
 

@@ -4,6 +4,7 @@
 mod backlog;
 mod declarations;
 mod progress;
+mod settings;
 mod waiting;
 
 use std::time::Duration;
@@ -17,8 +18,9 @@ use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 
 pub use self::backlog::Backlog;
-pub use self::declarations::{Crew, DeclarationRow, Pauses};
+pub use self::declarations::{Crew, DeclarationRow, Pauses, Settings};
 pub use self::progress::{EventProgress, OpenRow};
+pub use self::settings::{NewPosition, TypesAtRewind};
 pub use self::waiting::WaitingEvent;
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
@@ -37,6 +39,8 @@ const IS_OWNED: &str = "p.seen_at >= now() - $1::float8 * interval '1 s'
 
 /// The version of the tables that has the columns for limits and pauses.
 const WITH_LIMITS: usize = 6;
+/// The version that has those for named streams, bound roles and restores.
+const WITH_STREAMS: usize = 7;
 
 /// A consumer as its database knows it.
 #[derive(Clone, Debug)]
@@ -108,10 +112,13 @@ impl ConsumerTables {
         consumer: &ConsumerRow,
         sequence: u64,
         stored_at: Option<Timestamp>,
+        types: TypesAtRewind,
     ) -> Result<(), Fault> {
         let (id, stored_at) = (consumer.id, stored_at.map_or(0, |time| time.0));
+        let types = types.statements(consumer, sequence.min(consumer.position));
         let statements = format!(
-            "UPDATE waljet.consumer SET epoch = epoch + 1 WHERE id = {id};
+            "{types}
+            UPDATE waljet.consumer SET epoch = epoch + 1 WHERE id = {id};
             UPDATE waljet.consumer_position SET backend = NULL WHERE consumer = {id};
             UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at} WHERE consumer = {id} AND done_to > {sequence};
             DELETE FROM waljet.consumer_done WHERE consumer = {id} AND sequence > {sequence};

@@ -39,6 +39,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0020_first_declaration",
     "0021_claim_names",
     "0022_limits",
+    "0024_consumer_streams",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -55,6 +56,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0021_claim_names.up.sql"),
     "\n",
     include_str!("../migrations/0022_limits.up.sql"),
+    "\n",
+    include_str!("../migrations/0024_consumer_streams.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

@@ -42,6 +42,15 @@ struct Config {
     #[serde(default)]
     retention: String,
     subject_transform: Option<Transform>,
+    /// In nanoseconds. This and the next three are 0 or negative if there is no such limit.
+    #[serde(default)]
+    max_age: i64,
+    #[serde(default)]
+    max_msgs: i64,
+    #[serde(default)]
+    max_bytes: i64,
+    #[serde(default)]
+    max_msgs_per_subject: i64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -185,6 +194,20 @@ impl Broker {
     /// Returns the average bytes of a message; at least 1.
     pub async fn average_size(&self) -> Result<u64, Refused> {
         self.info().await.map(|info| info.state.average_size())
+    }
+
+    /// Returns whether the age of its messages explains what the stream has lost, and no limit can have removed a message
+    /// that was stored since a time. Both times are in microseconds since 2000.
+    pub async fn has_lost_only_older(&self, since: i64, now: i64) -> Result<bool, Refused> {
+        let Info { created, config, state } = self.info().await?;
+        let expired_before = now - config.max_age / 1000;
+        // A stream that has removed such a message to make room is still full of younger ones.
+        let has_room = |used: u64, limit: i64| limit <= 0 || used < limit.cast_unsigned() / 2;
+        Ok(config.max_age > 0
+            && (micros(&created)..since).contains(&expired_before)
+            && has_room(state.messages, config.max_msgs)
+            && has_room(state.bytes, config.max_bytes)
+            && config.max_msgs_per_subject <= 0)
     }
 
     /// Returns what the stream looks like, and whether it still has the message at this position.

@@ -117,6 +117,22 @@ impl Reading {
         self.read = self.read.max(sequence);
     }
 
+    /// Checks only the holes up to `read`, which is what [`Reading::read`] was before the stream was asked.
+    ///
+    /// # Errors
+    ///
+    /// Messages of a hole have expired.
+    pub fn check_holes(&mut self, read: u64, seen: &Seen) -> Result<(), Gap> {
+        for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
+            nothing_gone(*before, seen.first.min(*after))?;
+        }
+        for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
+            self.removed = join(self.removed, removed_between(*before, *after, seen));
+        }
+        self.holes.retain(|(_, after)| *after > read);
+        Ok(())
+    }
+
     /// Compares with what the stream looks like. `read` is what [`Reading::read`] was before it was asked.
     ///
     /// Returns the stream's last message if there is nothing more to read up to it.
@@ -125,13 +141,7 @@ impl Reading {
     ///
     /// Messages are gone that may not have been read.
     pub fn check(&mut self, read: u64, seen: &Seen) -> Result<Option<Position>, Gap> {
-        for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
-            nothing_gone(*before, seen.first.min(*after))?;
-        }
-        for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
-            self.removed = join(self.removed, removed_between(*before, *after, seen));
-        }
-        self.holes.retain(|(_, after)| *after > read);
+        self.check_holes(read, seen)?;
         if self.read > read || seen.unread.is_some_and(|last| last > read) {
             return Ok(None);
         }

@@ -8,7 +8,10 @@ use waljet_testbed::{Rig, connect};
 use super::shop::{Shop, url};
 
 /// Takes the tables back to version 5.
-const WITHOUT_LIMITS: &str = include_str!("../../../migrations/0022_limits.down.sql");
+pub(super) const WITHOUT_LIMITS: &str = concat!(
+    include_str!("../../../migrations/0024_consumer_streams.down.sql"),
+    include_str!("../../../migrations/0022_limits.down.sql")
+);
 
 /// The rows 1 to 4 are held up, and 5 and 6 wait behind two of them. The rows from 7 on only wait for their turn. The
 /// oldest event that counts as lag has waited for ten minutes.

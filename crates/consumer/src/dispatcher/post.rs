@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use async_nats::{Client, Message, StatusCode, Subscriber};
 use bytes::Bytes;
+use futures_util::stream::SelectAll;
 use futures_util::{FutureExt, StreamExt};
 use serde_json::value::{RawValue, to_raw_value};
+use tokio::sync::watch;
 use waljet_event::headers;
 use waljet_fault::Fault;
 use waljet_stream::Event;
@@ -14,6 +16,7 @@ use waljet_stream::Event;
 use super::rules::{
     Answer, Assignment, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions, stable_hash,
 };
+use super::size_limit::SizeLimit;
 use crate::error::BROKER;
 use crate::owner::database::Issuer;
 use crate::owner::rules::{Failure, Retries, Work};
@@ -26,12 +29,21 @@ use crate::sql::{is_conflict_state, is_temporary_state};
 const ENVELOPE: usize = 64;
 /// The end of the subject at which the owner hears itself.
 const ECHO: &str = "echo";
+/// How a server marks the reply subject of a request that comes from another account. It is good for one reply only,
+/// and each request has another one. So the dispatcher could neither tell the workers apart nor send them tasks.
+const OTHER_ACCOUNT: &str = "_R_.";
 
 /// What has arrived.
 #[derive(Debug)]
 pub(super) enum Mail {
     /// A request, with the name of its worker.
-    Request(WorkerAddress, String, Request),
+    Request {
+        address: WorkerAddress,
+        worker: String,
+        request: Request,
+        /// Whether it was sent to a subject that the consumer had earlier.
+        has_former_subject: bool,
+    },
     /// A request that cannot be used, and why.
     Refused(WorkerAddress, String),
     /// Nobody listens where this task was sent.
@@ -40,7 +52,7 @@ pub(super) enum Mail {
     Echo,
 }
 
-/// Two subscriptions, which end when this is dropped.
+/// The subscriptions, which end when this is dropped.
 pub(super) struct Post {
     client: Client,
     pub(super) issuer: Issuer,
@@ -48,23 +60,49 @@ pub(super) struct Post {
     revision: u32,
     /// Tells this owner's tasks from those of others. The id of a task is `PREFIX-NUMBER`, or `PREFIX-NUMBER-LABEL`.
     task_prefix: String,
-    requests: Subscriber,
+    subject: String,
+    requests: SelectAll<Subscriber>,
     /// The beginning of the subjects of `signals`.
     signal_prefix: String,
     signals: Subscriber,
     /// The broker's limit for a message.
-    pub(super) max_payload: usize,
+    max_payload: watch::Receiver<usize>,
+    pub(super) size_limit: SizeLimit,
 }
 
 impl Post {
-    pub(super) async fn open(client: Client, subject: String, issuer: Issuer) -> Result<Self, Fault> {
+    pub(super) async fn open(
+        client: Client,
+        (subject, former_subjects): (String, Vec<String>),
+        issuer: Issuer,
+        max_payload: watch::Receiver<usize>,
+    ) -> Result<Self, Fault> {
         let failed = |cause| Fault::new(BROKER, "could not subscribe to the requests of workers").cause(cause);
         let signal_prefix = client.new_inbox();
         let signals = client.subscribe(format!("{signal_prefix}.*")).await.map_err(failed)?;
-        let requests = client.subscribe(subject).await.map_err(failed)?;
-        let (task_prefix, max_payload) = (format!("{:x}-", issuer.token as u32), client.server_info().max_payload);
+        let mut requests = SelectAll::new();
+        for subject in former_subjects.into_iter().chain([subject.clone()]) {
+            requests.push(client.subscribe(subject).await.map_err(failed)?);
+        }
+        let (task_prefix, size_limit) = (format!("{:x}-", issuer.token as u32), SizeLimit::default());
         let revision = if issuer.owned.has_limits { REVISION_WITH_LIMITS } else { REVISION_WITH_SILENCE };
-        Ok(Self { client, issuer, revision, task_prefix, requests, signal_prefix, signals, max_payload })
+        Ok(Self {
+            client,
+            issuer,
+            revision,
+            task_prefix,
+            subject,
+            requests,
+            signal_prefix,
+            signals,
+            max_payload,
+            size_limit,
+        })
+    }
+
+    /// Returns the size of the largest message that can be sent.
+    pub(super) fn max_payload(&self) -> usize {
+        self.client.max_payload().min(*self.max_payload.borrow())
     }
 
     /// Waits for the next message. Cancel safe. `None` if the connection is closed for good.
@@ -82,15 +120,19 @@ impl Post {
 
     fn request(&self, message: &Message) -> Option<Mail> {
         let address = WorkerAddress::from(message.reply.as_deref()?);
+        if address.starts_with(OTHER_ACCOUNT) {
+            let error = "the worker is in another NATS account than the dispatcher, expected the same account";
+            return Some(Mail::Refused(address, error.to_owned()));
+        }
+        let has_former_subject = *message.subject != self.subject;
         Some(match read_request(&message.payload, &self.task_prefix, self.revision) {
-            Ok((worker, request)) => Mail::Request(address, worker, request),
+            Ok((worker, request)) => Mail::Request { address, worker, request, has_former_subject },
             Err(error) => Mail::Refused(address, error),
         })
     }
 
     /// Sends a message to the owner itself.
-    pub(super) fn echo(&mut self) {
-        self.max_payload = self.client.server_info().max_payload;
+    pub(super) fn echo(&self) {
         at_once(self.client.publish(format!("{}.{ECHO}", self.signal_prefix), Bytes::new()));
     }
 
@@ -107,18 +149,20 @@ impl Post {
     }
 
     /// Sends tasks, in as few messages as possible. Returns those that fit into none, with their sizes.
-    pub(super) fn send(&self, assignments: &[Assignment<Event>]) -> Vec<(u64, usize)> {
+    pub(super) fn send(&mut self, assignments: &[Assignment<Event>]) -> Vec<(u64, usize)> {
+        let max_payload = self.max_payload();
+        let packed = self.size_limit.for_packing(max_payload);
         let (mut letters, mut too_large) = (BTreeMap::<&str, Letter<'_>>::new(), Vec::new());
         for assignment in assignments {
             let Ok(task) = to_raw_value(&self.task(assignment)) else { continue };
             let payloads = assignment.events.iter().map(|work| work.message.payload());
             let size = task.get().len() + 1 + payloads.clone().map(<[u8]>::len).sum::<usize>();
-            if ENVELOPE + size > self.max_payload {
+            if ENVELOPE + size > max_payload {
                 too_large.push((assignment.task, ENVELOPE + size));
                 continue;
             }
             let letter = letters.entry(&assignment.address).or_default();
-            if ENVELOPE + letter.size + size > self.max_payload {
+            if letter.first.is_some() && ENVELOPE + letter.size + size > packed {
                 self.send_letter(&assignment.address, std::mem::take(letter));
             }
             letter.first.get_or_insert(assignment.task);
@@ -130,8 +174,9 @@ impl Post {
         too_large
     }
 
-    fn send_letter(&self, address: &str, letter: Letter<'_>) {
+    fn send_letter(&mut self, address: &str, letter: Letter<'_>) {
         let body = Reply::new(letter.tasks, self.revision).encode(letter.payloads.into_iter());
+        self.size_limit.sent(letter.first.unwrap_or_default(), body.len());
         // The server says there if the worker is gone.
         let reply = format!("{}.{}", self.signal_prefix, letter.first.unwrap_or_default());
         at_once(self.client.publish_with_reply(address.to_owned(), reply, body));

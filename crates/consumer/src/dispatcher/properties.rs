@@ -22,7 +22,7 @@ const AGGREGATES: u64 = 3;
 /// tasks before. An empty line lets a second pass. The ids of the tasks are `t-1`, `t-2`, and so on.
 pub fn check(lines: &[u8]) -> u64 {
     let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
-    let types = vec![DeclaredType { pattern: "*".to_owned(), since: None }];
+    let types = vec![DeclaredType::new("*", None)];
     let declaration = Declaration { types, attempts: 3, pauses: OperatorPauses::default() };
     let beginning = Beginning { declaration, handover: None, max_moved_events: usize::MAX, now: Time::ZERO };
     let mut rules = Dispatch::new(&mut flow, beginning);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, sleep_until};
+use waljet_fault::Repeats;
 use waljet_stream::{Broker, Event};
 
 use super::post::{Mail, Post};
@@ -13,6 +14,7 @@ use super::results::ResultLog;
 use super::rules::{Answer, Beat, CAUSES_OF_SILENCE, Dispatch};
 use super::scout::Scout;
 use super::{HandlerReport, Hindrance, Report, Role};
+use crate::error::SETTINGS;
 use crate::owner::database::Census;
 use crate::owner::keeper::{Job, Reply};
 use crate::owner::outlet::{End, Outlet};
@@ -34,6 +36,7 @@ pub(super) struct RemoteWorkers {
     scout: Scout,
     role: watch::Sender<Role>,
     results: ResultLog,
+    refusals: Repeats,
     ticks: Interval,
     last_beat: Instant,
     /// The beats since the declaration was read.
@@ -63,6 +66,7 @@ impl RemoteWorkers {
             scout,
             role,
             results,
+            refusals: Repeats::default(),
             ticks: ticks(BEAT),
             last_beat,
             declaration_age: 0,
@@ -75,8 +79,14 @@ impl RemoteWorkers {
     fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
         let now = self.ownership.since.elapsed();
         match mail {
-            Mail::Request(address, worker, request) => {
+            Mail::Request { address, worker, request, has_former_subject } => {
+                request
+                    .working
+                    .iter()
+                    .filter_map(|task| task.number)
+                    .for_each(|task| self.post.size_limit.confirmed(task));
                 for (task, answer) in &request.answers {
+                    self.post.size_limit.confirmed(*task);
                     self.results.answered(*task, answer);
                     if let Answer::Failed(_, reason) = answer {
                         tracing::debug!(worker, reason, "a task has failed");
@@ -84,7 +94,7 @@ impl RemoteWorkers {
                 }
                 // A worker declares again if it hears nothing, though it may only be busy.
                 let needs_reply = self.rules.is_first_in_beat(&address);
-                let declare = needs_reply && !self.rules.knows(&request.options.handlers);
+                let declare = needs_reply && (has_former_subject || !self.rules.knows(&request.options.handlers));
                 // Commands rely on the report when they refuse to remove what a worker needs.
                 if self.rules.hear(flow, &address, request, now) {
                     self.report();
@@ -94,10 +104,15 @@ impl RemoteWorkers {
                 }
             }
             Mail::Refused(address, error) => {
-                tracing::warn!(error, "refused the request of a worker");
+                if self.refusals.should_log(SETTINGS, Instant::now().into_std()) {
+                    tracing::warn!(error, "refused the request of a worker");
+                }
                 self.post.reply(&address, false, Some(error));
             }
-            Mail::Undelivered(task) => self.rules.undelivered(task),
+            Mail::Undelivered(task) => {
+                self.post.size_limit.undelivered(task);
+                self.rules.undelivered(task);
+            }
             // After an outage, the echoes of all its seconds arrive together.
             Mail::Echo if self.last_beat.elapsed() < BEAT / 2 => {}
             Mail::Echo => self.beat(flow),
@@ -112,6 +127,10 @@ impl RemoteWorkers {
         if workers > 0 {
             tracing::warn!(workers, hint = CAUSES_OF_SILENCE, "workers have become silent; their events go to others");
         }
+        if let Some(bytes) = self.post.size_limit.beat() {
+            let hint = "if no worker has died, a server between dispatcher and workers has a lower max_payload";
+            tracing::warn!(bytes, hint, "a message with tasks has not arrived; the next ones are smaller");
+        }
         self.declaration_age += 1;
         self.is_sweep_due = true;
         self.report();
@@ -125,9 +144,16 @@ impl RemoteWorkers {
             (self.reported, self.to_report) = (report, Some(census.clone()));
         }
         if self.ownership.holds() {
-            self.role
-                .send_replace(self.broker.obstacle().map_or(Role::Owner(census), |why| Role::Blocked(why.to_string())));
+            self.role.send_replace(self.obstacle().map_or(Role::Owner(census), Role::Blocked));
         }
+    }
+
+    /// Returns why events do not get from the stream to the workers.
+    fn obstacle(&self) -> Option<String> {
+        let too_large = self.post.size_limit.too_large().map(|bytes| {
+            format!("a task of {bytes} bytes does not reach the workers; raise max_payload on the servers in between")
+        });
+        self.broker.obstacle().map(|why| why.to_string()).or(too_large)
     }
 }
 
@@ -135,6 +161,9 @@ impl Outlet for RemoteWorkers {
     async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
         if self.rules.is_worn_out(flow) {
             return Err(End::TakenOver);
+        }
+        if let Some(declared) = self.rules.unsure_type() {
+            return Err(End::UnsureType(declared.clone()));
         }
         let resumption = self.rules.next_assignment(flow).filter(|_| may_start);
         self.scout.run_after(self.rules.scout_after(flow), flow.done_to());
@@ -158,8 +187,9 @@ impl Outlet for RemoteWorkers {
         if !may_start {
             return self.rules.stop_assigning();
         }
-        let limit = self.post.max_payload;
-        let assignments = self.rules.assign(flow, self.ownership.since.elapsed(), limit);
+        let limit = self.post.max_payload();
+        let batch_bytes = self.post.size_limit.for_packing(limit);
+        let assignments = self.rules.assign(flow, self.ownership.since.elapsed(), batch_bytes);
         self.results.sent(&assignments);
         for (task, size) in self.post.send(&assignments) {
             let reason = format!("with its ticket it has {size} bytes, but the NATS server's max_payload is {limit}");
@@ -205,7 +235,8 @@ impl Outlet for RemoteWorkers {
         match reply {
             Reply::Declaration(declaration) => {
                 for pattern in self.rules.declared(flow, declaration) {
-                    let hint = "deploy workers before producers; after a restore, see Guarantees in docs/workers.md";
+                    let hint =
+                        "deploy workers before producers; waljet consumers rewind --before-declaration reaches them";
                     tracing::warn!(pattern, hint, "skipping events that are older than their type's declaration");
                 }
                 // The commands `pause` and `resume` wait for this.

@@ -48,7 +48,7 @@ use self::verdict::FailureHistory;
 pub(crate) use self::verdict::{Answer, CAUSES_OF_SILENCE};
 use self::workers::{HEARTBEAT, Workers};
 pub(crate) use self::workers::{Handler, WorkerAddress, WorkerOptions};
-use crate::owner::database::Declaration;
+use crate::owner::database::{Declaration, DeclaredType};
 use crate::owner::rules::{Arrived, Failure, Flow, Place, Read, Time};
 
 /// About a second in which messages got through the broker. Silence is counted in beats, so that neither an outage of
@@ -132,6 +132,8 @@ pub(crate) struct Dispatch<M> {
     /// The types that were reported as declared after some of their events.
     late_types: BTreeSet<String>,
     workers: Workers,
+    /// Whether a worker has asked whose types the database has. Until then, no event is passed over.
+    has_met_worker: bool,
     gates: BTreeMap<GateId, Gate>,
     /// How many calls with each label run that are no open tasks of this owner.
     inherited: HashMap<Label, usize>,
@@ -184,6 +186,7 @@ impl<M> Dispatch<M> {
             intake: Intake::new(declaration.types),
             late_types: BTreeSet::new(),
             workers: Workers::default(),
+            has_met_worker: false,
             gates: BTreeMap::new(),
             inherited: HashMap::new(),
             is_fair: false,
@@ -232,8 +235,9 @@ impl<M> Dispatch<M> {
     pub(crate) fn needs_declaration(&mut self, flow: &Flow<M>, beats_since: Beat) -> bool {
         // While events wait or run, an operator's pause and its end are noticed within a beat.
         let is_idle = self.intake.is_empty() && flow.running() + flow.ready_lanes() == 0;
-        let needs = self.intake.is_urgent(flow) || beats_since >= if is_idle { 3 } else { 1 };
-        if needs {
+        let is_urgent = self.has_met_worker && self.intake.is_urgent(flow);
+        let needs = is_urgent || beats_since >= if is_idle { 3 } else { 1 };
+        if needs && self.has_met_worker {
             self.intake.ask();
         }
         needs
@@ -252,6 +256,11 @@ impl<M> Dispatch<M> {
         late.into_iter().filter(|pattern| self.late_types.insert(pattern.clone())).collect()
     }
 
+    /// Returns a type that may or may not count for an event that was read. The consumer has to stop then.
+    pub(crate) fn unsure_type(&self) -> Option<&DeclaredType> {
+        self.intake.unsure.as_ref()
+    }
+
     /// Returns whether all types of these handlers are declared.
     pub(crate) fn knows(&self, handlers: &[Handler]) -> bool {
         let is_known = |pattern: &String| self.intake.types.iter().any(|declared| declared.pattern == *pattern);
@@ -266,6 +275,7 @@ impl<M> Dispatch<M> {
     /// Takes a worker's request. Returns whether the worker is new, is back, or stops.
     pub(crate) fn hear(&mut self, flow: &mut Flow<M>, address: &WorkerAddress, request: Request, now: Time) -> bool {
         self.now = now;
+        self.has_met_worker = self.has_met_worker || self.knows(&request.options.handlers);
         let known = self.workers.all.get(address);
         let (is_new, was_running) = (known.is_none(), known.is_some_and(workers::Worker::is_running));
         if known.is_some_and(|worker| self.beat - worker.heard > HEARTBEAT) {

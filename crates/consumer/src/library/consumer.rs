@@ -127,7 +127,7 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Makes this process one of the [workers](crate#many-processes) of `waljet dispatch`, for events of this type,
     /// such as `order.created` or `order.*`. Call it again for more types.
     ///
-    /// The dispatcher reads the stream then, so `subject`, `stream`, `replay` and `accept_gap` cannot be set.
+    /// The dispatcher reads the stream then, so `subject`, `replay` and `accept_gap` cannot be set.
     pub fn worker_for(mut self, event_type: impl Into<String>) -> Self {
         self.types.push(event_type.into());
         self
@@ -180,7 +180,8 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Names the stream. Without it, the one stream that has the subject is used.
+    /// Names the stream. Without it, the one stream that has the subject is used. A worker then gets the events of the
+    /// dispatcher's `nats.stream`, so it needs this for the events of another service.
     pub fn stream(mut self, stream: impl Into<String>) -> Self {
         self.stream = Some(stream.into());
         self
@@ -352,6 +353,7 @@ impl<P: Pool + Clone> Consumer<P> {
             name: self.name,
             types: members.iter().flat_map(|member| member.handler.types.clone()).collect(),
             only_new: self.only_new,
+            stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
         };
         let (concurrency, has_inbox, max_silence) = (self.limits.lanes, self.has_inbox, self.max_silence);

@@ -90,6 +90,8 @@ pub(crate) struct Worker {
     asked: Instant,
     /// When the last reply has come; `None` if it has asked to declare again.
     heard: Option<Instant>,
+    /// Whether the log says that no dispatcher answers.
+    is_alone: bool,
     /// The revision of the protocol in the last reply.
     revision: u32,
     /// Whether the log says that the dispatcher does not know `RetryLater`.
@@ -120,6 +122,7 @@ impl Worker {
             answers: Vec::new(),
             asked: Instant::now(),
             heard: Some(Instant::now()),
+            is_alone: false,
             revision: REVISION_WITH_LIMITS,
             has_warned_of_retry_later: false,
             fault: None,
@@ -144,6 +147,7 @@ impl Worker {
                     if declaring.is_none() && self.heard.is_none_or(|heard| heard.elapsed() >= UNANSWERED) {
                         declaring = Some(self.declarer.clone().declare().boxed());
                     }
+                    self.warn_if_alone();
                     is_due = true;
                 }
                 declared = ready(declaring.as_mut()) => {
@@ -162,6 +166,20 @@ impl Worker {
         }
         let _ = timeout(HEARTBEAT, self.client.flush()).await;
         self.fault.map_or(Ok(()), Err)
+    }
+
+    /// Logs once that no dispatcher answers, until one has answered again.
+    fn warn_if_alone(&mut self) {
+        let is_alone = self.heard.is_some_and(|heard| heard.elapsed() >= UNANSWERED);
+        if !std::mem::replace(&mut self.is_alone, is_alone) && is_alone {
+            match &self.declarer.stream {
+                Some(stream) => tracing::warn!(
+                    "no dispatcher answers for stream {stream:?}; the stream has to exist, and to be in nats.stream or \
+                     dispatch.streams of a running dispatcher"
+                ),
+                None => tracing::warn!("no dispatcher answers; is `waljet dispatch` running?"),
+            }
+        }
     }
 
     fn stop_or_dropped_handler(&self, mut stop: watch::Receiver<bool>) -> BoxFuture<'static, ()> {

@@ -2,9 +2,10 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{Instant, sleep, timeout};
+use waljet_event::Timestamp;
 use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, Refused};
 
@@ -98,13 +99,21 @@ impl Service {
             Start::At(time) => self.last_before(time).await?.unwrap_or(beginning),
         };
         let loss = match self.origin {
-            Some(origin) => origin.loss(&seen, self.last_before(origin.time).await?.is_some()),
+            Some(origin) => origin.loss(&seen, self.is_complete_since(origin.time).await?),
             None => None,
         };
         // At a position before the loss, each owner finds the gap.
         let (created, position) = loss.unwrap_or((seen.created, position));
         let (name, stream) = (self.name.clone(), self.broker.stream.clone());
         self.perform(Job::Add { name, stream, created, position }).await.map(drop)
+    }
+
+    /// Returns whether the stream shows that it has lost nothing that it stored since a time.
+    async fn is_complete_since(&self, time: i64) -> Result<bool, Fault> {
+        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = Timestamp::from_unix_micros(since_1970.as_micros() as i64).0;
+        Ok(self.last_before(time).await?.is_some()
+            || self.until_answered(|| self.broker.has_lost_only_older(time, now)).await?)
     }
 
     /// Returns the last message that was stored before a time, if the stream still has one.

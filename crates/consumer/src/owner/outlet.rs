@@ -2,6 +2,7 @@
 
 use waljet_stream::Event;
 
+use super::database::DeclaredType;
 use super::keeper::{Job, Reply};
 use super::rules::gap::Gap;
 use super::rules::{Arrived, Flow, Position, Read};
@@ -17,6 +18,8 @@ pub(crate) enum End {
         from: u64,
         to: u64,
     },
+    /// An event is older than the declaration of its type, but a restore may have lost an earlier declaration.
+    UnsureType(DeclaredType),
 }
 
 /// Starts the events of a flow, and tells it what became of them.

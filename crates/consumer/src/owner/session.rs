@@ -3,12 +3,15 @@
 //! One loop connects four things: the reader of the stream, the [`Flow`], the [`Outlet`], and the database. The
 //! database does one [`Job`] at a time. The heartbeat comes first, and the jobs of flow and outlet take turns.
 //!
+//! A message reaches the flow only when nothing before it is missing: see [`holes`].
+//!
 //! The position moves on in three steps, so that it never passes a message that the stream has lost:
 //!
 //! 1. The flow has finished everything up to a position.
 //! 2. An inspection of the stream shows that nothing is missing up to there (`verified`).
 //! 3. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
+mod holes;
 mod search;
 
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, EventKey, Message, Refused};
 
+use self::holes::{HoleCheck, Holes};
 use self::search::Search;
 use super::database::Takeover;
 use super::hints::Situation;
@@ -81,6 +85,7 @@ pub(crate) struct Session<O> {
     flow: Flow<Event>,
     outlet: O,
     reading: Reading,
+    holes: Holes,
     ownership: Arc<Ownership>,
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
     /// When the stream was created, which tells it from a later one with the same name.
@@ -130,6 +135,7 @@ impl<O: Outlet> Session<O> {
             flow,
             outlet,
             reading: Reading::new(takeover.position),
+            holes: Holes::new(),
             ownership,
             messages,
             created: takeover.created,
@@ -159,9 +165,15 @@ impl<O: Outlet> Session<O> {
             if self.stopping && self.flow.running() == 0 && self.job.is_none() && !self.has_writes() {
                 return Ok(self.finish(service).await);
             }
+            self.admit_messages(service);
+            self.holes.begin_check(&self.reading, &service.broker);
             let may_start = !self.stopping && self.ownership.holds();
             self.outlet.start(&mut self.flow, may_start);
             let can_read = self.can_read();
+            if can_read && self.holes.can_pop(&self.reading) {
+                // The events that have just started have made room.
+                continue;
+            }
             self.next_job(service);
             tokio::select! {
                 waited = self.outlet.wait(&mut self.flow, may_start) => {
@@ -169,9 +181,14 @@ impl<O: Outlet> Session<O> {
                         return Ok(end);
                     }
                 }
-                Some(message) = self.messages.recv(), if can_read => {
+                Some(message) = self.messages.recv(), if can_read && !self.holes.is_full() => {
                     if let Err(gap) = self.read_all(message, service) {
                         return Ok(End::Gap(gap));
+                    }
+                }
+                check = self.holes.answer() => {
+                    if let Err(end) = self.verify_holes(service, check) {
+                        return Ok(end);
                     }
                 }
                 reply = ready(self.job.as_mut().map(|job| &mut job.reply)) => {
@@ -218,16 +235,30 @@ impl<O: Outlet> Session<O> {
     fn read_all(&mut self, first: Result<(Position, Event), Gap>, service: &Service) -> Result<(), Gap> {
         let mut next = Some(first);
         while let Some((position, event)) = next.transpose()? {
-            self.read(position, event, service);
-            next = self.can_read().then(|| self.messages.try_recv().ok()).flatten();
+            if position.sequence > self.reading.read() {
+                self.reading.received(position.sequence);
+            }
+            if self.holes.holds_messages() || position.sequence > self.reading.checked() {
+                self.holes.push(position, event);
+            } else {
+                self.read(position, event, service);
+            }
+            next = (self.can_read() && !self.holes.is_full()).then(|| self.messages.try_recv().ok()).flatten();
         }
         Ok(())
     }
 
-    fn read(&mut self, position: Position, event: Event, service: &Service) {
-        if position.sequence > self.reading.read() {
-            self.reading.received(position.sequence);
+    /// Takes the messages that have waited for the check of a hole, as far as there is room.
+    fn admit_messages(&mut self, service: &Service) {
+        while self.holes.can_pop(&self.reading)
+            && self.can_read()
+            && let Some((position, event)) = self.holes.pop()
+        {
+            self.read(position, event, service);
         }
+    }
+
+    fn read(&mut self, position: Position, event: Event, service: &Service) {
         let EventKey { full: key, without_type: short_key } = EventKey::of(&event);
         let is_copy = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
         let ignored = is_copy || event.header(waljet_event::headers::MARKER_REASON).is_some();
@@ -341,29 +372,46 @@ impl<O: Outlet> Session<O> {
 
     /// Takes the answer to an inspection. If the stream has lost nothing, the position may follow the progress.
     fn verify(&mut self, service: &Service, progress: Progress, seen: Result<Seen, Refused>) -> Result<(), End> {
-        let seen = match seen {
-            Ok(seen) => seen,
-            Err(Refused::NotFound) => return Err(End::Gap(Gap::Recreated)),
+        let Some(seen) = self.answer_of(seen)? else { return Ok(()) };
+        same_stream(self.created, progress.finished, &seen).map_err(End::Gap)?;
+        let end = self.reading.check(progress.read, &seen).map_err(End::Gap)?;
+        self.check_removed(service, &seen)?;
+        if let Some(last) = end.filter(|_| !self.holes.holds_messages()) {
+            self.flow.skip_to(last);
+        }
+        self.verified = progress.finished;
+        Ok(())
+    }
+
+    fn verify_holes(&mut self, service: &Service, check: HoleCheck) -> Result<(), End> {
+        let Some(seen) = self.answer_of(check.seen)? else { return Ok(()) };
+        self.reading.check_holes(check.read, &seen).map_err(End::Gap)?;
+        self.check_removed(service, &seen)
+    }
+
+    /// Returns what the stream has said. If it has not answered, that is logged, and it is asked again later.
+    fn answer_of(&mut self, seen: Result<Seen, Refused>) -> Result<Option<Seen>, End> {
+        match seen {
+            Ok(seen) => Ok(Some(seen)),
+            Err(Refused::NotFound) => Err(End::Gap(Gap::Recreated)),
             Err(refused) => {
                 let fault = refused.fault("look at the stream");
                 if self.failed_inspections.should_log(fault.code, Instant::now().into_std()) {
                     tracing::warn!(code = %fault.code, error = fault.summary(), "the position does not move on");
                 }
-                return Ok(());
+                Ok(None)
             }
-        };
-        same_stream(self.created, progress.finished, &seen).map_err(End::Gap)?;
-        let end = self.reading.check(progress.read, &seen).map_err(End::Gap)?;
-        if let Some((from, to)) =
-            self.reading.take_removed().filter(|(_, to)| !service.accepts_removed(self.created, *to))
-        {
+        }
+    }
+
+    /// Fails if the last check has found removed messages, and nobody has accepted their loss.
+    fn check_removed(&mut self, service: &Service, seen: &Seen) -> Result<(), End> {
+        match self.reading.take_removed().filter(|(_, to)| !service.accepts_removed(self.created, *to)) {
             // With those that are still ahead, so that an operator has to decide only once.
-            return Err(End::Removed { from, to: seen.removed.iter().map(|(_, to)| *to).fold(to, u64::max) });
+            Some((from, to)) => {
+                Err(End::Removed { from, to: seen.removed.iter().map(|(_, to)| *to).fold(to, u64::max) })
+            }
+            None => Ok(()),
         }
-        if let Some(last) = end {
-            self.flow.skip_to(last);
-        }
-        self.verified = progress.finished;
-        Ok(())
     }
 }

@@ -44,7 +44,7 @@ impl Scene {
         let mut database = Database::new(1);
         let limits = Limits { lanes: usize::MAX, retries: Retries::default(), queued: 100, window: 200 };
         let mut flow = Flow::new(database.take_over().1, limits);
-        (database.types, database.attempts) = (vec![DeclaredType { pattern: "*".to_owned(), since: None }], attempts);
+        (database.types, database.attempts) = (vec![DeclaredType::new("*", None)], attempts);
         Self {
             rules: Dispatch::new(&mut flow, database.beginning(Time::ZERO)),
             stream: Stream::new(300),

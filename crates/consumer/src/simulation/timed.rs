@@ -126,7 +126,7 @@ impl Service {
     /// Returns one with two workers, each of which runs eight tasks at once.
     fn new(options: &WorkerOptions, provider: impl FnMut(&Call) -> (Duration, Option<Failure>) + 'static) -> Self {
         let mut database = Database::new(1);
-        database.types = vec![DeclaredType { pattern: "*".to_owned(), since: None }];
+        database.types = vec![DeclaredType::new("*", None)];
         database.attempts = 15;
         let mut service = Self {
             now: Time::ZERO,

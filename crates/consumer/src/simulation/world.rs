@@ -58,7 +58,7 @@ impl World {
 
     /// Lets workers process the events.
     pub(super) fn with_workers(mut self) -> Self {
-        let declared = |pattern: &str| DeclaredType { pattern: pattern.to_owned(), since: None };
+        let declared = |pattern: &str| DeclaredType::new(pattern, None);
         self.database.types = vec![declared("order.*"), declared("user.created")];
         self.database.max_moved_events = [3, 20, usize::MAX][self.random.usize(..3)];
         self.crew = Some(Crew::new(&mut self.random));
@@ -127,7 +127,7 @@ impl World {
             }
             529..533 if self.database.types.len() == 2 => {
                 let (pattern, since) = (KINDS[3].to_owned(), Some(self.stream.clock + 1));
-                self.database.types.push(DeclaredType { pattern, since });
+                self.database.types.push(DeclaredType::new(pattern, since));
             }
             533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
             600..604 => self.database.pauses.paused_types.push(KINDS[self.random.usize(..3)].to_owned()),

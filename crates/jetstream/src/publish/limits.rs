@@ -45,7 +45,7 @@ pub(crate) async fn now(nats: &NatsOptions, known_servers: &[String], stream: &s
         Api::new(&connection, nats, TIMEOUT).stream_info(stream).await.ok()
     };
     let read = async {
-        let (info, max_payload) = tokio::join!(info, max_payload(nats, known_servers));
+        let (info, max_payload) = tokio::join!(info, max_payload_of(nats, known_servers));
         Some(Limits::of(max_payload.ok()?, &info?))
     };
     tokio::time::timeout(TIMEOUT, Box::pin(read)).await.ok().flatten()
@@ -62,7 +62,16 @@ pub fn largest_message<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<
 
 /// Returns the largest message that a server accepts from this user. An account or a user may have its own limit, which
 /// the server reports only after the login.
-pub(crate) async fn max_payload(nats: &NatsOptions, known_servers: &[String]) -> Result<usize, Fault> {
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn max_payload(nats: &NatsOptions) -> BoxFuture<'_, Result<usize, Fault>> {
+    Box::pin(max_payload_of(nats, &[]))
+}
+
+/// The same, also with the servers that a cluster has announced.
+async fn max_payload_of(nats: &NatsOptions, known_servers: &[String]) -> Result<usize, Fault> {
     let mut link = link::open(nats, known_servers).await?;
     link.settle(nats.connect_timeout).await?;
     Ok(link.max_payload)

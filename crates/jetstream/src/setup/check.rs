@@ -25,7 +25,7 @@ pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture
         };
         let server = connection.client.server_info();
         let named = format!("{} of {}", server.server_name, nats.describe());
-        let max_payload = limits::max_payload(nats, &[]).await.unwrap_or(server.max_payload);
+        let max_payload = limits::max_payload(nats).await.unwrap_or(server.max_payload);
         checks.push(Check::good("nats server", format!("{named}, max_payload {max_payload} bytes")));
         checks.push(match version(&server.version) {
             Some(found) if found < OLDEST => {

@@ -100,7 +100,7 @@ impl Bucket {
         let mut most = self.most.lock().await;
         let most = match *most {
             Some(most) => most,
-            None => *most.insert(limits::max_payload(&self.nats, &[]).await?),
+            None => *most.insert(limits::max_payload(&self.nats).await?),
         };
         Ok(most / 2)
     }

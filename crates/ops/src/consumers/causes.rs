@@ -5,6 +5,7 @@ use waljet_event::matches_pattern;
 use waljet_fault::{shell_operand, shell_option, shell_word};
 
 use super::handlers::{Handler, HandlerState};
+use super::reading::TYPE_UNSURE;
 use super::{ConsumerState, WorkersState};
 use crate::problem::Condition::{self, Attention, Stuck};
 use crate::problem::{dead_letters, events};
@@ -59,6 +60,7 @@ pub(crate) fn of(consumer: &ConsumerState) -> Vec<Cause> {
     let mut causes = Vec::from_iter(standstill);
     if let Some(workers) = &consumer.of_workers {
         causes.extend(workers.paused_types.iter().map(|pattern| pause(&consumer.name, pattern, workers)));
+        causes.extend(workers.rival_stream.as_ref().map(|rival| unnamed_stream(consumer, rival)));
         if is_running {
             causes.extend(of_workers(&consumer.name, workers));
         }
@@ -72,7 +74,14 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
         (workers, Some(code)) => {
             let accept = format!("waljet consumers accept-gap {}", shell_operand(&consumer.name));
             let hint = if workers.is_some() { &accept } else { "start the service: its error says how to continue" };
-            return Some(Cause::problem(Stuck, "gap", format!("events may be missing in the stream [{code}]"), hint));
+            let what = match code {
+                TYPE_UNSURE => "a restore may have lost the declaration of a type",
+                _ => "events may be missing in the stream",
+            };
+            return Some(Cause::problem(Stuck, "gap", format!("{what} [{code}]"), hint));
+        }
+        (Some(WorkersState { workers: None, named_stream: Some(stream), lacks_stream, .. }), _) => {
+            return Some(unserved_stream(&consumer.name, stream, *lacks_stream));
         }
         (Some(WorkersState { workers: None, .. }), _) => {
             ("no dispatcher", "no dispatcher serves it", "waljet dispatch")
@@ -82,6 +91,32 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
         _ => return None,
     };
     Some(Cause::problem(Stuck, cause, what, hint))
+}
+
+fn unserved_stream(consumer: &str, stream: &str, is_missing: bool) -> Cause {
+    if is_missing {
+        let hint = format!(
+            "run waljet init for the service that publishes there; if the name is wrong, correct it in the workers, \
+             and run: waljet consumers move --stream STREAM {}",
+            shell_operand(consumer)
+        );
+        Cause::problem(Stuck, "no stream", format!("it names stream {stream:?}, which does not exist"), hint)
+    } else {
+        let hint = "add the stream to dispatch.streams, unless it is nats.stream, and run: waljet dispatch";
+        Cause::problem(Stuck, "no dispatcher", format!("no dispatcher serves it with its stream {stream:?}"), hint)
+    }
+}
+
+fn unnamed_stream(ConsumerState { name, stream, .. }: &ConsumerState, rival: &str) -> Cause {
+    let what = format!(
+        "its workers name no stream; it reads {stream:?} only because that dispatcher saw it first, and another one \
+         has {rival:?}"
+    );
+    let hint = format!(
+        "name the right one in its workers, and with: waljet consumers move --stream STREAM {}",
+        shell_operand(name)
+    );
+    Cause::problem(Attention, "unnamed stream", what, hint)
 }
 
 fn pause(consumer: &str, pattern: &String, workers: &WorkersState) -> Cause {

@@ -1,13 +1,13 @@
 //! Reads the rows of consumers in a database, and compares them with their streams.
 
 use serde::Serialize;
-use waljet_dispatch::Report;
+use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::{halt, now};
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, Crew, DeclarationRow};
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, Settings};
 use waljet_stream::{Broker, Requests, StreamPosition};
 
 use super::causes::{self, Cause};
@@ -15,6 +15,7 @@ use super::handlers::Handler;
 use crate::error::CONSUMER;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
+pub(super) const TYPE_UNSURE: &str = "consumer-type-unsure";
 
 /// The state of a consumer, for `waljet consumers`, the metrics and the status page. Scripts rely on the member names.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -75,6 +76,16 @@ pub struct WorkersState {
     pub fair: bool,
     /// The types and patterns that operators have paused. `*` is the whole consumer.
     pub paused_types: Vec<String>,
+    /// The stream that its workers or an operator have named.
+    pub named_stream: Option<String>,
+    /// Only this role and its members may work for it.
+    pub bound_role: Option<String>,
+    /// If no stream is named: the other one that a running dispatcher would have given it.
+    #[serde(skip)]
+    pub(crate) rival_stream: Option<String>,
+    /// Whether the named stream does not exist.
+    #[serde(skip)]
+    pub(crate) lacks_stream: bool,
     /// The pauses that the dispatcher follows.
     #[serde(skip)]
     pub(crate) confirmed_pauses: Vec<String>,
@@ -87,7 +98,8 @@ pub struct WorkersState {
 }
 
 impl From<DeclarationRow> for WorkersState {
-    fn from(DeclarationRow { types, crew, pauses, .. }: DeclarationRow) -> Self {
+    fn from(DeclarationRow { types, crew, pauses, settings, .. }: DeclarationRow) -> Self {
+        let Settings { stream, rival_stream, bound_role } = settings.unwrap_or_default();
         let report = crew.as_ref().and_then(report_of).unwrap_or_default();
         let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
         Self {
@@ -97,6 +109,10 @@ impl From<DeclarationRow> for WorkersState {
             handlers: Handler::all(&report),
             fair: report.fair,
             paused_types: pauses.map(|pauses| pauses.types).unwrap_or_default(),
+            named_stream: stream,
+            bound_role,
+            rival_stream,
+            lacks_stream: false,
             confirmed_pauses: report.paused_types,
             returning: report.returning,
             is_move_limit_reached: report.is_move_limit_reached,
@@ -138,10 +154,25 @@ impl ConsumerState {
         }
     }
 
+    /// Adds what its workers have declared. `has_dispatcher` says whether one serves any consumer of the database.
+    fn add_declaration(&mut self, declaration: DeclarationRow, has_dispatcher: bool) {
+        // A dispatcher is the owner of only a few consumers without workers. Workers whom nobody answers declare again.
+        let is_idle = has_dispatcher && declaration.crew.is_none() && !declaration.is_just_declared;
+        self.gap = declaration.gap.as_ref().filter(|id| id.starts_with(UNSURE_TYPE_GAP)).map(|_| TYPE_UNSURE);
+        let mut workers = WorkersState::from(declaration);
+        if is_idle {
+            (workers.workers, workers.confirmed_pauses) = (Some(0), workers.paused_types.clone());
+        }
+        if self.stream.is_empty() {
+            self.stream = workers.named_stream.clone().unwrap_or_default();
+        }
+        self.of_workers = Some(workers);
+    }
+
     /// Adds the lag in the stream, or the gap. The position stays before an event that is in the owner's memory.
     async fn compare(&mut self, row: &ConsumerRow, client: &Client, nats: &NatsOptions) -> Result<(), Fault> {
         let stream = &stream_of(client, nats, row).await?;
-        self.gap = gap(row, stream).await?;
+        self.gap = gap(row, stream).await?.or(self.gap);
         // An owner may have read the messages after its stored position before they were removed. It stops if not.
         let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.last;
         if may_have_holes && Box::pin(has_holes(Requests::new(client.clone(), &nats.js_prefix()), row)).await? {
@@ -193,17 +224,16 @@ impl Reader {
         let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
         self.tables = Some(tables);
         reports.extend(rows.iter().map(|row| ConsumerState::new(&self.database, row)));
+        let has_dispatcher = declarations.iter().any(|declaration| declaration.crew.is_some());
         for declaration in declarations {
-            let name = declaration.name.clone();
-            match reports.iter_mut().find(|report| report.name == name) {
-                Some(report) => report.of_workers = Some(declaration.into()),
-                None => {
-                    let (database, of_workers) = (database_name(&self.database), Some(declaration.into()));
-                    reports.push(ConsumerState { name, database, of_workers, ..ConsumerState::default() });
-                }
-            }
+            let index = reports.iter().position(|report| report.name == declaration.name).unwrap_or_else(|| {
+                let (name, database) = (declaration.name.clone(), database_name(&self.database));
+                reports.push(ConsumerState { name, database, ..ConsumerState::default() });
+                reports.len() - 1
+            });
+            reports[index].add_declaration(declaration, has_dispatcher);
         }
-        if rows.is_empty() {
+        if reports.iter().all(|report| report.stream.is_empty()) {
             return Ok(());
         }
         let client = match self.client.take() {
@@ -214,6 +244,13 @@ impl Reader {
         let mut result = Ok(());
         for (report, row) in reports.iter_mut().zip(&rows) {
             result = result.and(report.compare(row, &client, &self.nats).await);
+        }
+        // These have no position yet. This process need not be allowed to look at their streams.
+        for workers in reports.iter_mut().skip(rows.len()).filter_map(|report| report.of_workers.as_mut()) {
+            if let (Some(stream), None) = (&workers.named_stream, workers.workers) {
+                let found = StreamTimes::read(&client, &self.nats, stream).await;
+                workers.lacks_stream = found.is_err_and(|fault| fault.code == STREAM_MISSING);
+            }
         }
         self.client = result.is_ok().then_some(client);
         result

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_event::headers::commit_time;
 use waljet_event::{Timestamp, matches_pattern};
 use waljet_fault::{Fault, shell_operand, shell_option};
@@ -17,6 +18,17 @@ use crate::{Effect, Operation, Outcome, earlier};
 
 /// A dispatcher that has just started needs a moment to find a gap.
 const GAP_WAIT: Duration = Duration::from_secs(3);
+
+/// What an operator says about a gap.
+#[derive(Clone, Copy, Debug)]
+pub struct GapDecision<'a> {
+    /// The consumer.
+    pub name: &'a str,
+    /// The runs of `waljet replay` that fill the gap.
+    pub replays: &'a [String],
+    /// For a consumer that has stopped at a new type: whether its database was restored to before that type.
+    pub was_restored: bool,
+}
 
 /// The gap after which a consumer continues.
 #[derive(Debug, Serialize)]
@@ -47,13 +59,9 @@ pub struct TypeRemoval {
 
 impl Consumers {
     /// Lets a consumer continue after the gap at which its dispatcher has stopped.
-    pub fn accept_gap<'a>(
-        &'a self,
-        name: &'a str,
-        replays: &'a [String],
-        effect: Effect,
-    ) -> Operation<'a, GapAcceptance> {
+    pub fn accept_gap<'a>(&'a self, decision: GapDecision<'a>, effect: Effect) -> Operation<'a, GapAcceptance> {
         Box::pin(async move {
+            let GapDecision { name, replays, was_restored } = decision;
             let (tables, mut declaration, consumer) = self.declared(name).await?;
             let deadline = Instant::now() + GAP_WAIT;
             while declaration.gap.is_none() && Instant::now() < deadline {
@@ -66,6 +74,14 @@ impl Consumers {
                 let hint = "if the list of consumers shows a gap, start the dispatcher, and repeat the command";
                 return Err(halt(NO_GAP, what).hint(hint).into());
             };
+            if gap.starts_with(UNSURE_TYPE_GAP) {
+                return Ok(decide_about_types(&tables, decision, gap, effect).await?);
+            }
+            if was_restored {
+                let what =
+                    format!("consumer {name:?} has stopped because its stream has lost events, not at a new type");
+                return Err(halt(CONSUMER, what).hint("leave out --restored").into());
+            }
             let accepted = effect.is_confirmed();
             if accepted {
                 tables.accept_gap(name, &gap, replays).await?;
@@ -108,13 +124,43 @@ impl Consumers {
     }
 
     /// Finds a consumer of workers. It has no row until a dispatcher has served it.
-    async fn declared(&self, name: &str) -> Result<(ConsumerTables, DeclarationRow, Option<ConsumerRow>), Fault> {
+    pub(super) async fn declared(
+        &self,
+        name: &str,
+    ) -> Result<(ConsumerTables, DeclarationRow, Option<ConsumerRow>), Fault> {
         let Location { tables, consumer, declaration: Some(declaration) } = locate(&self.databases, name).await? else {
             let hint = "a service with the crate sets its subjects and accepts gaps in its code";
             return Err(halt(CONSUMER, format!("no worker has declared consumer {name:?}")).hint(hint));
         };
         Ok((tables, declaration, consumer))
     }
+}
+
+/// Lets a consumer continue that has stopped at a type which may be older than its declaration.
+async fn decide_about_types(
+    tables: &ConsumerTables,
+    GapDecision { name, replays, was_restored }: GapDecision<'_>,
+    gap: String,
+    effect: Effect,
+) -> Result<Outcome<GapAcceptance>, Fault> {
+    let accepted = effect.is_confirmed();
+    if accepted {
+        tables.decide_unsure_types(name, was_restored).await?;
+        tables.accept_gap(name, &gap, replays).await?;
+    }
+    let command = |flag| format!("waljet consumers accept-gap {flag}--yes {}", shell_operand(name));
+    let choice = (!accepted).then(|| {
+        format!(
+            "if the database was restored from a snapshot that lacked the type, let its events take effect:\n  {}\n\
+             if the type is really new, skip its earlier events:\n  {}",
+            command("--restored "),
+            command("")
+        )
+    });
+    let verb = if was_restored { "process" } else { "skip" };
+    let what = format!("consumer {name:?} would {verb} the events from before the declaration of its new types");
+    let report = GapAcceptance { name: name.to_owned(), gap, replays: replays.to_vec(), accepted };
+    Ok(Outcome::of(report).remarks(choice).and(effect.confirm(&what)))
 }
 
 /// Returns the position after which a consumer has lost events, and the `--since` of a replay that has them.

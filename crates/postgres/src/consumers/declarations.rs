@@ -11,6 +11,10 @@ const PAUSES: &str = "d.paused_types, d.resumes";
 /// An owner of an older version leaves the report of the one before it.
 const REPORT: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
 
+/// A dispatcher with another stream repeats its note every ten seconds.
+const SETTINGS: &str = "d.stream, d.bound_role,
+    CASE WHEN d.stream IS NULL AND s.rival_seen_at > now() - interval '30 s' THEN s.rival_stream END AS rival_stream";
+
 /// A consumer of workers, as its database knows it.
 #[derive(Clone, Debug)]
 pub struct DeclarationRow {
@@ -26,6 +30,19 @@ pub struct DeclarationRow {
     pub gap: Option<String>,
     /// `None` if the tables are too old for pauses.
     pub pauses: Option<Pauses>,
+    /// `None` if the tables are too old for these.
+    pub settings: Option<Settings>,
+}
+
+/// Which events a consumer gets, and who may process them.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The stream that its workers or an operator have named.
+    pub stream: Option<String>,
+    /// If they have named none: the other stream that a running dispatcher would have given it.
+    pub rival_stream: Option<String>,
+    /// Only this role and its members may work for it.
+    pub bound_role: Option<String>,
 }
 
 /// What operators want the dispatcher to do.
@@ -71,8 +88,11 @@ impl ConsumerTables {
         let has_pauses = declared.has(&["paused_types", "resumes"]);
         let pauses = if has_pauses { PAUSES } else { "NULL::text[] AS paused_types" };
         let report = if dispatched.has(&["report"]) { REPORT } else { "NULL::text" };
+        let has_settings =
+            declared.has(&["stream", "bound_role"]) && dispatched.has(&["rival_stream", "rival_seen_at"]);
+        let settings = if has_settings { SETTINGS } else { "NULL" };
         let sql = format!(
-            "SELECT d.name, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
+            "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
                 CASE WHEN {IS_OWNED} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
                 d.declared_at >= now() - $1::float8 * interval '1 s' AS is_just_declared,
                 CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
@@ -81,7 +101,7 @@ impl ConsumerTables {
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
             ORDER BY d.name"
         );
-        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], declaration).await
+        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| declaration(row, has_settings)).await
     }
 
     /// Lets a consumer continue after a gap, and get the copies of some runs of `waljet replay`.
@@ -125,7 +145,7 @@ impl ConsumerTables {
     }
 }
 
-fn declaration(row: &Row) -> Result<DeclarationRow, tokio_postgres::Error> {
+fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_postgres::Error> {
     let crew = match row.try_get::<_, Option<i32>>("workers")? {
         Some(workers) => Some(Crew {
             workers: workers.cast_unsigned(),
@@ -138,7 +158,14 @@ fn declaration(row: &Row) -> Result<DeclarationRow, tokio_postgres::Error> {
         Some(types) => Some(Pauses { types, resumes: row.try_get("resumes")? }),
         None => None,
     };
+    let settings = if has_settings {
+        let (stream, rival_stream) = (row.try_get("stream")?, row.try_get("rival_stream")?);
+        Some(Settings { stream, rival_stream, bound_role: row.try_get("bound_role")? })
+    } else {
+        None
+    };
     Ok(DeclarationRow {
+        settings,
         name: row.try_get("name")?,
         types: row.try_get("types")?,
         crew,

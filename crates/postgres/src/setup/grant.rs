@@ -148,6 +148,7 @@ pub fn consumer_grants() -> Vec<Grant> {
     all.add(Object::Function("check_start", "text"), &["EXECUTE"]);
     all.add(Object::Function("forget", "text, interval, integer"), &["EXECUTE"]);
     all.add(Object::Function("add_consumer", "text, text[], text, integer"), &["EXECUTE"]);
+    all.add(Object::Function("add_consumer", "text, text[], text, integer, text"), &["EXECUTE"]);
     all.add(Object::Function("claim", "text, boolean"), &["EXECUTE"]);
     all.0
 }

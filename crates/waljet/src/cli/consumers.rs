@@ -6,7 +6,9 @@ use clap::{Args, Subcommand};
 use waljet_config::{Config, typed_database};
 use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
-use waljet_ops::consumers::{self, ConsumerState, Handler, PauseChange, PauseRequest};
+use waljet_ops::consumers::{
+    self, ConsumerState, GapDecision, Handler, MoveRequest, PauseChange, PauseRequest, RewindRequest,
+};
 
 use super::{Global, effect, load_quietly, time, wait};
 use crate::render::{lines, list_of, print, word};
@@ -39,8 +41,35 @@ enum Command {
         /// Process the events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
         #[arg(long, value_name = "TIME", value_parser = time)]
         since: Timestamp,
+        /// Also process the events that are older than the declaration of their type, as to build a read model
+        #[arg(long)]
+        before_declaration: bool,
         #[command(flatten)]
         consumer: Named,
+    },
+    /// Let a consumer of workers read another stream; its service can keep running
+    Move {
+        /// The stream
+        #[arg(long, value_name = "STREAM")]
+        stream: String,
+        /// Begin with the events that this stream has stored since this time, not with its first one: RFC 3339, or how
+        /// long ago, such as 10m
+        #[arg(long, value_name = "TIME", value_parser = time)]
+        since: Option<Timestamp>,
+        #[command(flatten)]
+        consumer: Named,
+    },
+    /// Let only one role and its members run the workers of a consumer
+    Bind {
+        /// The name of the consumer
+        #[arg(value_name = "NAME")]
+        name: String,
+        /// The role in the consumer's database
+        #[arg(value_name = "ROLE", required_unless_present = "none")]
+        role: Option<String>,
+        /// Let every role of a worker run them again
+        #[arg(long, conflicts_with = "role")]
+        none: bool,
     },
     /// Remove a consumer with its position, its waiting events and its dead letters
     Remove(Named),
@@ -49,6 +78,9 @@ enum Command {
         /// Let the copies of this run of waljet replay take effect; can be repeated
         #[arg(long, value_name = "RUN")]
         replay: Vec<String>,
+        /// For a consumer that has stopped at a new type: its database was restored, so process the type's earlier events
+        #[arg(long)]
+        restored: bool,
         #[command(flatten)]
         consumer: Named,
     },
@@ -98,14 +130,29 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
         None => print(wait(consumers.list())?, args.json, |all| list(all)),
         Some(Command::Pause(types)) => print(wait(consumers.pause(types.request()))?, args.json, pauses),
         Some(Command::Resume(types)) => print(wait(consumers.resume(types.request()))?, args.json, pauses),
-        Some(Command::Rewind { since, consumer: Named { name, yes } }) => {
-            print(wait(consumers.rewind(name, *since, effect(*yes)))?, args.json, rewind)
+        Some(Command::Rewind { since, before_declaration, consumer: Named { name, yes } }) => {
+            let request = RewindRequest { name, since: *since, before_declaration: *before_declaration };
+            print(wait(consumers.rewind(request, effect(*yes)))?, args.json, rewind)
+        }
+        Some(Command::Move { stream, since, consumer: Named { name, yes } }) => {
+            let request = MoveRequest { name, stream, since: *since };
+            print(wait(consumers.move_to(request, effect(*yes)))?, args.json, move_to)
+        }
+        Some(Command::Bind { name, role, .. }) => {
+            print(wait(consumers.bind(name, role.as_deref()))?, args.json, |of| {
+                let role = of
+                    .role
+                    .as_ref()
+                    .map_or("every role of a worker".to_owned(), |role| format!("{role}, and its members"));
+                lines([("consumer", of.name.clone()), ("may work", role)])
+            })
         }
         Some(Command::Remove(Named { name, yes })) => {
             print(wait(consumers.remove(name, effect(*yes)))?, args.json, removal)
         }
-        Some(Command::AcceptGap { replay, consumer: Named { name, yes } }) => {
-            print(wait(consumers.accept_gap(name, replay, effect(*yes)))?, args.json, |of| {
+        Some(Command::AcceptGap { replay, restored, consumer: Named { name, yes } }) => {
+            let decision = GapDecision { name, replays: replay, was_restored: *restored };
+            print(wait(consumers.accept_gap(decision, effect(*yes)))?, args.json, |of| {
                 lines([("consumer", of.name.clone()), (if of.accepted { "accepted" } else { "gap" }, of.gap.clone())])
             })
         }
@@ -177,13 +224,27 @@ fn pauses(PauseChange { name, paused_types, .. }: &PauseChange) -> String {
     lines([("consumer", name.clone()), ("paused", paused)])
 }
 
-fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound }: &consumers::Rewind) -> String {
+fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound, .. }: &consumers::Rewind) -> String {
     let verb = if *rewound { "moved" } else { "would move" };
     lines([
         ("consumer", name.clone()),
         ("stream", stream.clone()),
         ("position", format!("{verb} from {from} to {to}")),
         ("messages", format!("{messages} to read again, including those of other subjects")),
+    ])
+}
+
+fn move_to(consumers::Move { name, from, to, left_behind, messages, moved }: &consumers::Move) -> String {
+    let verb = if *moved { "moved" } else { "would move" };
+    let stream = match from.as_ref().filter(|from| *from != to) {
+        Some(from) => format!("{verb} from {from} to {to}"),
+        None => to.clone(),
+    };
+    lines([
+        ("consumer", name.clone()),
+        ("stream", stream),
+        ("left behind", left_behind.map_or("unknown".to_owned(), |messages| format!("{messages} unread messages"))),
+        ("messages", format!("{messages} to read, including those of other subjects")),
     ])
 }
 

@@ -2,6 +2,9 @@
 //!
 //! A worker can add a type at any time. So an event is passed over only if it is not among the types that were read
 //! from the database **after** the event. Until then it is undecided, and so are the later events of its aggregate.
+//!
+//! A database that was restored lacks the types that were declared after its backup, until a worker declares them
+//! again. So the dispatcher asks about undecided events only after it has heard of a worker.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -26,11 +29,14 @@ pub(super) struct Intake<M> {
     asked: usize,
     /// Whether an event of a declared type is among them.
     delays_an_event: bool,
+    /// The type of an undecided event about which only a person can decide.
+    pub(super) unsure: Option<DeclaredType>,
 }
 
 impl<M> Intake<M> {
     pub(super) fn new(types: Vec<DeclaredType>) -> Self {
-        Self { types, undecided: Vec::new(), keys: HashSet::new(), bytes: 0, asked: 0, delays_an_event: false }
+        let (undecided, keys) = (Vec::new(), HashSet::new());
+        Self { types, undecided, keys, bytes: 0, asked: 0, delays_an_event: false, unsure: None }
     }
 
     pub(super) fn is_declared(&self, kind: &str) -> bool {
@@ -69,7 +75,13 @@ impl<M> Intake<M> {
         let (oldest, mut late) = (types.iter().map(|declared| declared.since).min(), BTreeSet::new());
         let Self { undecided, asked, .. } = std::mem::replace(self, Self::new(types));
         for (index, (arrived, committed)) in undecided.into_iter().enumerate() {
-            if index < asked && !self.is_wanted(&arrived.kind, committed) {
+            let is_unwanted = index < asked && !self.is_wanted(&arrived.kind, committed);
+            let is_unsure =
+                |declared: &&DeclaredType| declared.is_unsure && matches_pattern(&declared.pattern, &arrived.kind);
+            if let Some(declared) = self.types.iter().find(|declared| is_unwanted && is_unsure(declared)) {
+                self.unsure = Some(declared.clone());
+                self.place(flow, arrived, committed);
+            } else if is_unwanted {
                 let added = self.types.iter().filter(|declared| Some(declared.since) > oldest);
                 let matching = added.filter(|declared| matches_pattern(&declared.pattern, &arrived.kind));
                 late.extend(matching.map(|declared| declared.pattern.clone()));

@@ -24,7 +24,7 @@ impl<P> Consumer<P> {
             || self.max_silence.is_some()
             || self.team.has_others();
         let names_stream = !self.subjects.is_empty() || self.stream.is_some();
-        let reads_stream = names_stream || !self.replays.is_empty() || !self.accepted.is_empty();
+        let reads_stream = !self.subjects.is_empty() || !self.replays.is_empty() || !self.accepted.is_empty();
         let wrong = if !self.team.is_first() && self.has_common_settings() {
             "a handler from `another_handler` has only its types, `timeout` and limits, expected all other settings \
              at the first handler"
@@ -32,7 +32,7 @@ impl<P> Consumer<P> {
         } else if self.team.is_first() && (name == 0 || name > LONGEST_NAME || self.name.contains('\0')) {
             format!("the consumer's name has {name} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`")
         } else if reads_stream && !self.types.is_empty() {
-            "a worker does not read the stream, expected none of `subject`, `stream`, `replay`, `accept_gap`".to_owned()
+            "a worker does not read the stream, expected none of `subject`, `replay`, `accept_gap`".to_owned()
         } else if self.types.is_empty() && needs_worker {
             "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair` and limits, expected \
              for example `.worker_for(\"order.*\")`"
@@ -62,6 +62,6 @@ impl<P> Consumer<P> {
         let has_retries = self.attempts.is_some() || self.limits.retries.retry_for.is_some();
         let has_limits = self.limits.lanes != DEFAULT_LANES || has_retries || self.is_fair;
         let has_options = self.has_inbox || self.only_new || self.max_silence.is_some() || self.stop.is_some();
-        !self.name.is_empty() || has_limits || has_options
+        !self.name.is_empty() || self.stream.is_some() || has_limits || has_options
     }
 }

@@ -19,6 +19,7 @@ pub(crate) struct Declarer {
     pub(crate) types: Vec<String>,
     pub(crate) only_new: bool,
     pub(crate) attempts: u32,
+    pub(crate) stream: Option<String>,
 }
 
 impl Declarer {
@@ -31,7 +32,7 @@ impl Declarer {
                 Ok(subject) => return Ok(subject),
                 Err(error) => error,
             };
-            if let Some(hint) = hint_at_mistake(&error) {
+            if let Some(hint) = hint_at_mistake(&error, self.stream.is_some()) {
                 return Err(Fault::new(DATABASE, self.explain(&error)).hint(hint));
             }
             self.warn_once(&error, &mut has_warned);
@@ -41,10 +42,14 @@ impl Declarer {
 
     /// Returns the subject for requests.
     pub(super) async fn declare(self) -> Result<String, SqlError> {
-        let statement =
-            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer)";
+        // The tables of release 0.2.0 have only the function without a stream.
+        let stream = if self.stream.is_some() { ", $5" } else { "" };
+        let statement = &format!(
+            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{stream})"
+        );
         let (start, attempts) = (if self.only_new { "new" } else { "first" }, self.attempts.min(i32::MAX as u32));
-        let parameters = [self.name, json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
+        let mut parameters = vec![self.name, json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
+        parameters.extend(self.stream);
         let declared = async {
             let mut connection = self.pool.dedicated().await?;
             // Outside of a transaction, a pooler may give the steps of one statement to different sessions.
@@ -69,12 +74,16 @@ impl Declarer {
 }
 
 /// Returns what to change, if waiting would not help.
-fn hint_at_mistake(error: &SqlError) -> Option<&'static str> {
+fn hint_at_mistake(error: &SqlError, names_stream: bool) -> Option<&'static str> {
     match error.state.as_deref() {
+        Some("42883") if names_stream => Some("`stream` needs waljet 0.3.0 or later; then run: waljet init --consumer"),
+        Some("WJ004" | "WJ005" | "WJ006") => {
+            Some("correct the worker's settings, or run the command that the error names")
+        }
         Some("3D000") => Some("check the name of the database in its URL, or create the database"),
         Some("28000" | "28P01") => Some("check the role and the password in the database's URL, and pg_hba.conf"),
         Some("3F000" | "42883" | "42501") => Some("prepare the database with: waljet init --consumer --grant-to ROLE"),
-        Some("22023") => Some("check the consumer's name, its types and `attempts`"),
+        Some("22023") => Some("check the consumer's name, its types, `stream` and `attempts`"),
         // The driver itself has refused to connect, as it does if a password is missing.
         None if !error.is_temporary => Some("check the database's URL"),
         _ => None,

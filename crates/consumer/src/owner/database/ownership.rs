@@ -141,10 +141,11 @@ pub(crate) async fn add(
     position: Position,
 ) -> Result<(), SqlError> {
     let Position { sequence, stored_at } = position;
+    // While a dump is being restored, the column has no index yet. Naming it makes this fail instead of adding a twin.
     let statement = format!(
         "WITH added AS (
             INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ($1, $2, {created})
-            ON CONFLICT DO NOTHING RETURNING id)
+            ON CONFLICT (name) DO NOTHING RETURNING id)
         INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at)
         SELECT id, {sequence}, {stored_at}, now() FROM added"
     );

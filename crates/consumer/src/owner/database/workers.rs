@@ -34,6 +34,15 @@ pub(crate) struct DeclaredType {
     pub(crate) pattern: String,
     /// It counts for events that were committed from then on, in microseconds since 2000; `None` for all.
     pub(crate) since: Option<i64>,
+    /// Whether it may count from an earlier time, because the database may have been restored.
+    pub(crate) is_unsure: bool,
+}
+
+impl DeclaredType {
+    /// Returns a type that counts from a certain time.
+    pub(crate) fn new(pattern: impl Into<String>, since: Option<i64>) -> Self {
+        Self { pattern: pattern.into(), since, is_unsure: false }
+    }
 }
 
 /// The workers of a consumer, for operators.
@@ -68,18 +77,22 @@ impl Owned {
             "''"
         };
         let is_same_version = if has_limits { "true".to_owned() } else { format!("NOT {HAS_LIMITS}") };
+        // `to_jsonb` reads the columns that version 6 of the tables lacks.
         let statement = format!(
             "SELECT d.attempts, coalesce(t.pattern, ''),
-                coalesce((extract(epoch FROM t.since - '2000-01-01 00:00+00') * 1e6)::bigint::text, ''), {pauses}::text
+                CASE WHEN (to_jsonb(t) ->> 'counts_after')::bigint <= p.done_to THEN ''
+                    ELSE coalesce((extract(epoch FROM t.since - '2000-01-01 00:00+00') * 1e6)::bigint::text, '') END,
+                {pauses}::text, coalesce((to_jsonb(t) ->> 'unsure_until')::timestamptz = t.since, false)::text
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
-                LEFT JOIN waljet.consumer_type t USING (name)
+                JOIN waljet.consumer_position p ON p.consumer = c.id LEFT JOIN waljet.consumer_type t USING (name)
             WHERE c.id = {consumer} AND {is_same_version} ORDER BY t.pattern"
         );
         let rows = db.rows(&statement, &[]).await?;
         let Some(first) = rows.first() else { return Ok(None) };
         let mut types = Vec::new();
         for row in &rows {
-            types.push(DeclaredType { pattern: row.get(1)?, since: row.get(2).ok() });
+            let declared = DeclaredType::new(row.get::<String>(1)?, row.get(2).ok());
+            types.push(DeclaredType { is_unsure: row.get(4)?, ..declared });
         }
         types.retain(|declared| !declared.pattern.is_empty());
         let pauses = serde_json::from_str(&first.get::<String>(3)?).unwrap_or_default();

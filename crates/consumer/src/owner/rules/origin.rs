@@ -1,7 +1,8 @@
 //! Whether the stream has lost events between a consumer's declaration and its first dispatcher.
 //!
 //! Nobody has looked at the stream at the declaration, and a stream does not know when it stored what it has lost. So a
-//! loss is a gap unless something shows that it came before: an older message, or the checkpoint of a relay.
+//! loss is a gap unless something shows that it came before: an older message, the stream's `max_age`, or the
+//! checkpoint of a relay.
 
 use super::Position;
 use super::gap::Seen;
@@ -18,10 +19,10 @@ pub(crate) struct Origin {
 impl Origin {
     /// Returns the stream and the position after which events may be missing, if any may be.
     ///
-    /// `has_older` says whether the stream still has a message from before the declaration.
-    pub(crate) fn loss(self, seen: &Seen, has_older: bool) -> Option<(i64, Position)> {
+    /// `is_complete` says whether an older message or the stream's `max_age` shows that nothing was lost since then.
+    pub(crate) fn loss(self, seen: &Seen, is_complete: bool) -> Option<(i64, Position)> {
         // A stream that does not know the time of its last message reports one before 2000.
-        if has_older || (1..=self.time).contains(&seen.last.stored_at) {
+        if is_complete || (1..=self.time).contains(&seen.last.stored_at) {
             return None;
         }
         let mark = self.mark.filter(|(created, _)| *created == seen.created || seen.created > self.time);

@@ -1,0 +1,133 @@
+//! How large a message to a worker may be.
+//!
+//! The dispatcher's own server states its limit. But a server between dispatcher and worker, such as the hub of a leaf
+//! node, can have a lower one. It then closes the connection between the two servers, and nobody gets an error. So the
+//! dispatcher watches whether its large messages arrive, and packs fewer tasks into one message if they do not.
+
+use std::collections::BTreeMap;
+
+use super::rules::Beat;
+
+/// No server has a lower limit than this.
+const SMALL: usize = 4096;
+/// A message is lost if no worker has named its first task after this time. A worker lists its tasks every two beats.
+const LOST_AFTER: Beat = 4;
+/// After this time without a loss, the dispatcher tries larger messages again: an operator may have raised the limit.
+const FORGOTTEN_AFTER: Beat = 600;
+/// A task that does not fit into the lowered limit is reported when it was lost so often, and for so long afterwards.
+const REPORTED: (u32, Beat) = (3, 30);
+
+/// What is known about the sizes that reach the workers.
+#[derive(Debug, Default)]
+pub(super) struct SizeLimit {
+    beat: Beat,
+    /// The largest message that has arrived.
+    arrived: usize,
+    /// The larger ones that are on their way, by their first task: their size, and when they were sent.
+    unconfirmed: BTreeMap<u64, (usize, Beat)>,
+    loss: Option<Loss>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Loss {
+    /// The smallest message that was lost.
+    size: usize,
+    /// How many messages were lost although they were not packed to be so large.
+    unavoidable: u32,
+    last: Beat,
+}
+
+impl SizeLimit {
+    /// Returns up to which size tasks are packed into one message.
+    pub(super) fn for_packing(&self, max_payload: usize) -> usize {
+        self.loss.map_or(max_payload, |loss| (loss.size / 4).max(self.arrived).max(SMALL).min(max_payload))
+    }
+
+    /// Returns the size of a single task that is lost again and again.
+    pub(super) fn too_large(&self) -> Option<usize> {
+        let is_reported = |loss: &Loss| loss.unavoidable >= REPORTED.0 && self.beat - loss.last < REPORTED.1;
+        self.loss.filter(is_reported).map(|loss| loss.size)
+    }
+
+    pub(super) fn sent(&mut self, first_task: u64, size: usize) {
+        if size > self.arrived.max(SMALL) {
+            self.unconfirmed.insert(first_task, (size, self.beat));
+        }
+    }
+
+    /// A worker has listed or answered a task.
+    pub(super) fn confirmed(&mut self, task: u64) {
+        let Some((size, _)) = self.unconfirmed.remove(&task) else { return };
+        self.arrived = self.arrived.max(size);
+        // The loss had another reason then, such as a worker that died.
+        self.loss = self.loss.filter(|loss| loss.size > self.arrived);
+    }
+
+    /// The server has said that nobody listens where a task was sent, so its size was not the reason.
+    pub(super) fn undelivered(&mut self, task: u64) {
+        self.unconfirmed.remove(&task);
+    }
+
+    /// Returns the size of a message that has just been found to be lost.
+    pub(super) fn beat(&mut self) -> Option<usize> {
+        self.beat += 1;
+        let (beat, arrived) = (self.beat, self.arrived);
+        self.loss = self.loss.filter(|loss| beat - loss.last < FORGOTTEN_AFTER);
+        // The first message that is too large takes the later ones with it, so only the largest one shows something.
+        let is_overdue = |(_, sent): &(usize, Beat)| beat - sent > LOST_AFTER;
+        let largest = self.unconfirmed.values().copied().filter(is_overdue).map(|(size, _)| size).max();
+        self.unconfirmed.retain(|_, message| !is_overdue(message));
+        let size = largest.filter(|size| *size > arrived)?;
+        let was_unavoidable = size > self.for_packing(usize::MAX);
+        let before = self.loss.unwrap_or(Loss { size, unavoidable: 0, last: beat });
+        let unavoidable = before.unavoidable + u32::from(was_unavoidable);
+        self.loss = Some(Loss { size: size.min(before.size), unavoidable, last: beat });
+        Some(size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX_PAYLOAD: usize = 1 << 20;
+
+    fn lose(limit: &mut SizeLimit, size: usize) {
+        limit.sent(1, size);
+        assert_eq!((0..=LOST_AFTER).filter_map(|_| limit.beat()).collect::<Vec<_>>(), [size]);
+    }
+
+    #[test]
+    fn messages_get_smaller_until_they_arrive_and_larger_again_much_later() {
+        let mut limit = SizeLimit::default();
+        lose(&mut limit, 1_000_000);
+        assert_eq!(limit.for_packing(MAX_PAYLOAD), 250_000);
+        lose(&mut limit, 200_000);
+        limit.sent(2, 100_000);
+        limit.confirmed(2);
+        assert_eq!((limit.for_packing(MAX_PAYLOAD), limit.too_large()), (100_000, None));
+        (0..FORGOTTEN_AFTER).for_each(|_| assert_eq!(limit.beat(), None));
+        assert_eq!(limit.for_packing(MAX_PAYLOAD), MAX_PAYLOAD);
+    }
+
+    #[test]
+    fn a_single_task_that_never_arrives_is_reported_until_one_of_its_size_does() {
+        let mut limit = SizeLimit::default();
+        for _ in 0..=REPORTED.0 {
+            assert_eq!(limit.too_large(), None);
+            lose(&mut limit, 300_000);
+        }
+        assert_eq!(limit.too_large(), Some(300_000));
+        limit.sent(2, 300_000);
+        limit.confirmed(2);
+        assert_eq!((limit.for_packing(MAX_PAYLOAD), limit.too_large()), (MAX_PAYLOAD, None));
+    }
+
+    #[test]
+    fn a_message_to_a_worker_that_is_gone_shows_nothing() {
+        let mut limit = SizeLimit::default();
+        limit.sent(1, 300_000);
+        limit.undelivered(1);
+        assert!((0..=LOST_AFTER).all(|_| limit.beat().is_none()));
+    }
+}

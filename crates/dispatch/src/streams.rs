@@ -1,0 +1,55 @@
+//! Which stream a consumer reads, and whether this dispatcher serves it. These rules read nothing.
+
+use waljet_consumer::error::SETTINGS;
+use waljet_fault::{Fault, shell_operand, shell_option};
+
+use crate::Options;
+use crate::database::Listed;
+use crate::error::STREAM_NOT_SERVED;
+
+/// What this dispatcher does with a consumer.
+#[derive(Debug)]
+pub(crate) enum Service {
+    /// It reads the stream for the consumer.
+    Reads(Source),
+    /// Another dispatcher may serve the stream. If none does, the fault applies.
+    Leaves(Fault),
+    /// It cannot serve the consumer, and a person has to decide.
+    Refuses(Fault),
+}
+
+/// A stream, and the subjects that are read in it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Source {
+    pub(crate) stream: String,
+    pub(crate) subjects: Vec<String>,
+}
+
+impl Listed {
+    pub(crate) fn service(&self, options: &Options) -> Service {
+        let name = &self.declared.name;
+        let stream = self.read_stream.as_ref().or(self.named_stream.as_ref()).unwrap_or(&options.stream);
+        let move_to =
+            |stream| format!("waljet consumers move {} {}", shell_option("--stream", stream), shell_operand(name));
+        if let Some(named) = self.named_stream.as_ref().filter(|named| *named != stream) {
+            let what = format!("consumer {name:?} reads stream {stream:?}, but its workers name {named:?}");
+            Service::Refuses(Fault::new(SETTINGS, what).hint(move_to(named)))
+        } else if *stream == options.stream {
+            Service::Reads(Source { stream: stream.clone(), subjects: options.subjects.clone() })
+        } else if options.streams.contains(stream) {
+            Service::Reads(Source { stream: stream.clone(), subjects: vec![">".to_owned()] })
+        } else if self.named_stream.is_some() {
+            let what = format!("consumer {name:?} names stream {stream:?}, and no dispatcher serves that stream");
+            Service::Leaves(Fault::new(STREAM_NOT_SERVED, what).hint("add the stream to dispatch.streams"))
+        } else {
+            let own = &options.stream;
+            let what = format!(
+                "consumer {name:?} names no stream; it reads {stream:?}, because a dispatcher with that nats.stream \
+                 saw it first, but this one has {own:?}"
+            );
+            let hint =
+                format!("name the right one in its workers, and with: {}; or: {}", move_to(stream), move_to(own));
+            Service::Refuses(Fault::new(SETTINGS, what).hint(hint))
+        }
+    }
+}

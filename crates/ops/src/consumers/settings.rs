@@ -1,0 +1,126 @@
+//! Moves a consumer of workers to another stream, and binds it to a role.
+
+use serde::Serialize;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_jetstream::StreamTimes;
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_job::halt;
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
+
+use super::Consumers;
+use crate::error::CONSUMER;
+use crate::{Effect, Operation, Outcome};
+
+/// Where a consumer is moved.
+#[derive(Clone, Copy, Debug)]
+pub struct MoveRequest<'a> {
+    /// The consumer.
+    pub name: &'a str,
+    /// Its new stream.
+    pub stream: &'a str,
+    /// It begins with the messages that were stored since this time; `None` for the first one.
+    pub since: Option<Timestamp>,
+}
+
+/// How the stream of a consumer changes.
+#[derive(Debug, Serialize)]
+pub struct Move {
+    /// The consumer.
+    pub name: String,
+    /// The stream in which it has had a position, if any.
+    pub from: Option<String>,
+    /// Its new stream.
+    pub to: String,
+    /// The messages that it has not read in the old stream, including those of other subjects. `None` if that stream
+    /// cannot be read.
+    pub left_behind: Option<u64>,
+    /// The messages that it reads in the new stream, likewise.
+    pub messages: u64,
+    /// `false` in a dry run.
+    pub moved: bool,
+}
+
+/// Who may work for a consumer.
+#[derive(Debug, Serialize)]
+pub struct Binding {
+    /// The consumer.
+    pub name: String,
+    /// The role whose members may; `None` for every role of a worker.
+    pub role: Option<String>,
+}
+
+impl Consumers {
+    /// Lets a consumer read another stream. If it reads that one already, this only records the stream's name.
+    pub fn move_to<'a>(&'a self, request: MoveRequest<'a>, effect: Effect) -> Operation<'a, Move> {
+        Box::pin(async move {
+            let MoveRequest { name, stream, since } = request;
+            let (tables, consumer) = self.with_settings(name).await?;
+            let client = waljet_jetstream::connect(&self.nats).await?;
+            let times = StreamTimes::read(&client, &self.nats, stream).await.map_err(|fault| {
+                if fault.code == STREAM_MISSING { fault.hint("name a stream of the server in nats.url") } else { fault }
+            })?;
+            let (moved, from) = (effect.is_confirmed(), consumer.as_ref().map(|row| row.stream.clone()));
+            let report = |left_behind, after: u64| {
+                let messages = times.last.saturating_sub(after);
+                Move { name: name.to_owned(), from: from.clone(), to: stream.to_owned(), left_behind, messages, moved }
+            };
+            let Some(consumer) = consumer.as_ref().filter(|row| row.stream != stream) else {
+                if since.is_some() {
+                    let what =
+                        format!("consumer {name:?} has no position in another stream, so --since has no meaning");
+                    return Err(halt(CONSUMER, what)
+                        .hint("leave it out; waljet consumers rewind moves a position")
+                        .into());
+                }
+                if moved {
+                    tables.name_stream(name, stream).await?;
+                }
+                let after = consumer.map_or(times.first - 1, |row| row.position);
+                let what = format!("consumer {name:?} would name stream {stream:?}");
+                return Ok(Outcome::of(report(Some(0), after)).and(effect.confirm(&what)));
+            };
+            let old = StreamTimes::read(&client, &self.nats, &consumer.stream).await;
+            let left_behind = old.ok().map(|old| old.last.saturating_sub(consumer.position));
+            let sequence = match since {
+                Some(time) => times.last_before(time).await?,
+                None => times.first - 1,
+            };
+            if moved {
+                let (created, stored_at) = (times.created.unwrap_or(Timestamp(0)), times.stored_at(sequence).await?);
+                tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at }).await?;
+            }
+            let twice = "if the new stream has events that the consumer has processed in the old one, they take effect \
+                again; --since TIME begins after them. Its waiting events and dead letters stay";
+            let what = format!("consumer {name:?} would leave stream {:?}, and read {stream:?}", consumer.stream);
+            Ok(Outcome::of(report(left_behind, sequence)).remark(twice).and(effect.confirm(&what)))
+        })
+    }
+
+    /// Lets only a role and its members declare a consumer and claim its events. `None` removes that limit.
+    pub fn bind<'a>(&'a self, name: &'a str, role: Option<&'a str>) -> Operation<'a, Binding> {
+        Box::pin(async move {
+            let (tables, _) = self.with_settings(name).await?;
+            if let Some(role) = role
+                && !tables.has_role(role).await?
+            {
+                let what = format!("the database of consumer {name:?} has no role {role:?}");
+                return Err(halt(CONSUMER, what)
+                    .hint("name the role of its workers, or one of which they are members")
+                    .into());
+            }
+            tables.bind(name, role).await?;
+            Ok(Outcome::of(Binding { name: name.to_owned(), role: role.map(str::to_owned) }))
+        })
+    }
+
+    /// Finds a consumer of workers whose tables have the columns for a stream and a role.
+    async fn with_settings(&self, name: &str) -> Result<(ConsumerTables, Option<ConsumerRow>), Fault> {
+        let (tables, DeclarationRow { settings: Some(_), .. }, consumer) = self.declared(name).await? else {
+            let what = format!("the tables of consumer {name:?} are too old for this command");
+            let hint = "as the owner of schema waljet: waljet init --consumer, with --database URL if you name it here";
+            return Err(halt(CONSUMER, what).hint(hint));
+        };
+        Ok((tables, consumer))
+    }
+}
