@@ -72,6 +72,20 @@ struct State {
     deleted: Option<Vec<u64>>,
 }
 
+impl Info {
+    fn has_lost_only_older(&self, since: i64, now: i64) -> bool {
+        let Self { created, config, state } = self;
+        let expired_before = now - config.max_age / 1000;
+        // A stream that has removed such a message to make room is still full of younger ones.
+        let has_room = |used: u64, limit: i64| limit <= 0 || used < limit.cast_unsigned() / 2;
+        config.max_age > 0
+            && (micros(created)..since).contains(&expired_before)
+            && has_room(state.messages, config.max_msgs)
+            && has_room(state.bytes, config.max_bytes)
+            && config.max_msgs_per_subject <= 0
+    }
+}
+
 impl State {
     fn average_size(&self) -> u64 {
         (self.bytes / self.messages.max(1)).max(1)
@@ -199,15 +213,7 @@ impl Broker {
     /// Returns whether the age of its messages explains what the stream has lost, and no limit can have removed a message
     /// that was stored since a time. Both times are in microseconds since 2000.
     pub async fn has_lost_only_older(&self, since: i64, now: i64) -> Result<bool, Refused> {
-        let Info { created, config, state } = self.info().await?;
-        let expired_before = now - config.max_age / 1000;
-        // A stream that has removed such a message to make room is still full of younger ones.
-        let has_room = |used: u64, limit: i64| limit <= 0 || used < limit.cast_unsigned() / 2;
-        Ok(config.max_age > 0
-            && (micros(&created)..since).contains(&expired_before)
-            && has_room(state.messages, config.max_msgs)
-            && has_room(state.bytes, config.max_bytes)
-            && config.max_msgs_per_subject <= 0)
+        self.info().await.map(|info| info.has_lost_only_older(since, now))
     }
 
     /// Returns what the stream looks like, and whether it still has the message at this position.
@@ -285,5 +291,32 @@ impl Broker {
             }
         }
         Ok(low)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    const SECOND: i64 = 1_000_000;
+
+    #[test]
+    fn a_loss_is_older_than_a_time_if_only_the_age_of_messages_can_explain_it() {
+        let is_older = |config: serde_json::Value, since: i64, now: i64| {
+            let created = "2000-01-01T00:00:00Z";
+            let state = json!({ "messages": 10, "bytes": 1000, "first_seq": 5, "last_seq": 14, "last_ts": created });
+            let info: Info =
+                serde_json::from_value(json!({ "created": created, "config": config, "state": state })).unwrap();
+            info.has_lost_only_older(since * SECOND, now * SECOND)
+        };
+        let a_minute = 60_000 * SECOND;
+        assert!(is_older(json!({ "max_age": a_minute, "max_msgs": -1, "max_bytes": 9000 }), 100, 110));
+        assert!(!is_older(json!({ "max_age": a_minute }), 100, 170), "a later message may have expired");
+        assert!(!is_older(json!({ "max_age": a_minute }), 10, 20), "nothing can have expired, so somebody has purged");
+        assert!(!is_older(json!({}), 100, 110));
+        for limit in ["max_msgs", "max_bytes", "max_msgs_per_subject"] {
+            assert!(!is_older(json!({ "max_age": a_minute, limit: 10 }), 100, 110), "{limit}");
+        }
     }
 }

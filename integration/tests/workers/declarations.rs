@@ -1,15 +1,15 @@
 //! A type counts from its declaration, whatever happens to stream and database afterwards.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{LIMIT, broker, keep_database, newest, sql_on, stored, take_database_back};
-use waljet_testbed::{STREAM, wait_for};
+use waljet_integration::{LIMIT, broker, newest, sql_on, stored};
+use waljet_testbed::STREAM;
 
 use super::puppet::Puppet;
 use super::shop::Shop;
 
 /// Commits an event of the only aggregate, and waits until the stream has so many.
-async fn publish(shop: &Shop, event_type: &str, in_stream: u64) -> Result<()> {
+pub(super) async fn publish(shop: &Shop, event_type: &str, in_stream: u64) -> Result<()> {
     shop.publish(event_type, "generate_series(1, 1)", 1).await?;
     stored(&shop.rig, in_stream).await
 }
@@ -18,11 +18,11 @@ async fn purge(shop: &Shop) -> Result<()> {
     Ok(_ = broker(&shop.rig).await?.get_stream(STREAM).await?.purge().await?)
 }
 
-async fn declare(shop: &Shop, name: &str, event_type: &str, start: &str) -> Result<()> {
+pub(super) async fn declare(shop: &Shop, name: &str, event_type: &str, start: &str) -> Result<()> {
     sql_on(&shop.rig, &format!("SELECT waljet.add_consumer('{name}', '{{order.{event_type}}}', '{start}')")).await
 }
 
-async fn worker(shop: &Shop, name: &str, event_type: &str) -> Result<Puppet> {
+pub(super) async fn worker(shop: &Shop, name: &str, event_type: &str) -> Result<Puppet> {
     Puppet::new(shop, name, json!({ "types": [format!("order.{event_type}")] })).await
 }
 
@@ -76,45 +76,43 @@ async fn what_the_stream_loses_between_declaration_and_first_dispatcher_is_a_gap
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_to_before_a_declaration_skips_no_event_in_silence() -> Result<()> {
-    let mut shop = Shop::open(newest().await?).await?;
-    declare(&shop, "billing", "created", "first").await?;
+async fn a_rewind_says_which_types_it_does_not_reach_and_reaches_them_with_a_flag() -> Result<()> {
+    let shop = Shop::open(newest().await?).await?;
     publish(&shop, "paid", 1).await?;
-    shop.until("(SELECT done_to = 1 FROM waljet.consumer_position)").await?;
-    sql_on(&shop.rig, "CREATE TABLE backup AS SELECT now() AS made_at").await?;
-    let backup = keep_database(&shop.rig).await?;
-    let declare_all = async |shop: &Shop| {
-        declare(shop, "billing", "paid", "first").await?;
-        declare(shop, "audit", "paid", "new").await
-    };
-    let both_get_the_event = async |shop: &Shop| {
-        for name in ["billing", "audit"] {
-            assert_eq!(worker(shop, name, "paid").await?.work().await?.numbers, [2], "{name}");
-        }
-        anyhow::Ok(())
-    };
-    declare_all(&shop).await?;
+    declare(&shop, "audit", "paid", "new").await?;
+    let mut audit = worker(&shop, "audit", "paid").await?;
     publish(&shop, "paid", 2).await?;
-    both_get_the_event(&shop).await?;
+    assert_eq!(audit.work().await?.numbers, [2]);
 
-    // A dispatcher that keeps running knows what the database has lost, before any worker says it again.
-    take_database_back(&shop.rig, &backup).await?;
-    shop.until("(SELECT count(*) = 2 FROM waljet.consumer_type)").await?;
-    declare_all(&shop).await?;
-    both_get_the_event(&shop).await?;
+    let rewind = ["consumers", "rewind", "audit", "--since", "1h", "--yes"];
+    let said = audit.asking(shop.run(&rewind)).await?;
+    ensure!(said.contains("events of order.paid from before") && said.contains("--before-declaration"), "{said}");
+    assert_eq!(audit.work().await?.numbers, [2]);
+    let said = audit.asking(shop.run(&[&rewind[..], &["--before-declaration"]].concat())).await?;
+    ensure!(!said.contains("do not come"), "{said}");
+    assert_eq!((audit.work().await?.numbers, audit.work().await?.numbers), (vec![1], vec![2]));
+    Ok(())
+}
 
-    // Otherwise it is as docs/workers.md says.
-    shop.dispatcher.kill()?;
-    take_database_back(&shop.rig, &backup).await?;
-    declare_all(&shop).await?;
-    sql_on(&shop.rig, "UPDATE waljet.consumer_type SET since = (TABLE backup) WHERE since > (TABLE backup)").await?;
+#[tokio::test(flavor = "multi_thread")]
+async fn no_event_after_a_deleted_message_starts_until_the_gap_is_accepted() -> Result<()> {
+    let mut shop = Shop::open(newest().await?).await?;
+    let mut billing = worker(&shop, "billing", "*").await?;
+    publish(&shop, "created", 1).await?;
+    billing.work().await?;
+    billing.asking(shop.until("(SELECT done_to = 1 FROM waljet.consumer_position)")).await?;
+    shop.dispatcher.terminate(LIMIT)?;
+    publish(&shop, "paid", 2).await?;
+    publish(&shop, "shipped", 3).await?;
+    broker(&shop.rig).await?.get_stream(STREAM).await?.delete_message(2).await?;
     shop.dispatcher.start_again()?;
-    both_get_the_event(&shop).await?;
 
-    // And if that is forgotten, the log tells.
-    shop.dispatcher.kill()?;
-    take_database_back(&shop.rig, &backup).await?;
-    declare_all(&shop).await?;
-    shop.dispatcher.start_again()?;
-    wait_for("the warning", LIMIT, async || shop.dispatcher.log().contains("older than their type's declaration")).await
+    billing.asking(shop.until_status("billing", |found| found["problem"]["code"] == "consumer-events-expired")).await?;
+    // The dispatcher tries again soon, and must not give the event out then, either.
+    billing.asking(shop.until("(SELECT epoch >= 3 FROM waljet.consumer)")).await?;
+    ensure!(!billing.has_tasks());
+    shop.until("(SELECT gap IS NOT NULL FROM waljet.consumer_dispatch)").await?;
+    shop.run(&["consumers", "accept-gap", "billing", "--yes"]).await?;
+    assert_eq!(billing.work().await?.numbers, [3]);
+    Ok(())
 }

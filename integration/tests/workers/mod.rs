@@ -7,13 +7,16 @@ mod declarations;
 mod guard;
 mod hints;
 mod limits;
+mod neighbours;
 mod of_the_crate;
 mod one_role;
 mod operators;
 mod protocol;
 mod providers;
 mod puppet;
+mod restores;
 mod shop;
+mod streams;
 mod tenants;
 
 pub(crate) use self::commands::metrics_without_workers;

@@ -16,6 +16,8 @@ use super::shop::{EFFECT, Shop, url};
 
 pub(super) struct Puppet {
     nats: async_nats::Client,
+    /// The statement that declares its consumer.
+    declaration: String,
     subject: String,
     inbox: String,
     replies: Subscriber,
@@ -35,13 +37,40 @@ pub(super) struct Task {
 impl Puppet {
     /// Declares a consumer with the types of a handler.
     pub(super) async fn new(shop: &Shop, consumer: &str, handler: Value) -> Result<Self> {
-        let (nats, database) =
-            (async_nats::connect(shop.rig.nats.url()).await?, connect(&url(&shop.rig, "billing")).await?);
+        Self::at(&shop.rig.nats.url(), shop, consumer, None, handler).await
+    }
+
+    pub(super) async fn of_stream(shop: &Shop, consumer: &str, stream: &str, handler: Value) -> Result<Self> {
+        Self::at(&shop.rig.nats.url(), shop, consumer, Some(stream), handler).await
+    }
+
+    /// The same at the NATS server with this URL.
+    pub(super) async fn at(
+        nats: &str,
+        shop: &Shop,
+        consumer: &str,
+        stream: Option<&str>,
+        handler: Value,
+    ) -> Result<Self> {
+        Self::on(async_nats::connect(nats).await?, shop, consumer, stream, handler).await
+    }
+
+    /// The same on this connection.
+    pub(super) async fn on(
+        nats: async_nats::Client,
+        shop: &Shop,
+        consumer: &str,
+        stream: Option<&str>,
+        handler: Value,
+    ) -> Result<Self> {
+        let database = connect(&url(&shop.rig, "billing")).await?;
         let types: Vec<String> = serde_json::from_value(handler["types"].clone())?;
-        let subject = database.query_one("SELECT waljet.add_consumer($1, $2)", &[&consumer, &types]).await?.get(0);
+        let stream = stream.map(|stream| format!(", 'first', 15, '{stream}'")).unwrap_or_default();
+        let declaration = format!("SELECT waljet.add_consumer('{consumer}', '{{{}}}'{stream})", types.join(","));
+        let subject = database.query_one(&declaration, &[]).await?.get(0);
         let inbox = nats.new_inbox();
         let (replies, queue, working) = (nats.subscribe(inbox.clone()).await?, VecDeque::new(), Vec::new());
-        Ok(Self { nats, subject, inbox, replies, database, concurrency: 1, handler, queue, working })
+        Ok(Self { nats, declaration, subject, inbox, replies, database, concurrency: 1, handler, queue, working })
     }
 
     pub(super) async fn request(&self, answers: &[Value]) -> Result<()> {
@@ -68,7 +97,8 @@ impl Puppet {
             for event in task["events"].as_array().context("events")? {
                 let payload;
                 (payload, payloads) = payloads.split_at(event["size"].as_u64().context("a size")? as usize);
-                numbers.push(payload.parse()?);
+                // A large payload is a list that begins with the number.
+                numbers.push(payload.trim_start_matches('[').split(',').next().unwrap_or_default().parse()?);
             }
             self.working.push(task["id"].clone());
             self.queue.push_back(Task { json: task.clone(), numbers });
@@ -86,6 +116,10 @@ impl Puppet {
         timeout(LIMIT, next).await.context("no task came")?
     }
 
+    pub(super) fn has_tasks(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     /// Sends requests while something else is awaited.
     pub(super) async fn asking<T>(&mut self, until: impl Future<Output = Result<T>>) -> Result<T> {
         let ask = async {
@@ -96,6 +130,20 @@ impl Puppet {
         tokio::select! {
             ended = until => ended,
             failed = ask => failed,
+        }
+    }
+
+    /// Declares again and again while something else is awaited, as a worker does whom no dispatcher answers.
+    pub(super) async fn declaring<T>(&self, until: impl Future<Output = Result<T>>) -> Result<T> {
+        let declare = async {
+            loop {
+                self.database.execute(&self.declaration, &[]).await?;
+                tokio::time::sleep(Duration::from_secs(2)).await;
+            }
+        };
+        tokio::select! {
+            ended = until => ended,
+            failed = declare => failed,
         }
     }
 

@@ -94,9 +94,14 @@ pub(super) fn url(rig: &Rig, role: &str) -> String {
 }
 
 pub(super) fn dispatcher(rig: &Rig, listen: &str) -> Result<Program> {
+    dispatcher_with(rig, listen, &[])
+}
+
+/// Starts a dispatcher with further variables. All dispatchers share one log.
+pub(super) fn dispatcher_with(rig: &Rig, listen: &str, more: &[(&str, &str)]) -> Result<Program> {
     let env = [("WALJET_DISPATCH__DATABASES", &*url(rig, "dispatcher")), ("WALJET_DISPATCH__LISTEN", listen)];
     Program::start(ProgramOptions {
-        env: env.iter().map(|(name, value)| (name.into(), value.into())).collect(),
+        env: env.iter().chain(more).map(|(name, value)| (name.into(), value.into())).collect(),
         log: rig.log_path().with_file_name("dispatch.log"),
         ..rig.program_options(&["dispatch"])
     })

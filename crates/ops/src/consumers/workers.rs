@@ -71,7 +71,8 @@ impl Consumers {
             }
             let Some(gap) = declaration.gap else {
                 let what = format!("no dispatcher has stopped at a gap of consumer {name:?}");
-                let hint = "if the list of consumers shows a gap, start the dispatcher, and repeat the command";
+                let hint =
+                    "if the list of consumers shows a gap, start the dispatcher and a worker, and repeat the command";
                 return Err(halt(NO_GAP, what).hint(hint).into());
             };
             if gap.starts_with(UNSURE_TYPE_GAP) {
