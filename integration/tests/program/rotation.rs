@@ -109,12 +109,15 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
     rig.compare().await?.check()
 }
 
-/// Writes credentials of a new user every second, each good for some seconds.
+/// How long the credentials of [`rotate`] are good for.
+const LIFETIME: Duration = Duration::from_secs(4);
+
+/// Writes credentials of a new user every second.
 fn rotate(operator: Operator, path: &Path) -> JoinHandle<()> {
     let path = path.to_owned();
     tokio::spawn(async move {
         let new = path.with_extension("new");
-        while operator.credentials(&new, Duration::from_secs(4)).is_ok() && std::fs::rename(&new, &path).is_ok() {
+        while operator.credentials(&new, LIFETIME).is_ok() && std::fs::rename(&new, &path).is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     })
@@ -129,6 +132,8 @@ async fn credentials_that_live_for_seconds_cost_no_event() -> Result<()> {
     rig.set("checkpoint.store", "nats")?;
     operator.credentials(&path, LIMIT)?;
     rig.init().await?;
+    // Otherwise the relay may read the credentials of `init`, which outlast the test.
+    operator.credentials(&path, LIFETIME)?;
     let rotation = rotate(operator, &path);
     rig.start_relay()?;
     rig.ready().await?;
