@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import psycopg
+import pytest
 from rig.programs import CLIENTS
 
 import waljet
@@ -86,6 +87,7 @@ def test_the_page_for_django(empty_url: str, tmp_path: Path) -> None:
     assert "Ran 1 test" in project.run("django test shop --settings=settings")
 
 
+@pytest.mark.long
 def test_the_page_for_sqlalchemy(empty_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, empty_url)
     project.run("alembic init migrations")
