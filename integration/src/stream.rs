@@ -29,27 +29,27 @@ pub async fn messages(rig: &Rig) -> Result<Vec<async_nats::Message>> {
 /// Reads all messages of a stream of any name, in its order.
 pub async fn messages_in(rig: &Rig, stream: &str) -> Result<Vec<async_nats::Message>> {
     let mut stream = broker(rig).await?.get_stream(stream).await?;
-    let last = stream.info().await?.state.last_sequence;
-    let config = pull::Config { ack_policy: AckPolicy::None, ..pull::Config::default() };
+    let info = stream.info().await?;
+    let (last, limits) = (info.state.last_sequence, &info.config.consumer_limits);
+    // By default, the server removes a consumer after 5 s without a request. A busy machine can take longer for a batch.
+    let inactive_threshold = limits.as_ref().map_or(Duration::from_secs(120), |limits| limits.inactive_threshold);
+    let config = pull::Config { ack_policy: AckPolicy::None, inactive_threshold, ..pull::Config::default() };
     let consumer = stream.create_consumer(config).await?;
-    let mut all = Vec::new();
-    if last == 0 {
-        return Ok(all);
-    }
-    loop {
+    let (mut all, mut read) = (Vec::new(), 0);
+    while read < last {
         let mut batch = consumer.fetch().max_messages(1_000).expires(Duration::from_secs(30)).messages().await?;
-        let mut any = false;
-        while let Some(message) = batch.next().await {
+        let before = read;
+        while read < last
+            && let Some(message) = batch.next().await
+        {
             let message = message.map_err(|error| anyhow::anyhow!(error))?;
-            let sequence = message.info().map_err(|error| anyhow::anyhow!(error))?.stream_sequence;
-            any = true;
+            read = message.info().map_err(|error| anyhow::anyhow!(error))?.stream_sequence;
             all.push(message.message);
-            if sequence >= last {
-                return Ok(all);
-            }
         }
-        anyhow::ensure!(any, "the stream ends at {last}, but the consumer gives no more");
+        anyhow::ensure!(read > before, "the stream ends at {last}, but the consumer gives no more");
     }
+    stream.delete_consumer(&consumer.cached_info().name).await?;
+    Ok(all)
 }
 
 /// Changes the stream's configuration.

@@ -60,7 +60,11 @@ async fn are_judged_rightly(mut rig: Rig) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_that_nothing_keeps_unique_are_refused_and_no_others() -> Result<()> {
-    are_judged_rightly(newest().await?).await?;
+    are_judged_rightly(newest().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ids_that_nothing_keeps_unique_are_refused_on_the_oldest_servers() -> Result<()> {
     are_judged_rightly(oldest().await?).await
 }
 
