@@ -35,9 +35,9 @@ async fn a_timer_reaches_a_worker_and_a_target_with_the_roles_of_one_init() -> R
     rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;
     rig.ready().await?;
 
-    let (arrived, mut webhooks) = mpsc::unbounded_channel();
+    let (arrived, mut webhooks) = mpsc::channel(1);
     let receiver = Receiver::start(move |request| {
-        _ = arrived.send(request.header("webhook-id").to_owned());
+        _ = arrived.try_send(request.header("webhook-id").to_owned());
         Reply::Status(200)
     })?;
     let shop = connect(&url(&rig, "shop")).await?;
