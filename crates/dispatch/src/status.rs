@@ -24,6 +24,9 @@ pub struct Status {
     pub problems: Vec<Problem>,
     /// The declared consumers of all databases.
     pub consumers: Vec<ConsumerStatus>,
+    /// For each database, whether its declarations can be read.
+    #[serde(skip)]
+    pub databases: BTreeMap<String, bool>,
 }
 
 /// A fault that lasts.
@@ -110,7 +113,8 @@ impl Monitor {
         let consumers: Vec<_> = databases.flat_map(|(consumers, _)| consumers.clone()).collect();
         let is_stopped = |consumer: &ConsumerStatus| consumer.state == ConsumerState::Stopped;
         let ready = !observations.databases.is_empty() && problems.is_empty() && !consumers.iter().any(is_stopped);
-        Status { ready, problems, consumers }
+        let databases = observations.databases.iter().map(|(name, (_, problem))| (name.clone(), problem.is_none()));
+        Status { ready, problems, consumers, databases: databases.collect() }
     }
 
     /// Returns whether the dispatcher's thread runs its tasks.
@@ -131,7 +135,8 @@ impl Monitor {
         self.lock().nats = Some(Ok(client));
     }
 
-    pub(crate) fn not_connected(&self, fault: &Fault) {
+    /// Shows why there is no connection to NATS yet.
+    pub fn not_connected(&self, fault: &Fault) {
         let problem = Problem::from(fault);
         if !matches!(self.lock().nats.replace(Err(problem.clone())), Some(Err(known)) if known == problem) {
             tracing::warn!(code = problem.code, error = problem.message, hint = problem.hint, "waiting for NATS");
