@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 use subtle::ConstantTimeEq;
-use waljet_config::secret::Secret;
+use waljet_config::Token;
 use waljet_fault::Fault;
 use waljet_job::halt;
 
@@ -106,7 +106,7 @@ pub(super) fn same_site(headers: &HeaderMap) -> Result<(), Refused> {
 }
 
 /// The request has the token. It takes as long to refuse a token that is nearly right as any other.
-pub(super) fn has_token(headers: &HeaderMap, token: &Secret, key: &str) -> Result<(), Refused> {
+pub(super) fn has_token(headers: &HeaderMap, token: &Token, key: &str) -> Result<(), Refused> {
     let refused = |what: &str| Refused { status: StatusCode::UNAUTHORIZED, fault: halt(ADMIN_TOKEN, what) };
     let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes());
     let given =
@@ -115,6 +115,12 @@ pub(super) fn has_token(headers: &HeaderMap, token: &Secret, key: &str) -> Resul
         let hint = format!("send the header \"Authorization: Bearer\" with {key}");
         return Err(refused("the request has no token").hint(&hint));
     };
+    let token = token.current().map_err(|fault| {
+        // The caller has proved nothing yet, so only the log has the path.
+        tracing::warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "no {key} is valid");
+        let fault = halt(ADMIN_TOKEN, format!("the file of {key} has no token that can be used"));
+        Refused { status: StatusCode::FORBIDDEN, fault: fault.hint("the log of the process says why") }
+    })?;
     if bool::from(token.expose().as_bytes().ct_eq(given)) {
         Ok(())
     } else {
@@ -184,7 +190,7 @@ mod tests {
 
     #[test]
     fn only_the_whole_token_in_its_header_will_do() {
-        let token = Secret::new("0123456789abcdef");
+        let token = Token::Fixed(waljet_config::secret::Secret::new("0123456789abcdef"));
         let status = |lines: &[(&'static str, &'static str)]| {
             has_token(&headers(lines), &token, "admin.token").err().map(|refused| refused.status)
         };

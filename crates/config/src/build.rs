@@ -10,6 +10,7 @@ use waljet_pipeline::{
     constant,
 };
 use waljet_postgres::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
+use waljet_relay::spans::parse_headers;
 use waljet_relay::{
     CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
     TracingOptions,
@@ -136,7 +137,7 @@ pub(super) fn build(values: &Effective) -> Config {
         consumer_databases: libpq::databases(values, "consumers.databases"),
         deliver,
         admin_listen: values.text_if("admin.listen").filter(|listen| listen != "off"),
-        admin_token: values.hidden("admin.token"),
+        admin_token: values.token("admin.token"),
         log: Log { format: values.text("log.format"), level: values.text("log.level") },
     }
 }
@@ -288,7 +289,8 @@ fn build_tracing(values: &Effective) -> Option<TracingOptions> {
     resource.extend(values.text_if("tracing.service_name").map(|name| (SERVICE_NAME.to_owned(), name)));
     Some(TracingOptions {
         endpoint: otlp::endpoint(&values.text("tracing.endpoint"))?,
-        headers: values.exposed("tracing.headers").and_then(|text| otlp::headers(&text)).unwrap_or_default(),
+        headers: values.exposed("tracing.headers").and_then(|text| parse_headers(&text)).unwrap_or_default(),
+        headers_file: values.renewable_file("tracing.headers"),
         resource,
         sample_ratio: values.share("tracing.sample_ratio"),
         timeout: values.duration("tracing.timeout"),

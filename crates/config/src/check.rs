@@ -13,14 +13,12 @@ use waljet_postgres::TableName;
 use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, TABLES};
+use super::token;
 use super::value::{Value, table_text};
 use crate::secret::{Printable, has_split_url, port_of, printable_urls};
 
 /// Ways to log in to NATS, of which one can be used.
 const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
-
-/// The minimum length of the admin token: longer than the passwords that people invent.
-const MIN_TOKEN_LENGTH: usize = 16;
 
 /// Adds all faults in combinations of keys. A key with an invalid value counts as set.
 pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
@@ -313,10 +311,8 @@ fn order(values: &Effective, short: &str, long: &str) -> Option<Fault> {
 
 /// The token cannot be guessed, and fits into a header.
 fn token(values: &Effective, path: &str) -> Option<Fault> {
-    let token = values.exposed(path)?;
-    let fits = token.len() >= MIN_TOKEN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic());
-    let what = format!("expected at least {MIN_TOKEN_LENGTH} visible ASCII characters, without spaces");
-    (!fits).then(|| values.wrong(path, &what).hint("create a token with: openssl rand -hex 16"))
+    let expected = token::check(&values.exposed(path)?).err()?;
+    Some(values.wrong(path, &expected).hint(token::CREATE))
 }
 
 /// Each database of consumers has a valid URL.
@@ -325,7 +321,7 @@ fn databases(values: &Effective, path: &'static str) -> Option<Fault> {
     // Not shown: what follows a comma may be the rest of a password.
     if !urls.iter().all(|url| url.starts_with("postgres://") || url.starts_with("postgresql://")) {
         let fault = values.wrong(path, "expected URLs that begin with postgres://");
-        return Some(fault.hint("if a URL contains a comma, write the list as an array"));
+        return Some(fault.hint("in the name of a database, write a comma as %2C"));
     }
     let fault = urls.iter().find_map(|url| libpq::typed(url).err())?;
     Some(values.wrong(path, &fault.summary()))

@@ -11,10 +11,10 @@ use waljet_fault::Fault;
 use waljet_job::halt;
 
 use super::resolve::Effective;
+use super::token::Token;
 use super::value::{Value, network};
 use super::values::Listen;
 use crate::error::CONFIG_MISSING;
-use crate::secret::Secret;
 
 const TARGETS: &str = "targets";
 
@@ -26,7 +26,7 @@ pub struct Deliver {
     /// `None` if it is off.
     pub listen: Option<Listen>,
     /// `deliver.token`; without it, the routes of targets are off.
-    pub token: Option<Secret>,
+    pub token: Option<Token>,
     /// The files that keys of targets were read from.
     pub secret_files: Vec<PathBuf>,
 }
@@ -95,7 +95,7 @@ pub(super) fn build(values: &Effective) -> Deliver {
     let of_targets =
         values.entries.iter().filter(|entry| entry.path.starts_with(TARGETS) || entry.path == "deliver.proxy");
     let secret_files = of_targets.filter_map(|entry| values.file(&entry.path)).collect();
-    Deliver { options, listen: values.listen("deliver.listen"), token: values.hidden("deliver.token"), secret_files }
+    Deliver { options, listen: values.listen("deliver.listen"), token: values.token("deliver.token"), secret_files }
 }
 
 fn target(values: &Effective, number: usize) -> ConfiguredTarget {

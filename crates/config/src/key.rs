@@ -68,6 +68,8 @@ pub enum Kind {
     Numbers(&'static [(u32, u32)]),
     /// URLs that may hold a password.
     Urls,
+    /// URLs of PostgreSQL, each of which may have several hosts.
+    Databases,
     /// One URL or connection string that may hold a password.
     Url,
     /// The path of a file.
@@ -116,7 +118,7 @@ impl Kind {
                 let ranges: Vec<_> = allowed.iter().map(|(min, max)| format!("{min} to {max}")).collect();
                 format!("a list of whole numbers: {}", ranges.join(", "))
             }
-            Self::Urls => "a URL or a list of URLs".to_owned(),
+            Self::Urls | Self::Databases => "a URL or a list of URLs".to_owned(),
             Self::Url => "a URL".to_owned(),
             Self::Path => "the path of a file".to_owned(),
             Self::Listen => "an address such as \"127.0.0.1:9464\", or \"off\"".to_owned(),
@@ -147,7 +149,7 @@ impl Key {
 
     /// Returns whether the key also exists with the ending `_file`, to read its value from a file.
     pub fn has_file_twin(&self) -> bool {
-        matches!(self.kind, Kind::Secret | Kind::Headers | Kind::Url | Kind::Urls)
+        matches!(self.kind, Kind::Secret | Kind::Headers | Kind::Url | Kind::Urls | Kind::Databases)
     }
 }
 

@@ -98,7 +98,8 @@ pub const KEYS: &[Key] = &[
         Kind::Choice(&["halt", "catch-up"]),
         "halt",
         "What the relay does if events may be missing in the stream. `halt`: it ends with exit code 4. `catch-up`: it \
-         publishes them from the outbox table and continues, as `waljet run --catch-up` does.",
+         publishes them from the outbox table and continues, as `waljet run --catch-up` does. That also holds for \
+         [the parts of `--with`](recovery.md#dispatcher-and-deliverer).",
     ),
     key(
         "poll.interval",
@@ -521,16 +522,17 @@ pub const KEYS: &[Key] = &[
     ),
     unset(
         "consumers.databases",
-        Kind::Urls,
+        Kind::Databases,
         "Other databases with workers or the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their \
          consumers in its metrics and on the status page. If its role there may, it also deletes their discarded \
          events after `dead_letter.keep`.",
     ),
     unset(
         "dispatch.databases",
-        Kind::Urls,
+        Kind::Databases,
         "The databases whose workers the dispatcher serves, as `postgres://` URLs without a pooler. `postgres.url` if \
-         it is not set.",
+         it is not set. A URL can have several hosts, also in a variable or a file: \
+         `postgres://u@db1,db2/shop,postgres://u@db3/shipping`.",
     ),
     unset("dispatch.subjects", Kind::List, "The subjects that the dispatcher reads. All of waljet's if it is not set."),
     key(

@@ -25,6 +25,7 @@ mod resolve;
 pub mod secret;
 mod show;
 pub mod spelling;
+mod token;
 mod typed;
 mod value;
 mod values;
@@ -47,11 +48,11 @@ pub use reference::reference;
 pub use resolve::Effective;
 use resolve::File;
 pub use show::{show, show_json};
+pub use token::Token;
 use value::Raw;
 pub use values::Listen;
 
 use crate::error::CONFIG_FILE;
-use crate::secret::Secret;
 
 /// The file that is read where no other is named.
 pub const DEFAULT_FILE: &str = "waljet.toml";
@@ -81,7 +82,7 @@ pub struct Config {
     /// `admin.listen`; `None` if it is off.
     pub admin_listen: Option<String>,
     /// `admin.token`; without it, the admin endpoint allows no actions.
-    pub admin_token: Option<Secret>,
+    pub admin_token: Option<Token>,
     /// `[log]`.
     pub log: Log,
 }

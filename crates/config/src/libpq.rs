@@ -111,7 +111,8 @@ pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
     }
     let mut options = ConnectOptions::new(&conninfo).map_err(|fault| discreet(effective, fault))?;
     options.password_file = effective.file("postgres.password");
-    options.conninfo_file = effective.file("postgres.url").filter(|_| !effective.is_set("postgres.password"));
+    let has_fixed_password = effective.is_set("postgres.password") && options.password_file.is_none();
+    options.conninfo_file = effective.renewable_file("postgres.url").filter(|_| !has_fixed_password);
     options.connect_timeout = effective.duration_if("postgres.connect_timeout").unwrap_or(options.connect_timeout);
     Ok(options)
 }
@@ -134,9 +135,15 @@ pub fn typed(text: &str) -> Result<ConnectOptions, Fault> {
     with_variables(text, &|variable| std::env::var(variable).ok())
 }
 
-/// Reads a list of URLs that was checked.
+/// Reads a list of URLs that was checked. If it is from a file, each login is read again at each connection.
 pub(super) fn databases(effective: &Effective, path: &str) -> Vec<ConnectOptions> {
-    effective.urls(path).iter().flat_map(|url| typed(url)).collect()
+    let file = effective.renewable_file(path);
+    let read = |url: &String| {
+        let mut options = typed(url).ok()?;
+        options.list_file = file.clone().zip(Conninfo::parse(url).ok().as_ref().map(Conninfo::place));
+        Some(options)
+    };
+    effective.urls(path).iter().filter_map(read).collect()
 }
 
 fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<ConnectOptions, Fault> {

@@ -133,7 +133,7 @@ impl<'a> Variables<'a> {
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
     use super::*;
-    use crate::otlp::{endpoint, headers};
+    use crate::otlp::endpoint;
 
     /// Returns what the variables set, and what is ignored.
     fn taken(variables: &[(&str, &str)]) -> (Vec<String>, Vec<&'static str>) {
@@ -219,11 +219,11 @@ mod tests {
 
     #[test]
     fn headers_are_read_and_never_printed() {
-        let all = headers("Authorization=Basic%20hunter2==, x-scope=a").unwrap();
+        let all = waljet_relay::spans::parse_headers("Authorization=Basic%20hunter2==, x-scope=a").unwrap();
         assert_eq!(all.get("authorization").unwrap().to_str().unwrap(), "Basic hunter2==");
         assert!(!format!("{all:?}").contains("hunter2"));
         for text in ["a", "=b", "a b=c", "a=%0Ab"] {
-            assert!(headers(text).is_none(), "{text}");
+            assert!(waljet_relay::spans::parse_headers(text).is_none(), "{text}");
         }
     }
 }

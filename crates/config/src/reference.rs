@@ -15,7 +15,7 @@ is the one that `--config` names, or `waljet.toml` if it exists. Every key is al
 `WALJET_OUTBOX__COLUMNS__ID`. `waljet config show` prints the values in use and where each one comes from, without secrets.
 
 - *or file*: the key can also end in `_file`, such as `nats.password_file`. Then it names a file that contains the value, which you can
-  [replace while the relay runs](access.md#rotation). A line break at its end is ignored.
+  [replace while waljet runs](access.md#rotation). A line break at its end is ignored.
 - A default such as `PGHOST` is a variable of libpq. It is used if neither the key nor `postgres.url` has the value. waljet ignores libpq's
   other variables.
 - A key such as `postgres.password_file` has priority over `postgres.url`, unless the URL comes from an earlier source, such as the

@@ -8,10 +8,11 @@ use http::HeaderName;
 use serde_json::json;
 use waljet_deliver::{HeaderSource, IpNet, Rate, check_header};
 use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_duration};
-use waljet_postgres::TableName;
+use waljet_postgres::{TableName, split_urls};
+use waljet_relay::spans::parse_headers;
 
 use super::key::Kind;
-use super::otlp::{endpoint, headers, pair};
+use super::otlp::{endpoint, pair};
 use crate::secret::{HIDDEN, Printable, Secret, printable_urls};
 
 /// A value as it is written.
@@ -39,7 +40,7 @@ impl Raw {
     /// Returns how the value is shown in a message about `kind`.
     pub fn shown(&self, kind: Kind) -> String {
         let quoted = |text: &str| match kind {
-            Kind::Urls => format!("{:?}", printable_urls(&split(text)).join(",")),
+            Kind::Urls | Kind::Databases => format!("{:?}", printable_urls(&split(text)).join(",")),
             Kind::Url | Kind::Endpoint => format!("{:?}", Printable::new(text).shown),
             _ => format!("{:?}", plain(text)),
         };
@@ -162,6 +163,10 @@ impl Value {
                 list_if(&|item| item.parse().is_ok_and(is_allowed))
             }
             Kind::Urls => raw.items().map(Self::Urls),
+            Kind::Databases if raw.text().is_some() => {
+                Some(split_urls(text()?)).filter(|urls| !urls.is_empty()).map(Self::Urls)
+            }
+            Kind::Databases => raw.items().map(Self::Urls),
             Kind::Url => text().map(|text| Self::Urls(vec![text.trim().to_owned()])),
             Kind::Listen => text_if(&|text| text == "off" || is_address(text)),
             Kind::Endpoint => text_if(&|text| text == "off" || endpoint(text).is_some()),
@@ -175,7 +180,9 @@ impl Value {
                 (0.0..=1.0).contains(&share).then_some(Self::Share((share * 1e6).round() as u32))
             }
             Kind::Pairs => list_if(&|item| pair(item).is_some()),
-            Kind::Headers => text().filter(|text| headers(text).is_some()).map(|text| Self::Secret(Secret::new(text))),
+            Kind::Headers => {
+                text().filter(|text| parse_headers(text).is_some()).map(|text| Self::Secret(Secret::new(text)))
+            }
             Kind::HeaderTable => header_table(raw).map(Self::Headers),
             Kind::Networks if raw.is_blank() || matches!(raw, Raw::List(items) if items.is_empty()) => {
                 Some(Self::List(Vec::new()))
@@ -242,7 +249,7 @@ pub(super) fn table_text(table: &TableName) -> String {
 fn header_table(raw: &Raw) -> Option<Vec<(HeaderName, HeaderSource)>> {
     let all = match raw {
         Raw::Headers(all) => all.clone(),
-        _ => headers(raw.text()?)?
+        _ => parse_headers(raw.text()?)?
             .iter()
             .map(|(name, value)| (name.to_string(), HeaderSource::Value(value.clone())))
             .collect(),

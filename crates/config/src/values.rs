@@ -8,6 +8,7 @@ use waljet_pipeline::FromColumn;
 
 use super::origin::ValueOrigin;
 use super::resolve::Effective;
+use super::token::Token;
 use super::value::Value;
 
 /// The address of the deliverer's or the dispatcher's admin endpoint.
@@ -67,6 +68,15 @@ impl Effective {
     /// The file that a secret comes from, which is read again at each connection.
     pub(super) fn file(&self, path: &str) -> Option<PathBuf> {
         self.entry(path)?.secret_file.as_ref().map(PathBuf::from)
+    }
+
+    /// The same, unless it is a pipe: that has its content only once.
+    pub(super) fn renewable_file(&self, path: &str) -> Option<PathBuf> {
+        self.file(path).filter(|file| file.is_file())
+    }
+
+    pub(super) fn token(&self, path: &str) -> Option<Token> {
+        self.renewable_file(path).map(Token::InFile).or_else(|| self.hidden(path).map(Token::Fixed))
     }
 
     pub(super) fn header(&self, path: &str) -> FromColumn {

@@ -19,5 +19,6 @@ pub(crate) mod reopening;
 pub(crate) mod server_error;
 pub(crate) mod settings;
 mod tls;
+pub(crate) mod url_list;
 pub(crate) mod wal_functions;
 pub(crate) mod wire;

@@ -31,6 +31,7 @@ pub use connect::identify::{identify, timeline_start};
 pub use connect::options::{ConnectOptions, SslMode};
 pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;
+pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, OldPartitions, PartitionChanges};

@@ -195,6 +195,8 @@ pub struct TracingOptions {
     pub endpoint: Uri,
     /// Sent with them; the values are marked as sensitive.
     pub headers: HeaderMap,
+    /// The file that they are from. It is read again for each request.
+    pub headers_file: Option<PathBuf>,
     /// The resource attributes that describe the relay.
     pub resource: BTreeMap<String, String>,
     /// The share of events without a context that are traced.

@@ -8,6 +8,7 @@
 mod collector;
 mod context;
 mod export;
+mod headers;
 mod record;
 mod request;
 
@@ -24,6 +25,7 @@ use waljet_pipeline::{Delivery, Observer};
 use self::collector::Collector;
 use self::context::TraceContext;
 use self::export::Exporter;
+pub use self::headers::parse_headers;
 use self::record::{Queued, Record, Requests};
 pub use self::request::Request;
 use crate::assemble::Relay;

@@ -9,6 +9,7 @@
 
 mod ciphers;
 mod explain;
+mod lasting;
 mod public_key;
 mod text;
 mod verify;

@@ -174,10 +174,11 @@ fn address(server: &str) -> Result<ServerAddr, Fault> {
 fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, FailureExplainer), Fault> {
     // Report unreadable credentials now; they are read again for each connection.
     Credentials::read(options, servers)?.answer(b"")?;
-    let of_client = (options.clone(), servers.to_vec());
+    let of_client = options.clone();
     let connect = ConnectOptions::with_auth_callback(move |nonce| {
-        let (options, servers) = &of_client;
-        let proof = Credentials::read(options, servers).and_then(|credentials| credentials.answer(&nonce));
+        // The addresses are read again, too: they may be in a file, and contain the login.
+        let credentials = addresses(&of_client, &[]).and_then(|servers| Credentials::read(&of_client, &servers));
+        let proof = credentials.and_then(|credentials| credentials.answer(&nonce));
         ready(proof.map_err(|fault| AuthError::new(fault.summary())))
     });
     let Prepared { config, explainer } = tls_session(options)?;
@@ -217,7 +218,7 @@ pub(crate) fn tls_session(options: &NatsOptions) -> Result<Prepared, Fault> {
     let servers = addresses(options, &[])?;
     let hosts: Vec<&str> =
         servers.iter().map(ServerAddr::host).filter(|host| host.parse::<IpAddr>().is_err()).collect();
-    session.prepare_for(&hosts)
+    session.prepare_lasting(&hosts)
 }
 
 /// Converts an error of a connection attempt.

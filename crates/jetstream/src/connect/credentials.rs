@@ -121,4 +121,29 @@ mod tests {
         assert!(decorated(text) == Some(expected));
         assert!(decorated("eyJ0\nSUAA").is_none() && decorated("").is_none());
     }
+
+    #[test]
+    fn each_secret_in_a_file_is_read_again_for_each_login() {
+        let path = std::env::temp_dir().join(format!("waljet-secret-{}", std::process::id()));
+        let secret = || crate::options::Secret::in_file(&path);
+        let options = [
+            Auth::Token(secret()),
+            Auth::UserPassword { user: "u".to_owned(), password: secret() },
+            Auth::NKey(secret()),
+            Auth::Jwt { jwt: secret(), seed: secret() },
+        ]
+        .map(|auth| NatsOptions { auth, ..NatsOptions::default() });
+        for text in ["first", "second"] {
+            std::fs::write(&path, format!("{text}\n")).unwrap();
+            let text = || text.to_owned();
+            let expected = [
+                Credentials::Token(text()),
+                Credentials::UserPassword("u".to_owned(), text()),
+                Credentials::NKey(text()),
+                Credentials::Jwt { jwt: text(), seed: text() },
+            ];
+            assert!(options.each_ref().map(|options| Credentials::read(options, &[]).unwrap()) == expected);
+        }
+        std::fs::remove_file(path).unwrap();
+    }
 }

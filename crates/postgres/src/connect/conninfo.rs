@@ -49,6 +49,13 @@ impl Conninfo {
         }
     }
 
+    /// Returns the options that say where the database is, without the login.
+    #[must_use]
+    pub fn place(&self) -> Self {
+        let is_place = |(name, _): &(String, String)| ["host", "hostaddr", "port", "dbname"].contains(&name.as_str());
+        Self(self.0.clone().into_iter().filter(is_place).collect())
+    }
+
     /// Returns all options.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))

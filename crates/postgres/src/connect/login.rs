@@ -9,6 +9,7 @@ use waljet_fault::Fault;
 use crate::connect::conninfo::Conninfo;
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::server_error::{at_login, from_client};
+use crate::connect::url_list::split_urls;
 use crate::error::{AUTHENTICATION, AUTHENTICATION_METHOD, METHODS, invalid, unbound};
 
 /// The default socket folders of PostgreSQL and of distributions. A password file calls them `localhost`.
@@ -33,15 +34,20 @@ impl Login {
     /// Finds role and password for one address.
     pub(crate) fn at(endpoint: &Endpoint, options: &ConnectOptions) -> Result<Self, Fault> {
         let mut login = Self { user: options.user().to_owned(), password: None, ignored_file: None };
-        if let Some(path) = &options.password_file {
-            login.password = Some(line(path)?.into_bytes());
-        } else if let Some(path) = &options.conninfo_file {
+        let mut password = options.password.clone();
+        if let Some(path) = &options.conninfo_file {
             let conninfo = Conninfo::parse(&line(path)?)?;
             login.user = conninfo.get("user").map_or(login.user, str::to_owned);
-            login.password = conninfo.get("password").map(|password| password.as_bytes().to_vec());
-        } else {
-            login.password = options.password.as_ref().map(|password| password.as_bytes().to_vec());
+            password = conninfo.get("password").map(str::to_owned);
+        } else if let Some(listed) = options.list_file.as_ref().and_then(|(path, place)| listed(path, place)) {
+            login.user = listed.get("user").map_or(login.user, str::to_owned);
+            // The password of the start may be from a variable.
+            password = listed.get("password").map(str::to_owned).or(password);
         }
+        if let Some(path) = &options.password_file {
+            password = Some(line(path)?);
+        }
+        login.password = password.map(String::into_bytes);
         if login.password.is_none()
             && let Some(path) = options.passfile.clone().or_else(|| Some(std::env::home_dir()?.join(".pgpass")))
         {
@@ -144,6 +150,13 @@ fn is_open_to_others(path: &Path) -> bool {
 #[cfg(not(unix))]
 fn is_open_to_others(_path: &Path) -> bool {
     false
+}
+
+/// Finds a database in a list. If it is not there any more, the login of the start stays: the list of databases changes
+/// only with a restart.
+fn listed(path: &Path, place: &Conninfo) -> Option<Conninfo> {
+    let urls = split_urls(&waljet_tls::read_text(path).ok()?);
+    urls.iter().filter_map(|url| Conninfo::parse(url).ok()).find(|listed| listed.place() == *place)
 }
 
 /// Reads a secret. A line break at the end is not part of it, since editors and `echo` add one.

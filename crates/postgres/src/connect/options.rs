@@ -47,6 +47,9 @@ pub struct ConnectOptions {
     pub password_file: Option<PathBuf>,
     /// A file with a connection string. Its user and password are read again for each connection.
     pub conninfo_file: Option<PathBuf>,
+    /// A file with the URLs of several databases, and the [place](Conninfo::place) by which this one is found there.
+    /// Its user and password are read again for each connection.
+    pub list_file: Option<(PathBuf, Conninfo)>,
     /// libpq's password file; `None` for `~/.pgpass`.
     pub passfile: Option<PathBuf>,
     /// How long one address may take to answer.
@@ -173,6 +176,7 @@ impl ConnectOptions {
             target: if several { TargetSessionAttrs::ReadWrite } else { TargetSessionAttrs::Any },
             password_file: None,
             conninfo_file: None,
+            list_file: None,
             passfile: None,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             tcp_user_timeout: DEFAULT_TCP_USER_TIMEOUT,

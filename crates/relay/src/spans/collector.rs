@@ -2,6 +2,7 @@
 //!
 //! (OTLP specification 1.x, "OTLP/HTTP Response": which answers are to be tried again, partial success, `Retry-After`.)
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use prost::Message;
 use waljet_fault::Fault;
 use waljet_tls::{Names, Session, Verify};
 
+use super::headers;
 use crate::TracingOptions;
 use crate::error::TRACE_EXPORT;
 
@@ -37,7 +39,9 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(super) struct Collector {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     endpoint: Uri,
+    /// Those of the start. They are used while their file cannot be read.
     headers: HeaderMap,
+    headers_file: Option<PathBuf>,
     timeout: Duration,
 }
 
@@ -62,15 +66,13 @@ impl Collector {
         // Where nothing is encrypted, no file is read.
         let authorities = options.ca_file.as_deref().filter(|_| options.endpoint.scheme_str() == Some("https"));
         let session = Session { verify: Verify::Name, authorities, identity: None, names: &NAMES };
-        let config = session.prepare()?.config;
+        let config = session.prepare_lasting(&[])?.config;
         let connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().build();
-        let mut headers = options.headers.clone();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
-        headers.insert(header::USER_AGENT, HeaderValue::from_static(concat!("waljet/", env!("CARGO_PKG_VERSION"))));
         Ok(Self {
             client: Client::builder(TokioExecutor::new()).build(connector),
             endpoint: options.endpoint.clone(),
-            headers,
+            headers: options.headers.clone(),
+            headers_file: options.headers_file.clone(),
             timeout: options.timeout,
         })
     }
@@ -84,7 +86,7 @@ impl Collector {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.endpoint.clone();
-        *request.headers_mut() = self.headers.clone();
+        *request.headers_mut() = self.current_headers();
         let answered = tokio::time::timeout(self.timeout, async {
             let (head, body) = self.client.request(request).await?.into_parts();
             let body = Limited::new(body, MAX_ANSWER).collect().await?.to_bytes();
@@ -99,6 +101,13 @@ impl Collector {
                 Err(Refusal { fault: fault.hint(hint).into(), again: Some(Duration::ZERO), rejected: None })
             }
         }
+    }
+
+    fn current_headers(&self) -> HeaderMap {
+        let mut all = self.headers_file.as_deref().and_then(headers::read).unwrap_or_else(|| self.headers.clone());
+        all.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
+        all.insert(header::USER_AGENT, HeaderValue::from_static(concat!("waljet/", env!("CARGO_PKG_VERSION"))));
+        all
     }
 
     /// Checks that all spans were accepted. A body that cannot be decoded counts as success.

@@ -1,0 +1,24 @@
+//! The headers of the requests to a collector, as people write them.
+
+use std::path::Path;
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
+
+/// Reads headers as `name=value`, separated by commas; values may be percent-encoded.
+pub fn parse_headers(text: &str) -> Option<HeaderMap> {
+    let header = |item: &str| {
+        let (name, value) = item.split_once('=')?;
+        let value = percent_decode_str(value.trim()).decode_utf8().ok()?;
+        let mut value = HeaderValue::from_str(&value).ok()?;
+        // So that no form of printing shows it.
+        value.set_sensitive(true);
+        Some((HeaderName::from_bytes(name.trim().as_bytes()).ok()?, value))
+    };
+    text.split(',').filter(|item| !item.trim().is_empty()).map(header).collect()
+}
+
+/// Reads the headers that a file has now, if it has any.
+pub(super) fn read(path: &Path) -> Option<HeaderMap> {
+    parse_headers(&waljet_tls::read_text(path).ok()?).filter(|headers| !headers.is_empty())
+}
