@@ -3,12 +3,14 @@
 pub(crate) mod causes;
 pub(crate) mod cleanup;
 mod handlers;
+pub(crate) mod location;
 pub(crate) mod monitor;
 mod pause;
 pub(crate) mod problems;
 pub(crate) mod reading;
 mod workers;
 
+use futures_util::future::join_all;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
@@ -20,10 +22,11 @@ use waljet_postgres::consumers::Backlog;
 
 pub use self::causes::Cause;
 pub use self::handlers::{Handler, HandlerState};
+use self::location::{Location, find, locate};
 pub use self::pause::{PauseChange, PauseRequest};
 use self::problems::of_consumer;
 pub use self::reading::{ConsumerState, WorkersState};
-use self::reading::{Location, Reader, database_name, find, gap, locate, stream_of};
+use self::reading::{Reader, database_name, gap, stream_of};
 pub use self::workers::{GapAcceptance, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::{Effect, Operation, Outcome};
@@ -93,8 +96,9 @@ impl Consumers {
     pub fn list(&self) -> Operation<'_, Vec<ConsumerState>> {
         Box::pin(async move {
             let (mut all, mut remarks, mut faults) = (Vec::new(), Vec::new(), Vec::new());
-            for database in &self.databases {
-                let (found, fault) = Reader::new(database, &self.nats).read().await;
+            let read = |database| async move { Reader::new(database, &self.nats).read().await };
+            for (database, (found, fault)) in self.databases.iter().zip(join_all(self.databases.iter().map(read)).await)
+            {
                 if found.is_empty() && fault.is_none() {
                     let database = plain_text(&database_name(database));
                     remarks.push(format!(

@@ -25,7 +25,7 @@ pub use self::filter::Filter;
 pub(crate) use self::show::redacted;
 pub use self::show::{Details, ShowRequest};
 use self::store::Store;
-use crate::consumers::{Consumers, reading};
+use crate::consumers::{Consumers, location};
 use crate::{Caller, Operation, Outcome};
 
 /// Whose dead letters are meant.
@@ -87,7 +87,7 @@ impl<'a> DeadLetters<'a> {
             let store = match owner {
                 Owner::Relay => Store::Relay(RelayDeadLetters::new(&config.relay)),
                 Owner::Consumer(consumers, name) => {
-                    let (tables, consumer) = reading::find(&consumers.databases, name).await?;
+                    let (tables, consumer) = location::find(&consumers.databases, name).await?;
                     Store::Consumer(tables.keeping(config.relay.dead_letters.keep), consumer)
                 }
                 Owner::Target(name) => {

@@ -2,7 +2,11 @@
 
 mod effects;
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use serde::Serialize;
+use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
@@ -18,12 +22,16 @@ use waljet_relay::{RelayOptions, checkpoint};
 use self::effects::StoredMessage;
 pub use self::effects::{Step, StepState};
 use crate::consumers::Consumers;
+use crate::consumers::reading::database_name;
 use crate::dead_letters::is_open;
 use crate::overview::durable_consumers;
 use crate::running_relay;
 use crate::timers::{self, Timer};
 use crate::webhooks::source;
 use crate::{Operation, Outcome, earlier};
+
+/// How long a database of consumers may take. The page waits a little longer for the whole trace.
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The way of one event.
 #[derive(Debug, Serialize)]
@@ -214,10 +222,13 @@ impl Trace {
             other => return other.err().iter().map(Fault::summary).collect(),
         };
         let mut unread = Vec::new();
-        for database in &Consumers::new(config, None).databases {
-            match effects::at_consumers(config, database, &message).await {
-                Ok(steps) => self.consumers.extend(steps),
-                Err(fault) => unread.push(fault.summary()),
+        let databases = Consumers::new(config, None).databases;
+        let ask = |database| timeout(DATABASE_TIMEOUT, effects::at_consumers(config, database, &message));
+        for (database, answer) in databases.iter().map(database_name).zip(join_all(databases.iter().map(ask)).await) {
+            match answer {
+                Ok(Ok(steps)) => self.consumers.extend(steps),
+                Ok(Err(fault)) => unread.push(format!("{database}: {}", fault.summary())),
+                Err(_) => unread.push(format!("{database}: no answer within {} s", DATABASE_TIMEOUT.as_secs())),
             }
         }
         match durable_consumers(config).await {

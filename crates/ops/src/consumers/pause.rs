@@ -13,7 +13,8 @@ use waljet_postgres::consumers::{ConsumerTables, DeclarationRow};
 
 use super::Consumers;
 use super::causes::{ALL_TYPES, resume_command};
-use super::reading::{Location, locate, report_of};
+use super::location::{Location, locate};
+use super::reading::report_of;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::{Operation, Outcome};
 

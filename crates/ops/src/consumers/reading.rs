@@ -5,14 +5,13 @@ use waljet_dispatch::Report;
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
-use waljet_job::{halt, now};
+use waljet_job::now;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, Crew, DeclarationRow};
 use waljet_stream::{Broker, Requests, StreamPosition};
 
 use super::causes::{self, Cause};
 use super::handlers::Handler;
-use crate::error::CONSUMER;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
 
@@ -107,13 +106,6 @@ impl From<DeclarationRow> for WorkersState {
 /// Returns what the running dispatcher has reported.
 pub(super) fn report_of(crew: &Crew) -> Option<Report> {
     serde_json::from_str(crew.report.as_ref()?).ok()
-}
-
-/// What a database has under a name. Until a dispatcher has served it, a consumer of workers is only a declaration.
-pub(crate) struct Location {
-    pub(crate) tables: ConsumerTables,
-    pub(crate) consumer: Option<ConsumerRow>,
-    pub(crate) declaration: Option<DeclarationRow>,
 }
 
 impl ConsumerState {
@@ -234,37 +226,6 @@ async fn has_holes(requests: Requests, row: &ConsumerRow) -> Result<bool, Fault>
     let broker = Broker::find(requests, Some(row.stream.clone()), row.subjects.clone()).await?;
     let seen = broker.inspect_ahead(StreamPosition::default(), row.position, u64::MAX).await;
     Ok(!seen.map_err(|refused| refused.fault("look for removed messages"))?.removed.is_empty())
-}
-
-/// Finds the one consumer of this name, which must have a position.
-pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
-    let Location { tables, consumer, .. } = locate(databases, name).await?;
-    let is_new = || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint("waljet dispatch");
-    Ok((tables, consumer.ok_or_else(is_new)?))
-}
-
-/// Finds the one database that knows this name.
-pub(crate) async fn locate(databases: &[ConnectOptions], name: &str) -> Result<Location, Fault> {
-    let (mut found, mut others) = (None, Vec::new());
-    for database in databases {
-        let tables = connect(database).await?;
-        let rows = tables.consumers().await?;
-        let consumer = rows.iter().find(|row| row.name == name).cloned();
-        let declaration = tables.declarations().await?.into_iter().find(|row| row.name == name);
-        if (consumer.is_some() || declaration.is_some())
-            && found.replace(Location { tables, consumer, declaration }).is_some()
-        {
-            let what = format!("several databases have a consumer {name:?}");
-            return Err(halt(CONSUMER, what).hint("name one of them with --database URL"));
-        }
-        others.extend(rows.into_iter().map(|row| format!("{:?}", row.name)));
-    }
-    found.ok_or_else(|| {
-        let databases = databases.iter().map(database_name).collect::<Vec<_>>().join(", ");
-        let others = if others.is_empty() { "none".to_owned() } else { others.join(", ") };
-        halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}"))
-            .hint("name the service's database with --database URL; waljet seek moves a durable consumer of NATS")
-    })
 }
 
 /// Reads the state of a consumer's stream.

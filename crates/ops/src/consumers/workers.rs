@@ -11,7 +11,7 @@ use waljet_job::halt;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 
 use super::Consumers;
-use super::reading::{Location, locate};
+use super::location::{Location, locate};
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
 use crate::{Effect, Operation, Outcome, earlier};
 
