@@ -54,7 +54,7 @@ spec:
             httpGet:
               path: /livez
               port: admin
-          # One consumer at a gap must not hold back a rollout.
+          # One consumer at a gap, or one of several databases that is down, must not hold back a rollout.
           readinessProbe:
             httpGet:
               path: /readyz?stopped=ok

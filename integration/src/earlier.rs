@@ -18,8 +18,18 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Keeps a copy of the database as it is.
 pub async fn keep_database(rig: &Rig) -> Result<PathBuf> {
-    let kept = rig.postgres.data_dir().with_extension("kept");
     rig.postgres.stop_fast().await?;
+    keep_stopped_database(rig).await
+}
+
+/// Keeps a copy that replays its WAL when it is restored, as a standby or a base backup does.
+pub async fn keep_crashed_database(rig: &Rig) -> Result<PathBuf> {
+    rig.postgres.kill().await?;
+    keep_stopped_database(rig).await
+}
+
+async fn keep_stopped_database(rig: &Rig) -> Result<PathBuf> {
+    let kept = rig.postgres.data_dir().with_extension("kept");
     copy(rig.postgres.data_dir(), &kept)?;
     rig.postgres.start_again().await?;
     Ok(kept)

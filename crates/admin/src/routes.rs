@@ -10,13 +10,13 @@ use axum::{Router, middleware};
 use serde_json::json;
 use waljet_fault::plain_text;
 use waljet_ops::json_text;
-use waljet_ops::process::{Health, Process};
+use waljet_ops::process::{Health, Process, Readiness};
 use waljet_ops::status::STANDBY_TOO;
 
 use crate::http::{JSON, answer, parameter};
 use crate::{actions, guard, page, targets};
 
-/// The query with which a dispatcher is ready although a consumer has stopped.
+/// The query with which a dispatcher is ready although a consumer has stopped, or one of its databases is down.
 const STOPPED_TOO: &str = "stopped=ok";
 const TEXT: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
@@ -57,18 +57,18 @@ async fn secure(mut response: Response) -> Response {
 
 /// Says whether the process responds; if it does not, it has to be restarted.
 async fn livez(State(process): State<Arc<Process>>, headers: HeaderMap) -> Response {
-    health(&headers, "live", process.health().dead, None)
+    health(&headers, "live", process.health(Readiness::Working).dead, None)
 }
 
 /// Says whether events flow, or why not.
 async fn readyz(State(process): State<Arc<Process>>, uri: Uri, headers: HeaderMap) -> Response {
-    if uri.query() == Some(STOPPED_TOO) && process.dispatcher_has_its_servers() {
-        return health(&headers, "ready", None, None);
-    }
-    match process.health() {
-        Health { standby: true, .. } if uri.query() == Some(STANDBY_TOO) => health(&headers, "ready", None, None),
-        Health { not_ready, code, .. } => health(&headers, "ready", not_ready.as_deref(), code.as_deref()),
-    }
+    let readiness = match uri.query() {
+        Some(STANDBY_TOO) => Readiness::StandbyToo,
+        Some(STOPPED_TOO) => Readiness::StoppedToo,
+        _ => Readiness::Working,
+    };
+    let Health { not_ready, code, .. } = process.health(readiness);
+    health(&headers, "ready", not_ready.as_deref(), code.as_deref())
 }
 
 /// Answers 200 with `word`, or 503 with the reason and its code.

@@ -43,14 +43,15 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         STREAM,
-        "The deliverer cannot read the stream. If NATS is unavailable, it retries. It ends if the stream does not \
+        "The deliverer cannot read the stream. If NATS is unavailable, it retries. It stops while the stream does not \
          exist, or removes the messages that others have consumed: it needs `retention: limits`.",
     ),
     (
         GAP,
         "The stream was created again, has lost its newest messages, or has lost messages that the deliverer had \
          not read. Or the database was restored, which may undo rotations of secrets and deletions of targets: \
-         repeat them first. The deliverer ends with exit code 4. `waljet deliver --accept-gap` continues with what \
+         repeat them first. `waljet deliver` ends with exit code 4; beside a relay, the deliverer waits. \
+         `--accept-gap` [continues](recovery.md#dispatcher-and-deliverer) with what \
          the stream has. If you publish the missing events with `waljet replay`, first add the name of that replay \
          to `deliver.replays`.",
     ),

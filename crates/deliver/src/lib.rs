@@ -37,7 +37,7 @@ pub use options::{Access, BodyForm, ConfiguredTarget, HeaderSource, Options, Rat
 pub use registry::Prepared;
 pub use resend::EventResend;
 pub use rules::{AfterDeadLetter, Limits, Ordering, PauseCause, Reason, Time};
-pub use service::{Deliverer, Ended, Observer, OnGap, State};
+pub use service::{Company, Deliverer, Ended, Observer, OnGap, State};
 pub use signing::Signature;
 pub use store::{Overview, TargetRow, TargetStatus, Targets, Totals};
 pub use stream::Source;

@@ -5,6 +5,7 @@
 mod credentials;
 mod database;
 mod dead_letters;
+mod history;
 mod lease;
 mod progress;
 mod recent;
@@ -18,6 +19,6 @@ pub(crate) use lease::{LEASE, Lease, Progress};
 pub use progress::Totals;
 pub(crate) use recent::Recent;
 pub use rows::TargetRow;
-pub(crate) use rows::{Change, NewChanges, PAGE};
+pub(crate) use rows::{Change, ChangeId, NewChanges, PAGE};
 pub(crate) use save::{Next, Save};
 pub use targets::{Overview, TargetStatus, Targets};

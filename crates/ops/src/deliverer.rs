@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 use waljet_config::{Config, Inputs};
 use waljet_deliver::error::{SETTINGS, TABLES};
-use waljet_deliver::{Deliverer, Observer, OnGap, Prepared, Source, State, Targets};
+use waljet_deliver::{Company, Deliverer, Observer, OnGap, Prepared, Source, State, Targets};
 use waljet_fault::{Action, Fault};
 use waljet_job::error::{ABORTED, START};
 use waljet_job::{Failure, Job, Shutdown, halt};
@@ -61,8 +61,8 @@ impl Service {
         DelivererHandle::new(&self.config, &self.observer, self.settings.subscribe())
     }
 
-    /// Runs until it is stopped, or until a person has to act.
-    pub fn run(self, mut shutdown: Shutdown) -> Job<'static, ()> {
+    /// Runs until it is stopped. If it is alone in its process, it also ends at a gap, and if it cannot start.
+    pub fn run(self, company: Company, mut shutdown: Shutdown) -> Job<'static, ()> {
         Box::pin(async move {
             let Self { config, inputs, on_gap, settings: changes, observer } = self;
             let settings = changes.subscribe();
@@ -70,7 +70,7 @@ impl Service {
             tasks.spawn(reload::follow(inputs, config.deliver.clone(), changes));
             tasks.spawn(Arc::clone(&observer).show_life());
             let source = tokio::select! {
-                source = wait_for_servers(&config, &observer) => source?,
+                source = wait_for_servers(&config, company, &observer) => source?,
                 () = shutdown.draining() => return Ok(()),
             };
             let (stopping, stop) = watch::channel(false);
@@ -81,6 +81,7 @@ impl Service {
                 observer,
                 owner: waljet_fault::process_name(),
                 on_gap,
+                company,
                 stop,
                 drain_timeout: config.relay.drain_timeout,
             };
@@ -103,14 +104,14 @@ impl Service {
     }
 }
 
-async fn wait_for_servers(config: &Config, observer: &ProcessObserver) -> Result<Source, Fault> {
+async fn wait_for_servers(config: &Config, company: Company, observer: &ProcessObserver) -> Result<Source, Fault> {
     let targets = Targets::new(&config.relay.source.connect);
     loop {
         let state = match Box::pin(connect(config, &targets)).await {
-            Err(fault) if fault.action == Action::Retry => State::from(&fault),
+            Err(fault) if fault.action == Action::Retry || company != Company::Alone => State::hindered_by(&fault),
             connected => return connected,
         };
-        if observer.current().as_ref() != Some(&state) {
+        if state.is_news_after(observer.current().as_ref()) {
             state.log();
         }
         observer.state(&state);

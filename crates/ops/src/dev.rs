@@ -141,7 +141,7 @@ impl Dev {
         let relay = Service::new(&config.relay, on_gap)?;
         let deliverer =
             deliverer::Service::new(Arc::clone(config), self.inputs.clone(), waljet_deliver::OnGap::Accept, None)?;
-        let (companions, handles) = Companions::start(config, Some(Monitor::default()), Some(deliverer))?;
+        let (companions, handles) = Companions::start(config, on_gap, Some(Monitor::default()), Some(deliverer))?;
         let _admin = host.serve(config, MainPart::Relay(relay.handle()), handles)?;
         let stop = async {
             tokio::select! {

@@ -1,17 +1,23 @@
 //! The health, the metrics and the checks of the dispatcher.
 
+pub(crate) mod beside_relay;
+
 use std::collections::BTreeSet;
 
+use futures_util::future::join_all;
 use waljet_config::Config;
 use waljet_dispatch::{ConsumerState, ConsumerStatus, Failures, Monitor, Status};
 use waljet_fault::Check;
 
 use crate::consumers::Handler;
-use crate::health::Health;
+use crate::health::{Health, with_hint};
 use crate::metrics::{Families, Metric};
 
 const OF_PROCESS: [Metric<Status>; 1] =
     [("waljet_dispatch_ready", "1 if no server is missing and no consumer has stopped.", |of| Some(of.ready.into()))];
+
+const OF_DATABASE: [Metric<bool>; 1] =
+    [("waljet_dispatch_database_readable", "1 if the consumers of a database can be read.", |is| Some((*is).into()))];
 
 const OF_CONSUMER: [Metric<ConsumerStatus>; 10] = [
     ("waljet_dispatch_active", "1 if this process gives the consumer's events to workers.", |of| {
@@ -60,10 +66,7 @@ pub(crate) fn health(monitor: &Monitor) -> Health {
     let status = monitor.status();
     let of_consumers = status.consumers.iter().filter_map(|consumer| consumer.problem.as_ref());
     let problem = status.problems.iter().chain(of_consumers).next();
-    let reason = problem.map_or("starting".to_owned(), |problem| match &problem.hint {
-        Some(hint) => format!("{}; {hint}", problem.message),
-        None => problem.message.clone(),
-    });
+    let reason = problem.map_or("starting".to_owned(), |problem| with_hint(&problem.message, problem.hint.as_deref()));
     Health {
         dead: (!monitor.is_alive()).then_some("the dispatcher does not respond"),
         not_ready: (!status.ready).then_some(reason),
@@ -72,12 +75,22 @@ pub(crate) fn health(monitor: &Monitor) -> Health {
     }
 }
 
+/// Returns whether it reaches NATS and a database. Other databases may be down, and consumers may have stopped.
+pub(crate) fn can_serve(monitor: &Monitor) -> bool {
+    let Status { databases, problems, .. } = monitor.status();
+    let unreadable = databases.values().filter(|is_readable| !**is_readable).count();
+    // Each unreadable database has one problem. A further one is that of NATS.
+    unreadable < databases.len() && problems.len() == unreadable
+}
+
 pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
     let status = monitor.status();
     let (mut process, mut consumers) = (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER));
     let (mut failing, mut handlers) = (Families::new(&OF_FAILING_TYPE), Families::new(&OF_HANDLER));
     let (mut unserved, mut paused) = (Families::new(&OF_UNSERVED_TYPE), Families::new(&OF_PAUSED_TYPE));
+    let mut databases = Families::new(&OF_DATABASE);
     process.add(&[], &status);
+    status.databases.iter().for_each(|(name, is_readable)| databases.add(&[("database", name)], is_readable));
     for consumer in &status.consumers {
         let (name, database) = (("consumer", &*consumer.name), ("database", &*consumer.database));
         consumers.add(&[name, database], consumer);
@@ -92,6 +105,7 @@ pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
         }
     }
     process.write(text);
+    databases.write(text);
     consumers.write(text);
     failing.write(text);
     unserved.write(text);
@@ -103,8 +117,8 @@ pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
 /// there.
 pub(crate) async fn check(config: &Config) -> Vec<Check> {
     let mut checks = Vec::new();
-    for database in &config.dispatch.options.databases {
-        checks.extend(match waljet_postgres::check_dispatcher(database).await {
+    for checked in join_all(config.dispatch.options.databases.iter().map(waljet_postgres::check_dispatcher)).await {
+        checks.extend(match checked {
             Ok((check, is_used)) if is_used || config.dispatch.names_databases => Some(check),
             Err(fault) if config.dispatch.names_databases => Some(Check::fault("dispatcher", fault)),
             // The checks of the relay report the faults of its database.

@@ -15,6 +15,29 @@ pub struct Health {
     pub standby: bool,
 }
 
+/// Who has to work, so that a process counts as ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// Its events flow, and no part has a fault.
+    Working,
+    /// It may also stand by. This is for rollouts, so one consumer or database of a dispatcher does not count.
+    StandbyToo,
+    /// A dispatcher may have consumers or databases that it cannot serve.
+    StoppedToo,
+}
+
+impl Health {
+    /// Returns the same without a reason against readiness.
+    pub(crate) fn excused(self) -> Self {
+        Self { not_ready: None, code: None, ..self }
+    }
+}
+
+/// Joins a reason and what helps.
+pub(crate) fn with_hint(reason: &str, hint: Option<&str>) -> String {
+    hint.map_or_else(|| reason.to_owned(), |hint| format!("{reason}; {hint}"))
+}
+
 /// The health of a part beside a relay, as the relay's status has it.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]

@@ -22,7 +22,7 @@ pub use self::companions::{CompanionHandles, Companions};
 use crate::consumers::monitor::ConsumersStatus;
 use crate::deliverer::DelivererHandle;
 use crate::durable;
-pub use crate::health::{Health, PartStatus};
+pub use crate::health::{Health, PartStatus, Readiness};
 use crate::overview::{Overview, Readings, RelayReading, of_companion};
 use crate::targets::monitor::WebhooksStatus;
 use crate::{Caller, dispatcher};
@@ -33,7 +33,7 @@ const SCRAPE_WAIT: Duration = Duration::from_millis(500);
 /// An answer that may wait for a server, for a limited time.
 type Answer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The part that a process was started for. The health of the process is the health of this part.
+/// The part that a process was started for.
 pub enum MainPart {
     /// `waljet run`.
     Relay(RelayHandle),
@@ -134,8 +134,18 @@ impl Process {
         if let MainPart::Dispatcher(monitor) = &self.main { Some(monitor) } else { self.companions.dispatcher() }
     }
 
-    /// Answers from memory.
-    pub fn health(&self) -> Health {
+    /// Returns the health of all its parts. It answers from memory.
+    pub fn health(&self, readiness: Readiness) -> Health {
+        let main = self.health_of_main_part();
+        let is_excused = match (readiness, &self.main) {
+            (Readiness::StandbyToo, _) => main.standby,
+            (Readiness::StoppedToo, MainPart::Dispatcher(monitor)) => dispatcher::can_serve(monitor),
+            (Readiness::StoppedToo | Readiness::Working, _) => false,
+        };
+        self.companions.add_to(if is_excused { main.excused() } else { main }, readiness)
+    }
+
+    fn health_of_main_part(&self) -> Health {
         match &self.main {
             MainPart::Relay(relay) => {
                 let status = relay.views().snapshot();
@@ -145,13 +155,6 @@ impl Process {
             MainPart::Dispatcher(monitor) => dispatcher::health(monitor),
             MainPart::Deliverer(deliverer) => deliverer.health(),
         }
-    }
-
-    /// Returns whether it is a dispatcher that reaches all its servers, even if a consumer has stopped.
-    pub fn dispatcher_has_its_servers(&self) -> bool {
-        let MainPart::Dispatcher(monitor) = &self.main else { return false };
-        let status = monitor.status();
-        status.ready || (status.problems.is_empty() && !status.consumers.is_empty())
     }
 
     /// Returns the whole state.
@@ -168,7 +171,8 @@ impl Process {
                     }
                 }
                 MainPart::Dispatcher(monitor) => {
-                    let (Health { not_ready: reason, code, .. }, dispatch) = (self.health(), monitor.status());
+                    let (Health { not_ready: reason, code, .. }, dispatch) =
+                        (dispatcher::health(monitor), monitor.status());
                     let version = env!("CARGO_PKG_VERSION");
                     MainStatus::Dispatcher { version, ready: reason.is_none(), reason, code, dispatch }
                 }
@@ -224,7 +228,7 @@ impl Process {
                 dispatcher::write_metrics(monitor, &mut text);
             }
             if let Some(deliverer) = self.deliverer() {
-                let mut own = deliverer.metrics(self.companions.deliverer_has_stopped(), &mut text).await;
+                let mut own = deliverer.metrics(&mut text).await;
                 // Both count the spans of traces, with one counter.
                 own.retain(|family| families.iter().all(|known| known.name() != family.name()));
                 families.extend(own);

@@ -63,9 +63,17 @@ impl Stream {
     ///
     /// A stream that does not exist is a fault, because it may come back from a backup.
     pub async fn event(&self, position: Position) -> Result<Option<Event>, Fault> {
-        let found = self.broker.message(position.sequence, Part::Whole).await;
-        let found = found.map_err(|refused| refused.fault("read a message"))?;
+        let found = self.message(position.sequence).await?;
         Ok(found.filter(|found| found.position == position).map(|found| Event::new(found, &self.broker.stream)))
+    }
+
+    /// Reads the message that has this sequence now, whatever its subject is. `None` if there is none.
+    pub async fn event_at(&self, sequence: u64) -> Result<Option<Event>, Fault> {
+        Ok(self.message(sequence).await?.map(|found| Event::new(found, &self.broker.stream)))
+    }
+
+    async fn message(&self, sequence: u64) -> Result<Option<Message>, Fault> {
+        self.broker.message(sequence, Part::Whole).await.map_err(|refused| refused.fault("read a message"))
     }
 
     /// Returns why a reader of this stream is stuck, if one is.

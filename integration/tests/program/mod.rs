@@ -9,3 +9,5 @@ mod process;
 mod rotation;
 mod rows_unseen;
 mod tail;
+
+pub(crate) use self::rotation::replace;

@@ -1,4 +1,4 @@
-//! Everything that the relay logs in with, replaced while events flow and connections are cut.
+//! Everything that a process with all parts logs in with, replaced while events flow and connections are cut.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
 use tokio::task::JoinHandle;
-use waljet_integration::{LIMIT, options, progress, rig};
+use waljet_integration::{LIMIT, options, progress, rig, run_cli, status};
 use waljet_testbed::{Authority, Operator, Pair, Rig, STREAM, Validity, Workload, WorkloadOptions, connect, wait_for};
 
 /// Passwords with everything that has to be escaped somewhere.
@@ -33,7 +33,7 @@ fn broker(password: &str) -> String {
 }
 
 /// Replaces a file as a whole, as whoever rotates secrets should.
-fn replace(path: &Path, content: &[u8]) -> Result<()> {
+pub(crate) fn replace(path: &Path, content: &[u8]) -> Result<()> {
     let new = path.with_extension("new");
     std::fs::write(&new, content)?;
     std::fs::rename(&new, path).with_context(|| format!("replace {}", path.display()))
@@ -47,6 +47,19 @@ fn hand_out(folder: &Path, authority: &Authority, password: &str) -> Result<()> 
     replace(&folder.join("password"), format!("{password}\n").as_bytes())
 }
 
+/// Waits until relay, dispatcher and deliverer are all ready, or none is.
+async fn parts_are(rig: &Rig, ready: bool) -> Result<()> {
+    let are = async || {
+        let status = status(rig).await?;
+        ensure!(
+            [&status, &status["parts"][0], &status["parts"][1]].iter().all(|part| part["ready"] == ready),
+            "{status}"
+        );
+        Ok(true)
+    };
+    wait_for("all parts", LIMIT, are).await.with_context(|| rig.log())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -> Result<()> {
     let first = certificates()?;
@@ -58,6 +71,8 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
     options.nats.extra = broker(PASSWORDS[0]);
     let mut rig = Rig::start(options).await?;
     rig.init().await?;
+    ensure!(run_cli(&rig, &["init", "--consumer"]).await?.code == 0);
+    rig.allow_webhooks()?;
     let admin = connect(&rig.postgres.url()).await?;
     admin.batch_execute("CREATE ROLE relay LOGIN REPLICATION SUPERUSER").await?;
     let set_password = async |password: &str| {
@@ -84,8 +99,8 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
     ] {
         rig.set(key, &folder.join(file).display().to_string())?;
     }
-    rig.start_relay()?;
-    rig.ready().await?;
+    rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;
+    parts_are(&rig, true).await?;
     let workload = WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) };
     let workload = Workload::start(workload).await?;
     for password in &PASSWORDS[1..] {
@@ -98,9 +113,9 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
         rig.nats.reload(&broker(password)).await?;
         admin.batch_execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'").await?;
         // The relay's old credentials are refused until it gets the new ones.
-        rig.not_ready(LIMIT).await?;
+        parts_are(&rig, false).await?;
         hand_out(&folder, &next, password)?;
-        rig.ready().await?;
+        parts_are(&rig, true).await?;
     }
     progress(&rig).await?;
     workload.stop().await;

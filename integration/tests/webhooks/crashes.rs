@@ -134,6 +134,8 @@ async fn a_restored_database_is_a_gap_whether_it_lost_a_deletion_or_events() -> 
         }
         world.stop()?;
         take_database_back(&world.rig, &kept).await?;
+        // This change gets the number of the lost one, and must not be taken for it.
+        world.sql("UPDATE waljet.target SET concurrency = 2 WHERE name = 'leaves'").await?;
         let (before, (_, error)) = (world.requests("a").len(), world.ends_with(4, "deliver").await?);
         assert!(error.contains(lost) && error.contains("waljet deliver --accept-gap"), "{error}");
         assert_eq!(world.requests("a").len(), before);

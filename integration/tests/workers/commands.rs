@@ -173,5 +173,18 @@ async fn one_process_runs_all_parts_and_continues_without_one_that_has_to_stop()
     let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
     shop.publish("created", ONE, 1).await?;
     worker.work().await?;
-    shop.check().await
+    shop.check().await?;
+    ensure!(shop.rig.not_ready(LIMIT).await?.contains("the deliverer beside the relay"));
+
+    // The consumer gets a gap, too. The flag of the relay lets both parts continue.
+    shop.rig.relay()?.terminate(LIMIT)?;
+    shop.rig.start_relay()?;
+    shop.publish("created", ONE, 1).await?;
+    stored(&shop.rig, 2).await?;
+    shop.rig.relay()?.terminate(LIMIT)?;
+    broker(&shop.rig).await?.get_stream(STREAM).await?.purge().await?;
+    shop.rig.start_relay_with(&["run", "--with", "dispatch,deliver", "--accept-gap"])?;
+    shop.publish("created", ONE, 1).await?;
+    assert_eq!(tokio::time::timeout(LIMIT, worker.work()).await??.numbers, [3]);
+    parts(&shop, [true, true]).await
 }

@@ -3,6 +3,7 @@
 mod backlog;
 mod batches;
 mod commands;
+mod databases;
 mod declarations;
 mod guard;
 mod hints;

@@ -1,6 +1,6 @@
 //! What the deliverer reports for metrics, traces and readiness.
 
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Action, Code, Fault};
 
 use crate::attempts::Attempt;
 use crate::store::TargetRow;
@@ -19,6 +19,15 @@ pub enum State {
         /// Its message and causes.
         reason: String,
     },
+    /// Something has to be corrected or decided. It keeps trying, and so continues by itself after that.
+    Stopped {
+        /// The kind of the fault.
+        code: Code,
+        /// Its message and causes.
+        reason: String,
+        /// What helps.
+        hint: Option<String>,
+    },
 }
 
 impl From<&Fault> for State {
@@ -28,6 +37,25 @@ impl From<&Fault> for State {
 }
 
 impl State {
+    /// Describes a fault that keeps the process from becoming the owner.
+    #[must_use]
+    pub fn hindered_by(fault: &Fault) -> Self {
+        if fault.action == Action::Retry {
+            return fault.into();
+        }
+        Self::Stopped { code: fault.code, reason: fault.summary(), hint: fault.hint.clone() }
+    }
+
+    /// Returns whether it is worth a line in the log after an earlier state. The numbers in the message of a gap may
+    /// change with each try.
+    #[must_use]
+    pub fn is_news_after(&self, earlier: Option<&Self>) -> bool {
+        match (self, earlier) {
+            (Self::Stopped { code, .. }, Some(Self::Stopped { code: earlier, .. })) => code != earlier,
+            _ => earlier != Some(self),
+        }
+    }
+
     /// Writes it to the log.
     pub fn log(&self) {
         match self {
@@ -35,6 +63,9 @@ impl State {
             Self::Standby => tracing::info!("standing by: another deliverer has the lease"),
             Self::Waiting { code, reason } => {
                 tracing::warn!(%code, error = reason, "a server is unavailable; retrying");
+            }
+            Self::Stopped { code, reason, hint } => {
+                tracing::error!(%code, error = reason, hint, "the deliverer has stopped, until this is corrected");
             }
         }
     }

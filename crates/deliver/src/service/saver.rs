@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use waljet_fault::Fault;
 
-use super::restore::RestoreDetector;
+use super::mark::Marks;
 use crate::rules::EventRecord;
 use crate::store::{Change, Database, LEASE, Lease, NewChanges, Next, PAGE, Progress, Save};
 
@@ -47,7 +47,7 @@ pub(super) struct Saver {
     lease: Lease,
     saves: u64,
     progress: Progress,
-    restore_detector: RestoreDetector,
+    marks: Marks,
     /// When the last save was sent that has succeeded.
     renewed: Option<Instant>,
     begun: Instant,
@@ -63,10 +63,10 @@ pub(super) struct Saver {
 }
 
 impl Saver {
-    pub(super) fn new(database: Database, lease: Lease, restore_detector: RestoreDetector) -> Self {
+    pub(super) fn new(database: Database, lease: Lease, marks: Marks) -> Self {
         Self {
             progress: lease.progress(),
-            restore_detector,
+            marks,
             database,
             lease,
             saves: 0,
@@ -159,12 +159,13 @@ impl Saver {
             }
         };
         self.is_urgent = changes.len() == PAGE;
+        self.marks.changed(&changes);
         let Statement::Save(save) = statement else {
             self.polled(sent, is_committing);
             return Reply::Done { changes, has_failures: false };
         };
         (self.saves, self.renewed, self.progress) = (save.number, Some(sent), save.advance(self.progress));
-        self.restore_detector.saved(self.progress, sent);
+        self.marks.saved(self.progress, sent);
         Reply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
     }
 
@@ -178,7 +179,7 @@ impl Saver {
 
     /// Leaves the mark of the last save.
     pub(super) async fn finish(self) {
-        self.restore_detector.write(self.progress).await;
+        self.marks.write(self.progress).await;
     }
 
     /// Waits until nothing is under way.

@@ -15,8 +15,8 @@ use waljet_stream::reader::{Gap, Position, Stream};
 
 use self::intake::{Held, Scanner};
 use super::maintenance::Maintenance;
+use super::mark::Marks;
 use super::observer::State;
-use super::restore::RestoreDetector;
 use super::saver::{Reply, Saver};
 use super::sender::{Finished, Sender};
 use super::{Deliverer, notices};
@@ -70,6 +70,7 @@ impl Session {
         database: &Database,
         stream: Stream,
         (lease, taken): (Lease, Instant),
+        marks: Marks,
     ) -> Result<Self, Fault> {
         let (prepared, head) = (deliverer.settings.borrow_and_update().clone(), lease.head());
         let sender = Arc::new(Sender::new(stream, Database::new(&deliverer.database), deliverer.observer.clone()));
@@ -90,7 +91,7 @@ impl Session {
             maintenance: Maintenance::start(sender.clone(), log, deliverer.settings.clone()),
             sender,
             requests: JoinSet::new(),
-            saver: Saver::new(database.clone(), lease.clone(), RestoreDetector::new(&deliverer.source, &lease)),
+            saver: Saver::new(database.clone(), lease.clone(), marks),
             recent: Recent::default(),
             applied: Vec::new(),
             reported: (State::Delivering, taken),

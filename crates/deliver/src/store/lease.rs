@@ -23,10 +23,20 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn is_beyond(&self, other: &Self) -> bool {
+    /// Returns whether it has read further in the stream.
+    pub(crate) fn has_more_deliveries_than(&self, other: &Self) -> bool {
         // A stream that was replaced has lower sequences, but later times.
         self.head > other.head && self.head_stored_at > other.head_stored_at
-            || self.applied > other.applied.max(Some(0))
+    }
+
+    /// Returns the number of its last change of a target, if `other` has not applied that.
+    pub(crate) fn change_beyond(&self, other: &Self) -> Option<i64> {
+        self.applied.filter(|applied| !other.has_applied(*applied))
+    }
+
+    /// Returns whether it has applied the change of a target with this number.
+    pub(crate) fn has_applied(&self, number: i64) -> bool {
+        number <= self.applied.unwrap_or(0)
     }
 }
 
@@ -131,18 +141,6 @@ impl Lease {
             self.is_mine()
         );
         database.run("store the position in the stream", &sql).await.map(drop)
-    }
-}
-
-impl Database {
-    /// Returns whether an event is of this cluster, and beyond the end of its WAL.
-    pub(crate) async fn ends_before(&self, event: &waljet_event::Position) -> Result<bool, Fault> {
-        let sql = format!(
-            "SELECT 1 FROM pg_control_system() WHERE system_identifier = {} AND pg_current_wal_insert_lsn() < '{}'",
-            event.history.system_id.cast_signed(),
-            event.commit_lsn
-        );
-        self.run("read the end of the WAL", &sql).await
     }
 }
 

@@ -84,10 +84,19 @@ impl TargetRow {
     }
 }
 
+/// Identifies a row of `waljet.target_change`. Its number alone does not: a restored database uses numbers again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ChangeId {
+    pub(crate) number: i64,
+    /// The transaction that has written the row.
+    pub(super) xid: u32,
+}
+
 /// A row of `waljet.target_change`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Change {
     pub(crate) number: i64,
+    xid: u32,
     pub(crate) target: TargetId,
     kind: String,
     sequence: Sequence,
@@ -98,6 +107,10 @@ pub(crate) struct Change {
 }
 
 impl Change {
+    pub(crate) fn id(&self) -> ChangeId {
+        ChangeId { number: self.number, xid: self.xid }
+    }
+
     /// Takes the event that should be sent again.
     pub(crate) fn take_event(&mut self) -> Option<Arc<Summary>> {
         self.event.take().map(|event| event.summary(self.sequence))
@@ -164,7 +177,8 @@ impl Database {
 
     pub(super) async fn changes(&self, applied: &[i64]) -> Result<Vec<Change>, Fault> {
         let query = format!(
-            "SELECT c.*, (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current
+            "SELECT c.*, c.xmin::text::bigint AS xid,
+                (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current
             FROM waljet.target_change c WHERE number <> ALL ({}) ORDER BY number LIMIT {PAGE}",
             numbers(applied.iter().copied())
         );

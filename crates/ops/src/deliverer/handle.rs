@@ -11,7 +11,7 @@ use waljet_deliver::{Prepared, Source, State, Targets};
 
 use super::metrics;
 use super::observer::ProcessObserver;
-use crate::health::Health;
+use crate::health::{Health, with_hint};
 use crate::targets::Viewer;
 use crate::targets::monitor::WebhooksStatus;
 use crate::webhooks::source;
@@ -50,13 +50,16 @@ impl DelivererHandle {
         let state = self.observer.current();
         let (reason, code) = match &state {
             Some(State::Delivering) => (None, None),
-            Some(State::Waiting { code, reason }) => (Some(reason.as_str()), Some(code.to_string())),
-            Some(State::Standby) => (Some("standby: another deliverer has the lease"), None),
-            None => (Some("starting"), None),
+            Some(State::Waiting { code, reason }) => (Some(reason.clone()), Some(code.to_string())),
+            Some(State::Stopped { code, reason, hint }) => {
+                (Some(with_hint(reason, hint.as_deref())), Some(code.to_string()))
+            }
+            Some(State::Standby) => (Some("standby: another deliverer has the lease".to_owned()), None),
+            None => (Some("starting".to_owned()), None),
         };
         Health {
             dead: (!self.observer.is_alive()).then_some("the deliverer does not respond"),
-            not_ready: reason.map(str::to_owned),
+            not_ready: reason,
             code,
             standby: state == Some(State::Standby),
         }
@@ -68,11 +71,8 @@ impl DelivererHandle {
         Some(read.unwrap_or_else(|fault| WebhooksStatus::unread(&fault)))
     }
 
-    /// Writes the metrics of the targets, and returns its own. They show if it has stopped while its process continues.
-    pub(crate) async fn metrics(&self, has_stopped: bool, text: &mut String) -> Vec<MetricFamily> {
-        if has_stopped {
-            self.observer.active.set(0);
-        }
+    /// Writes the metrics of the targets, and returns its own.
+    pub(crate) async fn metrics(&self, text: &mut String) -> Vec<MetricFamily> {
         // Otherwise each series would be there once for each process.
         if self.observer.current() != Some(State::Standby) {
             let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };

@@ -19,7 +19,8 @@ pub(crate) struct ProcessObserver {
     /// `None` while it starts.
     state: Mutex<Option<State>>,
     alive_at: Mutex<Instant>,
-    pub(super) active: IntGauge,
+    active: IntGauge,
+    ready: IntGauge,
     requests: IntCounterVec,
     delivered: IntCounter,
     /// By the number of the try: the delivered ones, and the failed ones.
@@ -35,6 +36,7 @@ impl ProcessObserver {
             "waljet_deliver_active",
             "1 if this process delivers; 0 if it stands by or waits for a server.",
         )?;
+        let ready = IntGauge::new("waljet_deliver_ready", "1 if this process delivers, or could take over.")?;
         let requests = IntCounterVec::new(
             Opts::new("waljet_deliver_requests_total", "Requests of this process, by their result."),
             &["result"],
@@ -50,6 +52,7 @@ impl ProcessObserver {
         registry.register(Box::new(attempts.clone()))?;
         registry.register(Box::new(dead_letters.clone()))?;
         registry.register(Box::new(active.clone()))?;
+        registry.register(Box::new(ready.clone()))?;
         registry.register(Box::new(requests.clone()))?;
         registry.register(Box::new(seconds.clone()))?;
         Ok(Self {
@@ -57,6 +60,7 @@ impl ProcessObserver {
             state: Mutex::default(),
             alive_at: Mutex::new(Instant::now()),
             active,
+            ready,
             delivered: requests.with_label_values(&["delivered"]),
             requests,
             attempts: TRIES.map(|tried| ["delivered", "failed"].map(|end| attempts.with_label_values(&[tried, end]))),
@@ -86,6 +90,7 @@ impl ProcessObserver {
 impl Observer for ProcessObserver {
     fn state(&self, state: &State) {
         self.active.set((*state == State::Delivering).into());
+        self.ready.set(matches!(state, State::Delivering | State::Standby).into());
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state.clone());
     }
 

@@ -1,24 +1,23 @@
 //! What runs beside a relay: the dispatcher, the deliverer, and the clean-up of consumers.
 //!
-//! Each has a thread of its own. If one stops, the others continue.
+//! Each has a thread of its own. None ends before the relay: one that has a fault shows it, and keeps trying.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use serde::Serialize;
 use tokio::sync::mpsc;
 use waljet_config::Config;
-use waljet_dispatch::{Monitor, Problem, Status};
+use waljet_deliver::Company;
+use waljet_dispatch::{Monitor, Status};
 use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::{Failure, Job, Shutdown, Trigger, halt};
+use waljet_relay::service::OnGap;
 
 use crate::consumers::cleanup;
 use crate::deliverer::{self, DelivererHandle};
 use crate::dispatcher;
-use crate::health::{Health, PartStatus};
-
-/// Why a part has stopped for good, once it has.
-type Ending = Arc<OnceLock<Problem>>;
+use crate::health::{Health, PartStatus, Readiness};
 
 /// Starts and stops the parts beside a relay.
 pub struct Companions {
@@ -31,8 +30,8 @@ pub struct Companions {
 /// Shows the parts beside a relay.
 #[derive(Default)]
 pub struct CompanionHandles {
-    dispatcher: Option<(Monitor, Ending)>,
-    deliverer: Option<(DelivererHandle, Ending)>,
+    dispatcher: Option<Monitor>,
+    deliverer: Option<DelivererHandle>,
 }
 
 /// The members that they add to a status.
@@ -46,8 +45,11 @@ pub(super) struct CompanionsStatus {
 
 impl Companions {
     /// Starts the clean-up, and the parts that are given. A dispatcher reports its state to the given monitor.
+    ///
+    /// `on_gap` is what the operator has told the relay. It holds for these parts, too.
     pub fn start(
         config: &Arc<Config>,
+        on_gap: OnGap,
         dispatcher: Option<Monitor>,
         deliverer: Option<deliverer::Service>,
     ) -> Result<(Self, CompanionHandles), Fault> {
@@ -64,15 +66,20 @@ impl Companions {
             })?;
         }
         if let Some(monitor) = dispatcher {
-            let (config, shown) = (Arc::clone(config), monitor.clone());
-            let ending = companions.spawn("dispatcher", |shutdown| {
-                Box::pin(async move { Ok(waljet_dispatch::run(&config.dispatch.options, &monitor, shutdown).await?) })
+            handles.dispatcher = Some(monitor.clone());
+            let config = Arc::clone(config);
+            companions.spawn("dispatcher", move |shutdown| {
+                Box::pin(async move {
+                    dispatcher::beside_relay::run(&config.dispatch.options, &monitor, on_gap, shutdown).await;
+                    Ok(())
+                })
             })?;
-            handles.dispatcher = Some((shown, ending));
         }
         if let Some(deliverer) = deliverer {
-            handles.deliverer =
-                Some((deliverer.handle(), companions.spawn("deliverer", |shutdown| deliverer.run(shutdown))?));
+            handles.deliverer = Some(deliverer.handle());
+            let catches_up = on_gap == OnGap::CatchUp || config.relay.catches_up;
+            let company = if catches_up { Company::RelayThatCatchesUp } else { Company::Relay };
+            companions.spawn("deliverer", move |shutdown| deliverer.run(company, shutdown))?;
         }
         Ok((companions, handles))
     }
@@ -102,57 +109,60 @@ impl Companions {
         &self,
         name: &'static str,
         part: impl FnOnce(Shutdown) -> Job<'static, ()> + Send + 'static,
-    ) -> Result<Ending, Fault> {
+    ) -> Result<(), Fault> {
         let failed = |error| halt(START, format!("could not start the thread of the {name}")).cause(error);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        let (ending, shutdown, running) = (Ending::default(), self.shutdown.clone(), self.running.0.clone());
-        let shown = Arc::clone(&ending);
+        let (shutdown, running) = (self.shutdown.clone(), self.running.0.clone());
         let work = move || {
             if let Err(Failure { faults, .. }) = runtime.block_on(async { part(shutdown).await }) {
-                for problem in faults.iter().map(Problem::from) {
-                    let Problem { code, message, hint } = &problem;
-                    tracing::error!(code, error = message, hint, "the {name} has stopped; the relay continues");
-                    ending.get_or_init(|| problem);
+                for fault in faults {
+                    tracing::error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the {name} ends");
                 }
             }
             drop(running);
             // A DNS lookup that hangs must not delay the exit.
             runtime.shutdown_background();
         };
-        std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(failed)?;
-        Ok(shown)
+        std::thread::Builder::new().name(name.to_owned()).spawn(work).map(drop).map_err(failed)
     }
 }
 
 impl CompanionHandles {
     pub(super) fn deliverer(&self) -> Option<&DelivererHandle> {
-        self.deliverer.as_ref().map(|(deliverer, _)| deliverer)
-    }
-
-    pub(super) fn deliverer_has_stopped(&self) -> bool {
-        self.deliverer.as_ref().is_some_and(|(_, ending)| ending.get().is_some())
-    }
-
-    pub(super) fn status(&self) -> CompanionsStatus {
-        let part = |name: &str, health: Health, ending: &Ending| {
-            let (name, Health { not_ready: reason, code, standby, .. }) = (name.to_owned(), health);
-            match ending.get() {
-                None => PartStatus { name, ready: reason.is_none(), standby, reason, code },
-                Some(Problem { code, message, hint }) => {
-                    let hint = hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
-                    let reason = Some(format!("stopped until the process is restarted: {message}{hint}"));
-                    PartStatus { name, ready: false, standby: false, reason, code: Some(code.clone()) }
-                }
-            }
-        };
-        let dispatcher =
-            self.dispatcher.iter().map(|(monitor, end)| part("dispatch", dispatcher::health(monitor), end));
-        let deliverer = self.deliverer.iter().map(|(deliverer, end)| part("deliver", deliverer.health(), end));
-        let dispatch = self.dispatcher().map(Monitor::status);
-        CompanionsStatus { parts: dispatcher.chain(deliverer).collect(), dispatch }
+        self.deliverer.as_ref()
     }
 
     pub(super) fn dispatcher(&self) -> Option<&Monitor> {
-        self.dispatcher.as_ref().map(|(monitor, _)| monitor)
+        self.dispatcher.as_ref()
+    }
+
+    /// Adds these parts to the health of the relay. One that starts or stands by does not count against it.
+    pub(super) fn add_to(&self, mut relay: Health, readiness: Readiness) -> Health {
+        let dispatcher = self.dispatcher().map(|monitor| match dispatcher::health(monitor) {
+            health if readiness != Readiness::Working && dispatcher::can_serve(monitor) => health.excused(),
+            health => health,
+        });
+        for (name, part) in [("dispatcher", dispatcher), ("deliverer", self.deliverer().map(DelivererHandle::health))] {
+            let Some(Health { dead, not_ready, code, .. }) = part else { continue };
+            relay.dead = relay.dead.or(dead);
+            if let Some(reason) = not_ready.filter(|_| code.is_some() && relay.not_ready.is_none()) {
+                (relay.not_ready, relay.code) = (Some(format!("the {name} beside the relay: {reason}")), code);
+            }
+        }
+        relay
+    }
+
+    pub(super) fn status(&self) -> CompanionsStatus {
+        let part = |name: &str, Health { not_ready: reason, code, standby, .. }: Health| PartStatus {
+            name: name.to_owned(),
+            ready: reason.is_none(),
+            standby,
+            reason,
+            code,
+        };
+        let dispatcher = self.dispatcher.iter().map(|monitor| part("dispatch", dispatcher::health(monitor)));
+        let deliverer = self.deliverer.iter().map(|deliverer| part("deliver", deliverer.health()));
+        let dispatch = self.dispatcher().map(Monitor::status);
+        CompanionsStatus { parts: dispatcher.chain(deliverer).collect(), dispatch }
     }
 }

@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use tracing::error;
 use waljet_admin::Admin;
 use waljet_config::Config;
+use waljet_deliver::Company;
 use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::deliverer;
@@ -20,13 +21,13 @@ use crate::telemetry;
 /// Publish events until a signal stops it.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// Start despite a detected gap: events may be missing or duplicated
+    /// Start despite a detected gap, also the parts of --with: events may be missing or duplicated
     #[arg(long)]
     accept_gap: bool,
     /// Publish missing events from the table first, as postgres.on_gap = "catch-up" does
     #[arg(long, conflicts_with = "accept_gap")]
     catch_up: bool,
-    /// Also run these parts, each on a thread of its own; if one has to stop, the relay continues
+    /// Also run these parts, each on a thread of its own; if one has a fault, it keeps trying, and the relay continues
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
     with: Vec<Part>,
 }
@@ -55,11 +56,11 @@ pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
     };
     process(global, "relay", async |config, traces, shutdown| {
         let relay = Service::new(&config.relay, on_gap)?;
-        let deliverer =
-            || deliverer::Service::new(Arc::clone(config), global.inputs(), waljet_deliver::OnGap::Stop, traces);
+        let of_deliverer = if args.accept_gap { waljet_deliver::OnGap::Accept } else { waljet_deliver::OnGap::Stop };
+        let deliverer = || deliverer::Service::new(Arc::clone(config), global.inputs(), of_deliverer, traces);
         let deliverer = args.with.contains(&Part::Deliver).then(deliverer).transpose()?;
         let dispatcher = args.with.contains(&Part::Dispatch).then(Monitor::default);
-        let (companions, handles) = Companions::start(config, dispatcher, deliverer)?;
+        let (companions, handles) = Companions::start(config, on_gap, dispatcher, deliverer)?;
         let _admin = Admin::start(config, MainPart::Relay(relay.handle()), handles)?;
         companions.beside(relay.run(shutdown.clone(), traces, &Log), shutdown).await
     })
@@ -81,7 +82,7 @@ pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> 
         let deliverer = deliverer::Service::new(Arc::clone(config), global.inputs(), on_gap, traces)?;
         let _admin =
             Admin::start(config, MainPart::Deliverer(Box::new(deliverer.handle())), CompanionHandles::default())?;
-        deliverer.run(shutdown).await
+        deliverer.run(Company::Alone, shutdown).await
     })
 }
 

@@ -1,0 +1,37 @@
+//! What a database can prove about its past. None of these questions needs access to the outbox.
+
+use waljet_event::Position;
+use waljet_fault::Fault;
+
+use super::database::Database;
+use super::rows::ChangeId;
+
+impl Database {
+    /// Returns whether an event is of this cluster, and beyond the end of its WAL.
+    pub(crate) async fn ends_before(&self, event: &Position) -> Result<bool, Fault> {
+        let condition = format!("pg_current_wal_insert_lsn() < '{}'", event.commit_lsn);
+        self.run("read the end of the WAL", &of_cluster(event, &condition)).await
+    }
+
+    /// Returns whether the server has replayed the commit of an event: as a standby, or after a crash.
+    ///
+    /// The end of the replay stays the same while the server writes new WAL. A server forgets it when it is restarted.
+    pub(crate) async fn has_replayed(&self, event: &Position) -> Result<bool, Fault> {
+        // If a server refuses the second function, a relay that polls makes up the positions, and they prove nothing.
+        let lsn = event.commit_lsn;
+        let condition = format!("'{lsn}' < pg_last_wal_replay_lsn() AND '{lsn}' < pg_current_wal_lsn()");
+        self.run("read the end of the replayed WAL", &of_cluster(event, &condition)).await
+    }
+
+    /// Returns whether this change of a target waits to be applied.
+    pub(crate) async fn has_change(&self, ChangeId { number, xid }: ChangeId) -> Result<bool, Fault> {
+        let sql = format!("SELECT 1 FROM waljet.target_change WHERE number = {number} AND xmin::text = '{xid}'");
+        self.run("look for a change of a target", &sql).await
+    }
+}
+
+/// Makes a query that has a row if the event is of this cluster, and the condition holds.
+fn of_cluster(event: &Position, condition: &str) -> String {
+    let system = event.history.system_id.cast_signed();
+    format!("SELECT 1 FROM pg_control_system() WHERE system_identifier = {system} AND {condition}")
+}

@@ -1,0 +1,82 @@
+//! The dispatcher in the process of a relay: nobody else starts it again, and it follows the relay's `--accept-gap`.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+use waljet_dispatch::{Monitor, Options};
+use waljet_fault::Fault;
+use waljet_job::Shutdown;
+use waljet_postgres::ConnectOptions;
+use waljet_postgres::consumers::ConsumerTables;
+use waljet_relay::service::OnGap;
+
+use crate::consumers::reading::{connect, database_name};
+
+/// The pause before a dispatcher is started again that could not connect.
+const START_AGAIN: Duration = Duration::from_secs(2);
+/// For how long gaps count as found at the start. A dispatcher takes a consumer over within half of this time.
+const START_LASTS: Duration = Duration::from_secs(30);
+/// The pause between two looks for gaps.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// Serves the consumers until the shutdown.
+pub(crate) async fn run(options: &Options, monitor: &Monitor, on_gap: OnGap, shutdown: Shutdown) {
+    let accept = async {
+        if on_gap == OnGap::Accept {
+            join_all(options.databases.iter().map(|database| accept_first_gaps(database, monitor))).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = keep_running(options, monitor, shutdown) => {}
+        never = accept => never,
+    }
+}
+
+async fn keep_running(options: &Options, monitor: &Monitor, mut shutdown: Shutdown) {
+    while let Err(fault) = waljet_dispatch::run(options, monitor, shutdown.clone()).await {
+        monitor.not_connected(&fault);
+        if timeout(START_AGAIN, shutdown.draining()).await.is_ok() {
+            return;
+        }
+    }
+}
+
+/// Does what `waljet consumers accept-gap` does, for each consumer of a database that stops at a gap at the start.
+async fn accept_first_gaps(database: &ConnectOptions, monitor: &Monitor) {
+    let name = database_name(database);
+    while monitor.status().databases.get(&name) != Some(&true) {
+        sleep(LOOK).await;
+    }
+    let (deadline, mut tables, mut has_failed) = (Instant::now() + START_LASTS, None, false);
+    while Instant::now() < deadline {
+        if let Err(fault) = Box::pin(accept_gaps(database, &mut tables)).await
+            && !std::mem::replace(&mut has_failed, true)
+        {
+            let (error, hint) = (fault.summary(), "waljet consumers accept-gap NAME");
+            warn!(database = name, code = %fault.code, error, hint, "could not accept the gaps of consumers; retrying");
+        }
+        sleep(LOOK).await;
+    }
+}
+
+/// Keeps the connection in `kept`, unless there is a fault.
+async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables>) -> Result<(), Fault> {
+    let tables = match kept.take() {
+        Some(tables) => tables,
+        None => connect(database).await?,
+    };
+    for declaration in tables.declarations().await? {
+        let Some(gap) = &declaration.gap else { continue };
+        tables.accept_gap(&declaration.name, gap, &[]).await?;
+        let (consumer, database) = (&declaration.name, database_name(database));
+        warn!(
+            consumer,
+            database, gap, "continuing because of --accept-gap; events may be missing, or take effect again"
+        );
+    }
+    *kept = Some(tables);
+    Ok(())
+}
