@@ -298,7 +298,8 @@ groups:
       - alert: WaljetDispatcherStopped
         expr: >-
           max without (instance, pod) (waljet_dispatch_active) == 0
-          or max without (instance, pod) (waljet_dispatch_ready) == 0
+          or (max without (instance, pod) (waljet_dispatch_ready) == 0
+          unless max without (instance, pod, database) (waljet_dispatch_database_readable) == 1)
           or (max without (instance, pod) (max_over_time(waljet_dispatch_ready[1d]))
           unless max without (instance, pod) (waljet_dispatch_ready))
         for: 2m
@@ -309,6 +310,29 @@ groups:
           description: >-
             Workers get no events. /readyz and the log of waljet dispatch say why.
           runbook: docs/monitoring.md#waljetdispatcherstopped
+
+      - alert: WaljetDispatcherDatabaseDown
+        expr: max without (instance, pod) (waljet_dispatch_database_readable) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No dispatcher can read database {{ $labels.database }}
+          description: >-
+            Its workers get no events; those of other databases do. /status and the log of waljet dispatch say why.
+          runbook: docs/monitoring.md#waljetdispatcherdatabasedown
+
+      - alert: WaljetStandbyDispatcherNotReady
+        expr: >-
+          waljet_dispatch_ready == 0 and ignoring (instance, pod) max without (instance, pod) (waljet_dispatch_ready) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The dispatcher of {{ $labels.instance }} could not take over
+          description: >-
+            Another one works. /readyz and the log of this process say what it lacks.
+          runbook: docs/monitoring.md#waljetstandbydispatchernotready
 
       - alert: WaljetNoWorkers
         expr: max without (instance, pod) (waljet_dispatch_workers) == 0
@@ -432,6 +456,18 @@ groups:
           description: >-
             The events of all targets are waiting. /readyz and the log of waljet deliver say why.
           runbook: docs/monitoring.md#waljetdelivererstopped
+
+      - alert: WaljetStandbyDelivererNotReady
+        expr: >-
+          waljet_deliver_ready == 0 and ignoring (instance, pod) max without (instance, pod) (waljet_deliver_active) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The deliverer of {{ $labels.instance }} could not take over
+          description: >-
+            Another one delivers. /readyz and the log of this process say what it lacks.
+          runbook: docs/monitoring.md#waljetstandbydeliverernotready
 
       - alert: WaljetTargetUnhealthy
         expr: max without (instance, pod) (waljet_target_healthy) == 0

@@ -482,3 +482,44 @@ tests:
         eval_time: 75m
         exp_samples:
           - { labels: '{target="slow"}', value: 1 }
+
+  - name: the parts of a second process fail for a moment, then for good, and then those of the first one, too
+    interval: 1m
+    input_series:
+      - { series: 'waljet_deliver_active{job="waljet", instance="a"}', values: 1x39 0x10 }
+      - { series: 'waljet_deliver_ready{job="waljet", instance="a"}', values: 1x39 0x10 }
+      - { series: 'waljet_dispatch_ready{job="waljet", instance="a"}', values: 1x39 0x10 }
+      - { series: 'waljet_deliver_active{job="waljet", instance="b"}', values: 0x50 }
+      - { series: 'waljet_deliver_ready{job="waljet", instance="b"}', values: 1x4 0x2 1x11 0x30 }
+      - { series: 'waljet_dispatch_ready{job="waljet", instance="b"}', values: 1x4 0x2 1x11 0x30 }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", alertname!="WaljetGone"}[19m])
+        eval_time: 19m
+        exp_samples: []
+      - expr: &parts sum by (alertname, instance) (ALERTS{alertstate="firing", alertname!="WaljetGone"})
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{alertname="WaljetStandbyDelivererNotReady", instance="b"}', value: 1 }
+          - { labels: '{alertname="WaljetStandbyDispatcherNotReady", instance="b"}', value: 1 }
+      - expr: *parts
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="WaljetDelivererStopped"}', value: 1 }
+          - { labels: '{alertname="WaljetDispatcherStopped"}', value: 1 }
+
+  - name: one database of a dispatcher is down, and only later a consumer of the other one stops
+    interval: 1m
+    input_series:
+      - { series: 'waljet_dispatch_ready{job="waljet", instance="a"}', values: 0x20 }
+      - { series: 'waljet_dispatch_database_readable{job="waljet", instance="a", database="down"}', values: 0x20 }
+      - { series: 'waljet_dispatch_database_readable{job="waljet", instance="a", database="shop"}', values: 1x20 }
+      - { series: 'waljet_dispatch_active{job="waljet", instance="a", database="shop", consumer="mail"}', values: 1x9 0x10 }
+    promql_expr_test:
+      - expr: &databases sum by (alertname, database) (ALERTS{alertstate="firing", alertname!="WaljetGone"})
+        eval_time: 9m
+        exp_samples: [{ labels: '{alertname="WaljetDispatcherDatabaseDown", database="down"}', value: 1 }]
+      - expr: *databases
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="WaljetDispatcherDatabaseDown", database="down"}', value: 1 }
+          - { labels: '{alertname="WaljetDispatcherStopped", database="shop"}', value: 1 }
