@@ -27,11 +27,11 @@ pub(crate) async fn run(options: &Options, monitor: &Monitor, on_gap: OnGap, shu
         if on_gap == OnGap::Accept {
             join_all(options.databases.iter().map(|database| accept_first_gaps(database, monitor))).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     tokio::select! {
         () = keep_running(options, monitor, shutdown) => {}
-        never = accept => never,
+        () = accept => {}
     }
 }
 
