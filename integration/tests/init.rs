@@ -1,5 +1,6 @@
 //! `waljet init` for roles that are not superusers: what it grants, and what it says if the caller lacks a privilege.
 
+mod default_privileges;
 mod definitions;
 mod schema;
 

@@ -1,5 +1,7 @@
 //! Checks the configuration against both servers.
 
+mod roles;
+
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
@@ -77,6 +79,7 @@ pub fn check(config: &Config) -> Operation<'_, Checks> {
         // A missing table is reported already.
         if !preflight.lacks_table() {
             preflight.postgres.extend(Box::pin(timers::check(config)).await);
+            preflight.postgres.extend(roles::with_access(&config.relay).await);
         }
         // Those who may not list the consumers learn nothing about them, and need no warning for it.
         if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_)))

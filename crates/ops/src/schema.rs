@@ -15,7 +15,7 @@ use std::fmt::Write as _;
 
 use waljet_config::error::CONFIG_VALUE;
 use waljet_job::{Failure, halt};
-use waljet_schema::{LOCK, Part};
+use waljet_schema::{LOCK, OWN_RELATIONS, Part, private_block, relations_of};
 
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
 
@@ -116,7 +116,8 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
     let after = since.map(|since| format!(", after {since}")).unwrap_or_default();
     let mut text = format!("-- waljet {this}{after}. This can run in a transaction, and more than once.\n");
     if purposes.outbox && since.is_none() {
-        let create = only_if("to_regclass('public.outbox') IS NULL", OUTBOX);
+        let outbox = "to_regclass('public.outbox')";
+        let create = private_block(&relations_of(outbox), &only_if(&format!("{outbox} IS NULL"), OUTBOX));
         let _ = write!(text, "\nDO $outbox$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{create}END $outbox$;\n");
     }
     let Purposes { consumer, webhooks, timers, .. } = purposes;
@@ -199,7 +200,7 @@ fn migrations_after(files: PartFiles, known: usize) -> String {
 /// Writes a block of PL/pgSQL in which the variable `installed` has the database's version of the part, or 0, and
 /// `is_owner` says whether the role can act as the part's owner.
 fn block(part: Part, early_return: &str, body: &str) -> String {
-    let (name, query) = (part.name, part.query());
+    let (name, query, body) = (part.name, part.query(), private_block(OWN_RELATIONS, body));
     // The tool goes on in the same transaction, so it gets its search path back.
     format!(
         "\nDO ${name}$\n#variable_conflict use_column\nDECLARE part_state text; installed integer; is_owner boolean;\n\

@@ -39,6 +39,7 @@ pub use outbox::row::{
     reusable_ids, rows_not_stored, wait_for_writers,
 };
 pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
+pub use setup::check::access::check_access;
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
 pub use setup::check::check;
 pub use setup::consumer::{check_dispatcher, init_consumer};

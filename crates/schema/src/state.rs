@@ -2,7 +2,7 @@
 
 use waljet_fault::{Code, Fault};
 
-use crate::{Part, confined, dollar_quoted};
+use crate::{OWN_RELATIONS, Part, confined, dollar_quoted, private_statement};
 
 /// The schema was upgraded to a version that needs a newer program.
 pub const SCHEMA_NEWER: Code = Code::halt("schema-newer");
@@ -110,12 +110,14 @@ impl State {
     }
 
     /// Returns `sql` with the statements that let it run as the [owner](Self::owner). They must be one transaction.
+    /// New tables get no default privileges.
     ///
     /// A role that cannot act as the owner creates objects as itself. `None` if these include a function that runs with
     /// its privileges: the owner of the schema could replace a table, and so make that function run any code.
     #[must_use]
     pub fn script(&self, sql: &str) -> Option<String> {
         let path = "SET LOCAL search_path = pg_catalog, pg_temp;";
+        let sql = private_statement(OWN_RELATIONS, sql);
         let Some(owner) = &self.owner else { return Some(format!("{path}\n{sql}")) };
         let sql = sql.replace(CREATE_SCHEMA, "");
         if owner.is_available && !owner.is_superuser && !owner.is_caller {

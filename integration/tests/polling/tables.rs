@@ -128,7 +128,7 @@ async fn the_last_rows_of_a_replaced_table_are_published_before_those_of_the_new
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partitions_of_the_relay_get_no_default_privilege_to_delete() -> Result<()> {
+async fn partitions_of_the_relay_get_no_default_privileges() -> Result<()> {
     let mut rig = polled().await?;
     rig.set("retention.mode", "partitions")?;
     rig.set("retention.interval", "200ms")?;
@@ -136,7 +136,7 @@ async fn partitions_of_the_relay_get_no_default_privilege_to_delete() -> Result<
     sql_on(&rig, "CREATE ROLE shop; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO shop, PUBLIC").await?;
     rig.start_relay()?;
     wait_for_count(&rig, "pg_partition_tree('outbox') WHERE isleaf", 4).await?;
-    ensure!(count(&rig, "pg_partition_tree('outbox') WHERE has_table_privilege('shop', relid, 'SELECT')").await? == 3);
+    ensure!(count(&rig, "pg_partition_tree('outbox') WHERE has_table_privilege('shop', relid, 'SELECT')").await? == 0);
     good(&rig).await?;
     sql_on(&rig, &events("1", 1, 2)).await?;
     all_stored(&rig).await

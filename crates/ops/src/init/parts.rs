@@ -9,6 +9,7 @@ use waljet_postgres::{
     ConnectOptions, DELIVER_SQL, Grantee, consumer_grants, deliverer_grants, dispatcher_grants, init_consumer,
     init_deliver, ownership_warning, signal_grant, target_grants,
 };
+use waljet_schema::{OWN_RELATIONS, private_statement};
 
 use super::StepReporter;
 use super::roles::{Roles, grant_missing, service, statements};
@@ -74,7 +75,7 @@ pub fn webhooks<'a>(config: &'a Config, roles: &'a Roles, reporter: &'a dyn Step
 pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
     let database = config.relay.source.connect.dbname();
     let grants: String = webhook_grantees(roles).iter().map(|grantee| statements(grantee, database)).collect();
-    format!("{DELIVER_SQL}\n{grants}")
+    format!("{}\n\n{grants}", private_statement(OWN_RELATIONS, DELIVER_SQL))
 }
 
 fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::History;
 use waljet_fault::Fault;
+use waljet_schema::{private_statement, relations_of};
 use waljet_pipeline::poll::POLLED;
 
 use crate::connect::control::{Control, READ_COMMITTED, flag, text};
@@ -351,7 +352,8 @@ impl Cleaner {
                     quote_literal(text(&row, "start")),
                     quote_literal(text(&row, "stop"))
                 );
-                let sql = if is_polled { format!("{sql}; {}", restrict_partition_sql(table, &name)) } else { sql };
+                let sql = private_statement(&relations_of(&name.oid()), &sql);
+                let sql = if is_polled { format!("{sql} {}", restrict_partition_sql(table, &name)) } else { sql };
                 match self.control.rows(&format!("create partition {name}"), &sql).await {
                     Ok(_) => created.push(name.to_string()),
                     // The default partition already contains rows of this period.

@@ -13,6 +13,7 @@ use crate::options::SourceOptions;
 use crate::setup::findings::result;
 use crate::setup::{install, polling};
 
+pub(crate) mod access;
 pub(crate) mod before_init;
 mod besides;
 mod ids;

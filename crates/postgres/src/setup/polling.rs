@@ -100,7 +100,7 @@ pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault
 }
 
 /// Returns the statement that takes from a new partition the rights to delete that its table does not give. They come
-/// from default privileges, or from owning it.
+/// from owning it.
 pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -> String {
     let deleters = |name: &TableName| {
         format!(

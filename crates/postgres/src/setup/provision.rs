@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use waljet_event::Position;
 use waljet_fault::Fault;
-use waljet_schema::{PARTS, RELAY};
+use waljet_schema::{OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
 
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
@@ -174,17 +174,17 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         add(Kind::Table(index), format!("table {name}"), table_sql(name, *form));
     }
     if options.checkpoint {
-        let sql = format!("{CHECKPOINT}\n{CHECKPOINT_EVENT}");
+        let sql = own_tables_sql(&format!("{CHECKPOINT}\n{CHECKPOINT_EVENT}"));
         add(Kind::Checkpoint, format!("table {CHECKPOINT_TABLE}"), sql);
     }
     if options.dead_letters {
-        add(Kind::DeadLetters, format!("table {DEAD_LETTER_TABLE}"), DEAD_LETTER.to_owned());
+        add(Kind::DeadLetters, format!("table {DEAD_LETTER_TABLE}"), own_tables_sql(DEAD_LETTER));
     }
     if let Some(prefix) = &options.message_prefix {
         add(Kind::Emit, "functions waljet.emit and waljet.emit_bytes".to_owned(), emit_sql(prefix));
     }
     if options.polled.is_some() {
-        add(Kind::Rounds, format!("table {ROUND_TABLE}"), objects::MIGRATION.to_owned());
+        add(Kind::Rounds, format!("table {ROUND_TABLE}"), own_tables_sql(objects::MIGRATION));
     }
     if options.checkpoint || options.dead_letters || options.message_prefix.is_some() {
         add(Kind::Upgrades, "version of the relay's tables".to_owned(), RELAY.sql.to_owned());
@@ -405,7 +405,16 @@ fn table_sql(table: &TableName, form: TableForm) -> String {
         TableForm::Plain => OUTBOX,
         TableForm::Partitioned => OUTBOX_PARTITIONED,
     };
-    substitute(migration, table)
+    private_statement(&relations_of(&table.oid()), &substitute(&as_one_step(migration), table))
+}
+
+fn own_tables_sql(migration: &str) -> String {
+    private_statement(OWN_RELATIONS, &as_one_step(migration))
+}
+
+/// In the printed plan, a comment after an empty line begins the next step.
+fn as_one_step(migration: &str) -> String {
+    migration.replace("\n\n-- ", "\n-- ")
 }
 
 /// Returns the statement that defines the prefix of messages.

@@ -1,0 +1,96 @@
+//! Names the roles that can read or write events.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::BoxFuture;
+use tokio_postgres::SimpleQueryRow;
+use waljet_fault::{Check, Fault};
+
+use crate::connect::control::{Control, flag, text};
+use crate::options::{Messages, SourceOptions, TableName};
+use crate::sql::quote_literal;
+
+/// The tables of schema `waljet` that hold events, each with the column that shows them. In a table without such a
+/// column, every column counts.
+const OWN_TABLES: [(&str, &str); 6] = [
+    ("timer", "payload"),
+    ("dead_letter", ""),
+    ("dead_letter_payload", ""),
+    ("consumer_event", "payload"),
+    ("consumer_discarded", "head"),
+    ("target_event", "payload"),
+];
+
+/// The roles as which the HTTP APIs of Supabase, Neon and PostgREST run the requests of anybody, and `PUBLIC`.
+const OPEN_ROLES: [&str; 5] = ["PUBLIC", "anon", "anonymous", "authenticated", "web_anon"];
+
+/// Lists who can read and who can write events, and warns if everybody can. `outboxes` are the outbox tables, each
+/// with its column of the payload.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn check_access<'a>(
+    source: &'a SourceOptions,
+    outboxes: &'a [(TableName, String)],
+) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
+    Box::pin(async move {
+        let sql = query(outboxes, source.messages != Messages::Off);
+        let rows = Control::connect(&source.connect).await?.rows("read who has access to events", &sql).await?;
+        let list = |name, column| Check::good(name, joined(rows.iter().filter(|row| flag(row, column)), "role"));
+        let lists = [list("readers of events", "reads"), list("writers of events", "writes")];
+        Ok(lists.into_iter().chain(open_tables(&rows)).collect())
+    })
+}
+
+/// Returns a warning if the holder of an [open role](OPEN_ROLES) gets at a table, and no policy limits it.
+fn open_tables(rows: &[SimpleQueryRow]) -> Option<Check> {
+    let is_open = |row: &&SimpleQueryRow| flag(row, "is_unguarded") && OPEN_ROLES.contains(&text(row, "role"));
+    let open: Vec<_> = rows.iter().filter(is_open).collect();
+    let (roles, tables) = (joined(open.iter().copied(), "role"), joined(open.iter().copied(), "name"));
+    let what = format!("{roles} can read or write the events in {tables}, and anybody may be able to use such a role");
+    let hint = format!("as the owner of the tables: REVOKE ALL ON {tables} FROM {roles};");
+    (!open.is_empty()).then(|| Check::warning("access to events", what, hint))
+}
+
+/// Lists the different values of a column.
+fn joined<'a>(rows: impl Iterator<Item = &'a SimpleQueryRow>, column: &str) -> String {
+    Vec::from_iter(rows.map(|row| text(row, column)).collect::<BTreeSet<_>>()).join(", ")
+}
+
+/// Writes the query. It reads only the catalogue, and returns a row for each role and each way to events.
+///
+/// A partition has privileges of its own. A role with `REPLICATION` reads all events in the WAL. A member that does not
+/// inherit the privileges of a role gets them with `SET ROLE`.
+fn query(outboxes: &[(TableName, String)], has_messages: bool) -> String {
+    let own = OWN_TABLES.map(|(name, column)| (TableName::new("waljet", name), column.to_owned()));
+    let row = |(table, column): &(TableName, String)| format!("({}, {})", table.oid(), quote_literal(column));
+    let named = outboxes.iter().chain(&own).map(row).collect::<Vec<_>>().join(", ");
+    format!(
+        "SET LOCAL jit = off;
+        WITH RECURSIVE tree (oid, content) AS (
+            SELECT * FROM (VALUES {named}) named
+            UNION SELECT inhrelid, content FROM pg_inherits JOIN tree ON inhparent = tree.oid),
+        tables AS (
+            SELECT c.oid, relnamespace, relrowsecurity, format('%I.%I', nspname, relname) AS name, attnum
+            FROM tree JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
+                LEFT JOIN pg_attribute ON attrelid = c.oid AND attname = content),
+        roles AS (
+            SELECT oid, rolname, quote_ident(rolname) AS role, rolreplication FROM pg_roles
+            UNION ALL SELECT 0, 'public', 'PUBLIC', false),
+        ways (oid, name, is_unguarded, reads, writes) AS (
+            SELECT r.oid, name, NOT relrowsecurity,
+                coalesce(has_column_privilege(rolname, t.oid, attnum, 'SELECT'),
+                    has_any_column_privilege(rolname, t.oid, 'SELECT')),
+                has_any_column_privilege(rolname, t.oid, 'INSERT, UPDATE')
+                    OR has_table_privilege(rolname, t.oid, 'DELETE, TRUNCATE')
+            FROM roles r, tables t WHERE has_schema_privilege(rolname, relnamespace, 'USAGE')
+            UNION SELECT oid, '', false, rolreplication, {has_messages} AND EXISTS (
+                SELECT FROM pg_proc p WHERE proname = 'pg_logical_emit_message'
+                    AND has_function_privilege(rolname, p.oid, 'EXECUTE'))
+            FROM roles
+            UNION SELECT member, '', false, reads, writes FROM ways JOIN pg_auth_members ON roleid = ways.oid)
+        SELECT role, ways.* FROM ways JOIN roles USING (oid)
+        WHERE (reads OR writes) AND NOT starts_with(rolname, 'pg_')"
+    )
+}
