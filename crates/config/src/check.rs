@@ -291,10 +291,13 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
             faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
         }
     }
-    let stream = values.text_if("nats.stream").unwrap_or_default();
-    if stream.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {
-        let what = format!("expected a name without white space and without . * > / \\, found {stream:?}");
-        faults.push(values.wrong("nats.stream", &what));
+    let own = values.text_if("nats.stream").map(|stream| ("nats.stream", stream.to_owned()));
+    let others = values.list("dispatch.streams").into_iter().map(|stream| ("dispatch.streams", stream));
+    for (path, stream) in own.into_iter().chain(others) {
+        if stream.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {
+            let what = format!("expected a name without white space and without . * > / \\, found {stream:?}");
+            faults.push(values.wrong(path, &what));
+        }
     }
     for path in ["nats.inbox_prefix", "nats.api_prefix", "nats.domain"] {
         if let Some(subject) = values.text_if(path).filter(|subject| !is_subject_prefix(subject)) {

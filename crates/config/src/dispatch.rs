@@ -25,6 +25,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
         databases: or_one(databases, &relay.source.connect.direct()),
         nats: relay.nats.clone(),
         stream: relay.stream.stream.clone(),
+        streams: values.list("dispatch.streams"),
         subjects: or_one(values.list("dispatch.subjects"), &relay.stream.subject_space),
         max_moved_events: values.size("dispatch.max_moved_events"),
         drain_timeout: relay.drain_timeout,

@@ -532,7 +532,17 @@ pub const KEYS: &[Key] = &[
         "The databases whose workers the dispatcher serves, as `postgres://` URLs without a pooler. `postgres.url` if \
          it is not set.",
     ),
-    unset("dispatch.subjects", Kind::List, "The subjects that the dispatcher reads. All of waljet's if it is not set."),
+    unset(
+        "dispatch.streams",
+        Kind::List,
+        "Streams of other services, which the dispatcher reads for the workers that name them. It always reads \
+         `nats.stream`.",
+    ),
+    unset(
+        "dispatch.subjects",
+        Kind::List,
+        "The subjects that the dispatcher reads in `nats.stream`. All of waljet's if it is not set.",
+    ),
     key(
         "dispatch.max_moved_events",
         Kind::Integer { min: 1, max: 100_000_000 },

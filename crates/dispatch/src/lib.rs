@@ -38,9 +38,11 @@ pub struct Options {
     pub databases: Vec<ConnectOptions>,
     /// The server with the stream and the workers.
     pub nats: NatsOptions,
-    /// The name of the stream.
+    /// The stream of the consumers whose workers name none.
     pub stream: String,
-    /// The subjects that are read.
+    /// The other streams that workers may name. All their subjects are read.
+    pub streams: Vec<String>,
+    /// The subjects that are read in `stream`.
     pub subjects: Vec<String>,
     /// How many events of a consumer are moved into its database, so that other events can start.
     pub max_moved_events: usize,
