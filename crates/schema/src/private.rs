@@ -22,6 +22,7 @@ pub fn relations_of(table: &str) -> String {
 /// relations that they have created. `relations` is a query for oids. Those that it finds beforehand keep their grants.
 #[must_use]
 pub fn private_block(relations: &str, statements: &str) -> String {
+    let statements = statements.trim();
     format!(
         "DECLARE existing constant oid[] := ARRAY({relations});
     revocation text;

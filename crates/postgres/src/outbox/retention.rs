@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::History;
 use waljet_fault::Fault;
-use waljet_schema::{private_statement, relations_of};
 use waljet_pipeline::poll::POLLED;
+use waljet_schema::{private_statement, relations_of};
 
 use crate::connect::control::{Control, READ_COMMITTED, flag, text};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE, identify_at};
