@@ -1,10 +1,13 @@
 # Two deliverers of webhooks, with the ConfigMap and the Secret of waljet.yaml: one delivers, the other stands by.
 #
-# Run waljet init --deliver first (docs/webhooks-operation.md), and write your image into the Deployment. Add these lines to the ConfigMap:
+# They log in with the relay's role. Write your image into the Deployment, and add these lines to the ConfigMap:
 #
 #   [deliver]
 #   master_key_file = "/run/secrets/webhooks/webhooks.key"
 #
+# Then, the first line as the owner of the database:
+#
+#   waljet init --with deliver --grant-to waljet
 #   kubectl create secret generic waljet-webhooks --from-file=webhooks.key
 #   kubectl apply -f deliver.yaml && kubectl rollout status deployment/waljet-deliver
 

@@ -1,7 +1,8 @@
 # Two dispatchers, with the ConfigMap and the Secret of waljet.yaml. Each consumer has one owner; the other stands by.
 #
-# Run waljet init --consumer --dispatcher ROLE first (docs/dispatcher.md), and write your image into the Deployment.
+# They log in with the relay's role. Write your image into the Deployment. Then, the first line as the owner of the database:
 #
+#   waljet init --with dispatch --grant-to waljet
 #   kubectl apply -f dispatch.yaml && kubectl rollout status deployment/waljet-dispatch
 
 apiVersion: apps/v1

@@ -92,7 +92,8 @@ pub(crate) fn tables(effective: &Effective) -> Vec<(String, TableName)> {
 fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
     let of_libpq = |part: &str| values.entry(part).is_some_and(|entry| matches!(entry.origin, ValueOrigin::Libpq(_)));
     let parts: Vec<&str> = libpq::parts().filter(|part| values.is_set(part)).collect();
-    match (values.is_set("postgres.url"), parts.iter().find(|part| !of_libpq(part))) {
+    let conflicts = |part: &&&str| !of_libpq(part) && (**part != "postgres.user" || !libpq::replaces_user(values));
+    match (values.is_set("postgres.url"), parts.iter().find(conflicts)) {
         (true, Some(part)) => faults.push(values.conflict("postgres.url", part)),
         (true, None) => {}
         (false, _) if parts.is_empty() => {
@@ -356,7 +357,7 @@ fn is_nats_url(url: &str) -> bool {
 }
 
 /// Returns whether a text is a valid prefix of a subject.
-fn is_subject_prefix(text: &str) -> bool {
+pub fn is_subject_prefix(text: &str) -> bool {
     text.split('.').all(|token| !token.is_empty() && !token.contains(|c: char| c.is_whitespace() || "*>".contains(c)))
 }
 

@@ -24,7 +24,12 @@ pub const KEYS: &[Key] = &[
     ),
     unset("postgres.host", Kind::List, "The host, or several that are tried in this order, instead of `postgres.url`."),
     unset("postgres.port", Kind::Ports, "The port: one for all hosts, or one for each. 5432 if it is not set."),
-    unset("postgres.user", Kind::Text, "The role to log in as. A relay with a slot needs `REPLICATION`."),
+    unset(
+        "postgres.user",
+        Kind::Text,
+        "The role to log in as. A relay with a slot needs `REPLICATION`. In the environment, it replaces the role of a \
+         `postgres.url` in the file.",
+    ),
     unset("postgres.password", Kind::Secret, "The role's password."),
     unset(
         "postgres.passfile",
@@ -523,7 +528,8 @@ pub const KEYS: &[Key] = &[
         "consumers.databases",
         Kind::Urls,
         "Other databases with workers or the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their \
-         consumers in its metrics and on the status page. If its role there may, it also deletes their discarded \
+         consumers in its metrics and on the status page, like those of its own database. If one of them has the name \
+         of its own, it counts as that one. If its role there may, it also deletes their discarded \
          events after `dead_letter.keep`.",
     ),
     unset(

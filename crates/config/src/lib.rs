@@ -38,6 +38,7 @@ use waljet_job::halt;
 use waljet_postgres::{ConnectOptions, read_text};
 use waljet_relay::RelayOptions;
 
+pub use self::check::is_subject_prefix;
 pub use self::dispatch::Dispatch;
 pub use deliver::Deliver;
 pub use dev::{DEV_SETTINGS, DevSettings};

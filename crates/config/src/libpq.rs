@@ -53,6 +53,13 @@ pub(super) fn parts() -> impl Iterator<Item = &'static str> {
     OPTIONS[..4].iter().map(|option| option.path)
 }
 
+/// Returns whether `postgres.user` comes from a source with higher priority than `postgres.url`. So processes that
+/// share a configuration file can each have a role of their own.
+pub(super) fn replaces_user(effective: &Effective) -> bool {
+    let [user, url] = ["postgres.user", "postgres.url"].map(|path| effective.entry(path).map(|entry| &entry.origin));
+    user.zip(url).is_some_and(|(user, url)| user > url && !user.same_layer(url))
+}
+
 /// Lets `postgres.url` override keys from a source with lower priority. For instance, a password in a URL from the
 /// environment overrides the password in the file. Keys from the same source override the URL.
 pub(super) fn outrank(effective: &mut Effective) {
@@ -111,7 +118,8 @@ pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
     }
     let mut options = ConnectOptions::new(&conninfo).map_err(|fault| discreet(effective, fault))?;
     options.password_file = effective.file("postgres.password");
-    options.conninfo_file = effective.file("postgres.url").filter(|_| !effective.is_set("postgres.password"));
+    options.conninfo_file =
+        effective.file("postgres.url").filter(|_| !effective.is_set("postgres.password") && !replaces_user(effective));
     options.connect_timeout = effective.duration_if("postgres.connect_timeout").unwrap_or(options.connect_timeout);
     Ok(options)
 }

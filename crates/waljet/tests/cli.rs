@@ -259,6 +259,31 @@ fn whatever_deploys_the_relay_sets_keys_that_there_are() {
 }
 
 #[test]
+fn each_unit_of_systemd_accepts_the_configuration_of_the_manual_and_has_its_role() {
+    let read =
+        |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)).unwrap();
+    let (page, folder) = (read("docs/install.md"), fresh("systemd"));
+    let configuration = page.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
+    std::fs::write(folder.join("waljet.toml"), configuration).unwrap();
+    for (unit, role) in
+        [("", None), ("-verify", None), ("-dispatch", Some("dispatcher")), ("-deliver", Some("deliverer"))]
+    {
+        let text = read(&format!("deploy/systemd/waljet{unit}.service"));
+        // The lines in comments are for users to enable.
+        let settings = |key| text.lines().filter_map(move |line| line.trim_start_matches(['#', ' ']).strip_prefix(key));
+        for credential in settings("LoadCredential=") {
+            std::fs::write(folder.join(credential.split_once(':').unwrap().0), "x".repeat(48)).unwrap();
+        }
+        let variables = settings("Environment=").map(|line| line.split_once('=').unwrap());
+        let variables = variables.map(|(name, value)| (name, value.replace("%d", folder.to_str().unwrap())));
+        let (code, out, err) = ended(waljet("config show --json").current_dir(&folder).envs(variables));
+        assert_eq!(code, 0, "waljet{unit}: {err}");
+        let shown: serde_json::Value = serde_json::from_str(&out).unwrap();
+        assert_eq!(shown["postgres.user"]["value"].as_str(), role, "waljet{unit}");
+    }
+}
+
+#[test]
 fn the_configuration_for_kubernetes_is_valid() {
     let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes/waljet.yaml");
     let manifests = std::fs::read_to_string(manifests).unwrap();
