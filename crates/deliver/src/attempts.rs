@@ -36,7 +36,8 @@ use crate::stream::Source;
 pub const ATTEMPTS_STREAM: &str = "WALJET_ATTEMPTS";
 /// How many attempts of a target are kept.
 pub const KEPT_ATTEMPTS: usize = 1000;
-const SUBJECTS: &str = "_WALJET_ATTEMPTS";
+/// The first token of its subjects.
+pub const ATTEMPTS_PREFIX: &str = "_WALJET_ATTEMPTS";
 const MESSAGES_OF_A_SUBJECT: i64 = 100;
 const GROUP: usize = 11;
 /// The bytes of an attempt without a response.
@@ -142,7 +143,7 @@ impl AttemptLog {
     /// Returns one of a target's subjects. The first one has no number, because logs that older versions have written
     /// have only this subject, and must still be read.
     fn subject(&self, target: TargetId, place: usize) -> String {
-        let first = format!("{SUBJECTS}.{}.{target}", self.installation);
+        let first = format!("{ATTEMPTS_PREFIX}.{}.{target}", self.installation);
         if place == 0 { first } else { format!("{first}.{place}") }
     }
 
@@ -150,7 +151,7 @@ impl AttemptLog {
     pub(crate) async fn maintain(&self) -> Result<(), Fault> {
         let config = Config {
             name: ATTEMPTS_STREAM.to_owned(),
-            subjects: vec![format!("{SUBJECTS}.>")],
+            subjects: vec![format!("{ATTEMPTS_PREFIX}.>")],
             max_messages_per_subject: MESSAGES_OF_A_SUBJECT,
             max_age: Duration::from_secs(7 * 24 * 3600),
             max_bytes: FIRST_BYTES,

@@ -29,7 +29,9 @@ mod signing;
 mod store;
 mod stream;
 
-pub use attempts::{ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor, KEPT_ATTEMPTS};
+pub use attempts::{
+    ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor, KEPT_ATTEMPTS,
+};
 pub use credentials::{CredentialStatus, NewCredentials};
 pub use endpoint::Endpoint;
 pub use ipnet::IpNet;

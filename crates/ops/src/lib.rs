@@ -19,6 +19,7 @@ mod health;
 pub mod init;
 mod json;
 mod metrics;
+pub mod nats_permissions;
 mod outcome;
 pub mod overview;
 mod problem;

@@ -1,11 +1,12 @@
-//! `waljet config`: shows the values in use, validates them, or lists all keys.
+//! `waljet config`: shows the values in use, validates them, lists all keys, or prints the permissions in NATS.
 
-use clap::Subcommand;
-use waljet_config::{read, reference, show, show_json};
+use clap::{Subcommand, ValueEnum};
+use waljet_config::{is_subject_prefix, read, reference, show, show_json};
 use waljet_job::{Exit, Failure};
+use waljet_ops::nats_permissions::{self, DEFAULT_INBOX, Permissions};
 
 use super::Global;
-use crate::render::{data, note};
+use crate::render::{data, note, print};
 
 /// Show, check or explain the configuration.
 #[derive(Debug, Subcommand)]
@@ -20,6 +21,32 @@ pub(crate) enum Command {
     Validate,
     /// Print all keys as Markdown
     Reference,
+    /// Print the permissions that this configuration needs, for a user in the configuration of nats-server
+    NatsPermissions {
+        /// Whose permissions
+        #[arg(long = "for", value_name = "USER", default_value = "process")]
+        user: User,
+        /// The prefix of inboxes that the workers set in their client of NATS
+        #[arg(long, value_name = "PREFIX", default_value = DEFAULT_INBOX, value_parser = inbox_prefix)]
+        worker_inbox: String,
+        /// Print JSON: an object with the lists publish and subscribe
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// Who logs in to NATS.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum User {
+    /// Relay, dispatcher, deliverer, init and the commands of an operator
+    Process,
+    /// The workers of the service
+    Worker,
+}
+
+fn inbox_prefix(text: &str) -> Result<String, &'static str> {
+    let is_valid = is_subject_prefix(text) && !text.contains(char::is_control);
+    is_valid.then(|| text.to_owned()).ok_or("expected tokens separated by dots, without wildcards")
 }
 
 /// Runs the command.
@@ -36,6 +63,13 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             note("the configuration is valid");
         }
         Command::Reference => data(&reference())?,
+        Command::NatsPermissions { user, worker_inbox, json } => {
+            let permissions = match user {
+                User::Process => nats_permissions::of_process(&global.load_quietly()?, worker_inbox),
+                User::Worker => nats_permissions::of_worker(worker_inbox),
+            };
+            return print(permissions, *json, Permissions::server_configuration);
+        }
     }
     Ok(Exit::Done)
 }
