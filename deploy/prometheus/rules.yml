@@ -220,7 +220,7 @@ groups:
           description: The timer is stopped, or the CronJob is suspended.
           runbook: docs/monitoring.md#waljetverifynotrun
 
-  # For the databases of consumers.databases. Several relays may report the same consumer.
+  # For the relay's own database and those of consumers.databases. Several relays may report the same consumer.
   - name: waljet consumers
     rules:
       - alert: WaljetConsumerStopped

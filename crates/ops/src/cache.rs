@@ -13,6 +13,8 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::now;
 
+use crate::problem::why_unread;
+
 /// How long a reading is shown before the server is asked again.
 const FRESH: Duration = Duration::from_millis(1500);
 /// How long viewers wait for a reading, from its start.
@@ -90,7 +92,7 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
                 let has_ended = state.wait_for(|state| state.asked_at != asked_at);
                 timeout_at(start + PATIENCE, has_ended).await.map(drop).map_err(|_| silent())?;
             }
-            self.last().ok_or_else(silent)?.result.as_ref().cloned().map_err(Fault::summary)
+            self.last().ok_or_else(silent)?.result.as_ref().cloned().map_err(why_unread)
         }
     }
 

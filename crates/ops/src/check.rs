@@ -6,9 +6,10 @@ use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
 use waljet_fault::{Action, Check, Code, Finding};
-use waljet_postgres::SharedControl;
+use waljet_postgres::{Duty, SharedControl};
 use waljet_relay::preflight::Preflight;
 
+use crate::init::Parts;
 use crate::overview::durable_consumers;
 use crate::{Operation, Outcome, deliverer, dispatcher, durable, running_relay, timers};
 
@@ -62,25 +63,28 @@ impl CheckResult {
     }
 }
 
-/// Makes all checks.
-pub fn check(config: &Config) -> Operation<'_, Checks> {
+/// Makes all checks. The role must be able to run the parts of `with`, and those that a running relay has.
+pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
     Box::pin(async move {
+        let duties = Box::pin(roles::Duties::of(config, with)).await;
         let mut preflight = Preflight::make(&config.relay, &SharedControl::default()).await;
         preflight.compare_checkpoint(&config.relay).await;
-        if config.deliver.is_used() {
+        if config.deliver.is_used() || duties.deliver == Duty::Certain {
             // A fault of a server is already reported, and one cause gives one message.
             let explained = preflight.has_fault();
             let is_new = |check: &Check| {
                 !explained || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
             };
-            preflight.deliver = deliverer::checks::check(config).await.into_iter().filter(is_new).collect();
+            preflight.deliver =
+                deliverer::checks::check(config, duties.deliver).await.into_iter().filter(is_new).collect();
         }
-        preflight.postgres.extend(dispatcher::check(config).await);
         // A missing table is reported already.
         if !preflight.lacks_table() {
             preflight.postgres.extend(Box::pin(timers::check(config)).await);
             preflight.postgres.extend(roles::with_access(&config.relay).await);
         }
+        Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
+        preflight.postgres.extend(dispatcher::check(config, duties.dispatch).await);
         // Those who may not list the consumers learn nothing about them, and need no warning for it.
         if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
             && let Ok(stream) = durable_consumers(config).await

@@ -69,16 +69,16 @@ pub struct Removal {
 }
 
 impl Consumers {
-    /// Takes those of `database`, or else of `consumers.databases` and `dispatch.databases`, or else of `postgres.url`.
+    /// Takes those of `database`, or else of `consumers.databases` and the databases that the dispatcher serves.
     pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
         let (watched, served) = (&config.consumer_databases, &config.dispatch.options.databases);
         let is_new = |database: &&_| watched.iter().all(|known| database_name(known) != database_name(database));
-        let served = served.iter().filter(|_| config.dispatch.names_databases).filter(is_new);
-        let mut databases =
-            database.map_or_else(|| watched.iter().chain(served).cloned().collect(), |named| vec![named]);
-        if databases.is_empty() {
-            databases.push(config.relay.source.connect.clone());
-        }
+        // The list may name the relay's own database by another address, such as that of a pooler or a standby.
+        let own =
+            Some(&config.relay.source.connect).filter(|own| watched.iter().all(|known| known.dbname() != own.dbname()));
+        let others =
+            if config.dispatch.names_databases { served.iter().filter(is_new).collect() } else { Vec::from_iter(own) };
+        let databases = database.map_or_else(|| watched.iter().chain(others).cloned().collect(), |named| vec![named]);
         Self { databases, nats: config.relay.nats.clone() }
     }
 

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use waljet_config::Config;
+use waljet_dispatch::error::TABLES;
 use waljet_dispatch::{ConsumerState, ConsumerStatus, Failures, Monitor, Status};
 use waljet_fault::Check;
+use waljet_postgres::{Duty, check_dispatcher};
 
 use crate::consumers::Handler;
 use crate::health::Health;
@@ -99,17 +101,15 @@ pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
     handlers.write(text);
 }
 
-/// Checks each database of `dispatch.databases`, or else that of `postgres.url` if workers have declared anything
-/// there.
-pub(crate) async fn check(config: &Config) -> Vec<Check> {
-    let mut checks = Vec::new();
+/// Checks each database of `dispatch.databases`, whose roles are the dispatcher's. Otherwise it checks that of
+/// `postgres.url`, whose role has this `duty`.
+pub(crate) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
+    let is_named = config.dispatch.names_databases;
+    let (duty, mut checks) = (if is_named { Duty::Certain } else { duty }, Vec::new());
     for database in &config.dispatch.options.databases {
-        checks.extend(match waljet_postgres::check_dispatcher(database).await {
-            Ok((check, is_used)) if is_used || config.dispatch.names_databases => Some(check),
-            Err(fault) if config.dispatch.names_databases => Some(Check::fault("dispatcher", fault)),
-            // The checks of the relay report the faults of its database.
-            Ok(_) | Err(_) => None,
-        });
+        // The checks of the relay report the faults of its database.
+        let found = check_dispatcher(database, duty, TABLES).await;
+        checks.extend(found.unwrap_or_else(|fault| is_named.then(|| Check::fault("dispatcher", fault))));
     }
     checks
 }

@@ -16,7 +16,8 @@ use waljet_fault::shell_option;
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::provision::TableForm;
-use waljet_postgres::{Done, Failover, Outcome, ProvisionOptions, ProvisionTable, TableName};
+use waljet_postgres::{Done, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants};
+use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
 
 pub use self::backfill::backfill;
@@ -156,6 +157,11 @@ pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
         text.push_str(&webhooks_sql(config, &request.roles));
     }
     Ok(text)
+}
+
+/// Returns the grants that the role of `--grant-to` gets for the relay itself.
+pub(crate) fn grants_of_relay(relay: &RelayOptions) -> Result<Vec<Grant>, Failure> {
+    Ok(relay_grants(&InitRequest::default().options(relay)?, cleans_up(relay)))
 }
 
 impl InitRequest {

@@ -97,6 +97,12 @@ impl Readings {
         for consumer in &consumers {
             let backlog = judge::backlog(consumer);
             overview.add(Part::Consumer, &consumer.name, of_consumer(consumer), Some(consumer.position), backlog);
+            // The problem of its database says why.
+            if let Some(stage) = overview.stages.last_mut().filter(|stage| stage.condition == Condition::Good)
+                && consumer.is_partly_read
+            {
+                (stage.condition, stage.state) = (Condition::Unknown, "not seen");
+            }
         }
         overview.consumers = consumers;
 

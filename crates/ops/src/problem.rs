@@ -4,8 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
-use waljet_fault::plain_text;
+use waljet_fault::{Fault, plain_text};
+use waljet_jetstream::error::PERMISSION;
 use waljet_job::units::format_duration;
+use waljet_pipeline::error::DEAD_LETTERS_UNAVAILABLE;
+use waljet_postgres::error::PRIVILEGE;
 
 /// An event that has waited for this many seconds is late, even if nothing has failed.
 pub(crate) const LATE: f64 = 60.0;
@@ -90,6 +93,13 @@ impl Problem {
     pub(crate) fn with_events(self, flag: &str) -> Self {
         Self { has_events: true, ..self.hint(format!("waljet dead-letters list {flag}").trim_end()) }
     }
+}
+
+/// Says why something cannot be read. A refusal does not pass by itself, so its hint with the grant is added.
+pub(crate) fn why_unread(fault: &Fault) -> String {
+    let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION].contains(&fault.code);
+    let hint = fault.hint.as_ref().filter(|_| is_refusal).map(|hint| format!("; {hint}"));
+    fault.summary() + &hint.unwrap_or_default()
 }
 
 /// Says for how long the oldest event has waited, if it is late.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use prometheus::TextEncoder;
 use serde::Serialize;
+use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_dispatch::Monitor;
 use waljet_fault::Code;
@@ -27,7 +28,7 @@ use crate::overview::{Overview, Readings, RelayReading, of_companion};
 use crate::targets::monitor::WebhooksStatus;
 use crate::{Caller, dispatcher};
 
-/// How long a scrape waits for the durable consumers. The reading goes on, for the next one.
+/// How long a scrape waits for consumers. The reading goes on, for the next one.
 const SCRAPE_WAIT: Duration = Duration::from_millis(500);
 
 /// An answer that may wait for a server, for a limited time.
@@ -119,7 +120,10 @@ impl Process {
     /// process belongs to the main part, or to its [`Companions`].
     pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
         let readings = match main {
-            MainPart::Relay(_) => Readings::of_relay(&config),
+            MainPart::Relay(_) if companions.dispatcher().is_some() => {
+                Readings::of_relay(&config, &config.dispatch.options.databases)
+            }
+            MainPart::Relay(_) => Readings::of_relay(&config, &[]),
             MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Readings::on_demand(&config),
         };
         Self { config, main, companions, readings, refusals: Changes::new(now) }
@@ -230,14 +234,15 @@ impl Process {
                 families.extend(own);
             }
             TextEncoder::new().encode_utf8(&families, &mut text)?;
-            self.readings.consumers.write_metrics(&mut text);
             if let Some(relay) = self.relay() {
-                self.readings.timers.write_metrics(relay.views().has_timers(), &mut text).await;
-            }
-            if self.relay().is_some()
-                && let Ok(Ok(stream)) = tokio::time::timeout(SCRAPE_WAIT, self.readings.durable.read()).await
-            {
-                durable::write_metrics(stream, &mut text);
+                let Readings { durable, consumers, timers, .. } = &self.readings;
+                let (stream, _) =
+                    tokio::join!(timeout(SCRAPE_WAIT, durable.read()), timeout(SCRAPE_WAIT, consumers.read_own()));
+                consumers.write_metrics(&mut text);
+                timers.write_metrics(relay.views().has_timers(), &mut text).await;
+                if let Ok(Ok(stream)) = stream {
+                    durable::write_metrics(stream, &mut text);
+                }
             }
             Ok(text)
         })

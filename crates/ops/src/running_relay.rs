@@ -5,7 +5,7 @@ mod client;
 
 use waljet_config::Config;
 
-pub use self::answer::{Checkpoint, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
+pub use self::answer::{Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
 
 /// Returns the status of the running relay and its address, or why there is none.
 pub(crate) async fn status(config: &Config) -> Result<(RunningRelay, &str), String> {

@@ -10,6 +10,7 @@ use waljet_jetstream::StoredEvent;
 use waljet_job::now;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{EventRow, RowOptions, ServerError, event_row};
 use waljet_relay::dead_letters::RelayDeadLetters;
@@ -20,6 +21,7 @@ pub use self::effects::{Step, StepState};
 use crate::consumers::Consumers;
 use crate::dead_letters::is_open;
 use crate::overview::durable_consumers;
+use crate::problem::why_unread;
 use crate::running_relay;
 use crate::timers::{self, Timer};
 use crate::webhooks::source;
@@ -152,7 +154,7 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         // The timer is read before the row, so that one which fires meanwhile is found in one of the two places.
         let (timer, timers_unread) = match Box::pin(timers::find(config, id)).await {
             Ok(timer) => (timer, None),
-            Err(fault) => (None, Some(format!("warning: the timers could not be read: {}", fault.summary()))),
+            Err(fault) => (None, Some(format!("warning: the timers could not be read: {}", why_unread(&fault)))),
         };
         // Without the privilege to read the table, the stream can still be searched.
         let (found, unread) = match Box::pin(find_row(relay, id)).await {
@@ -172,7 +174,10 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
             stored = find_message(relay, event_id, None).await?;
         }
         // If the stream has the event, an open dead letter is a different event with the same id.
-        let letter = find_letter(relay, event_id).await.filter(|letter| stored.is_none() || is_open(letter.state));
+        let (letter, letters_unread) = match find_letter(relay, event_id).await {
+            Ok(letter) => (letter.filter(|letter| stored.is_none() || is_open(letter.state)), None),
+            Err(fault) => (None, Some(format!("warning: the dead letters could not be read: {}", why_unread(&fault)))),
+        };
         let state = match row {
             _ if is_scheduled => State::Scheduled,
             _ if stored.is_some() => State::Stored,
@@ -197,7 +202,7 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
             Trace { id, state, meaning, timer, table, stream, relay, dead_letter, consumers, targets, unread };
         trace.unread = Box::pin(trace.follow(config)).await;
         let warn = |why| format!("warning: not every consumer and target could be read: {why}");
-        let unread: Vec<_> = trace.unread.iter().map(warn).chain(timers_unread).collect();
+        let unread: Vec<_> = trace.unread.iter().map(warn).chain(timers_unread).chain(letters_unread).collect();
         let is_refused = trace.timer.as_ref().is_some_and(|timer| timer.refusal.is_some());
         let is_fine = matches!(state, State::Stored | State::Pending | State::Scheduled) && !is_refused;
         Ok(Outcome::of(trace).remarks(unread).shows_fault(!is_fine))
@@ -211,13 +216,13 @@ impl Trace {
         let Some((sequence, stored_at)) = self.stream.sequence.zip(stored_at) else { return Vec::new() };
         let message = match async { source(config).await?.event(sequence, stored_at).await }.await {
             Ok(Some(event)) => StoredMessage { event, sequence, stored_at },
-            other => return other.err().iter().map(Fault::summary).collect(),
+            other => return other.err().iter().map(why_unread).collect(),
         };
         let mut unread = Vec::new();
         for database in &Consumers::new(config, None).databases {
             match effects::at_consumers(config, database, &message).await {
                 Ok(steps) => self.consumers.extend(steps),
-                Err(fault) => unread.push(fault.summary()),
+                Err(fault) => unread.push(why_unread(&fault)),
             }
         }
         match durable_consumers(config).await {
@@ -226,7 +231,7 @@ impl Trace {
         }
         match effects::at_targets(config, &message).await {
             Ok(steps) => self.targets = steps,
-            Err(fault) => unread.push(fault.summary()),
+            Err(fault) => unread.push(why_unread(&fault)),
         }
         unread
     }
@@ -275,7 +280,7 @@ async fn find_row(relay: &RelayOptions, id: &str) -> Result<Option<OutboxRow>, F
 }
 
 /// Finds the last dead letter with this event id, and prefers an open one. A missing store counts as empty.
-async fn find_letter(relay: &RelayOptions, id: &str) -> Option<Letter> {
+async fn find_letter(relay: &RelayOptions, id: &str) -> Result<Option<Letter>, Fault> {
     let mut found: Option<Letter> = None;
     let each = |DeadLetterRecord { number, letter, .. }| {
         let is_it = letter.event.id.as_deref() == Some(id.as_bytes());
@@ -283,8 +288,10 @@ async fn find_letter(relay: &RelayOptions, id: &str) -> Option<Letter> {
             found = Some(Letter { letter: number, state: letter.state, reason: letter.reason, error: letter.error });
         }
     };
-    RelayDeadLetters::new(relay).list(&Scope::All, each).await.ok();
-    found
+    match RelayDeadLetters::new(relay).list(&Scope::All, each).await {
+        Err(fault) if fault.code != DEAD_LETTERS_MISSING => Err(fault),
+        _ => Ok(found),
+    }
 }
 
 async fn find_message(relay: &RelayOptions, id: &str, since: Option<Timestamp>) -> Result<Option<StoredEvent>, Fault> {

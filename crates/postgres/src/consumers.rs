@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
+use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, shell_option};
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 
 pub use self::backlog::Backlog;
@@ -23,7 +23,7 @@ pub use self::waiting::WaitingEvent;
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
-use crate::error::timed_out;
+use crate::error::{PRIVILEGE, timed_out};
 use crate::setup::install::usable;
 
 /// How long to wait for an answer. Longer than the server's own limit.
@@ -78,7 +78,8 @@ impl ConsumerTables {
         Self(self.0, Some(keep))
     }
 
-    /// Reads all consumers. There are none if the tables do not exist.
+    /// Reads all consumers. There are none if the tables do not exist, or if the role may not read them and they are
+    /// empty.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
         let context = "read the consumers";
         let version = usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version;
@@ -92,7 +93,12 @@ impl ConsumerTables {
             FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id, LATERAL ({backlog}) backlog
             ORDER BY c.name"
         );
-        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| consumer(row, version)).await
+        match self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| consumer(row, version)).await {
+            Err(fault) if fault.code == PRIVILEGE && !self.0.lock().await.has_had_rows("consumer").await? => {
+                Ok(Vec::new())
+            }
+            found => found,
+        }
     }
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.
@@ -143,12 +149,9 @@ impl ConsumerTables {
         let sql = format!(
             "BEGIN; SET LOCAL lock_timeout = '5s'; SELECT pg_advisory_xact_lock({LOCK}, {id}); {statements}; COMMIT"
         );
-        self.0
-            .into_inner()
-            .rows(&format!("{verb} consumer {:?}", consumer.name), &sql)
-            .await
-            .map(drop)
-            .map_err(with_hint)
+        let control = self.0.into_inner();
+        let done = control.rows(&format!("{verb} consumer {:?}", consumer.name), &sql).await;
+        done.map(drop).map_err(|fault| with_hint(fault, &control.role))
     }
 
     /// Finds out what a table has in this version, and what of it the role may read. The manual of each release has
@@ -177,7 +180,7 @@ impl ConsumerTables {
             transaction.commit().await.and(found)
         };
         let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
-        found.map_err(|error| with_hint(control.failed(context, error)))
+        found.map_err(|error| with_hint(control.failed(context, error), &control.role))
     }
 }
 
@@ -205,11 +208,9 @@ fn consumer(row: &Row, version: usize) -> Result<ConsumerRow, tokio_postgres::Er
     })
 }
 
-fn with_hint(fault: Fault) -> Fault {
+fn with_hint(fault: Fault, role: &str) -> Fault {
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
-        fault.hint(
-            "connect with the role that owns table waljet.consumer; docs/dispatcher.md has the grants for status and metrics",
-        )
+        with_grant(fault, role)
     } else if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) {
         fault.hint(
             "a transaction of the consumer is still open, so nothing was changed: try again, or stop the service first",
@@ -217,4 +218,13 @@ fn with_hint(fault: Fault) -> Fault {
     } else {
         fault
     }
+}
+
+/// Says how a role gets the privileges for all commands about consumers.
+fn with_grant(fault: Fault, role: &str) -> Fault {
+    fault.hint(format!(
+        "connect with the role of the dispatcher, or with the one that owns table waljet.consumer; or let that owner \
+         give role {role:?} the dispatcher's privileges: waljet init --consumer {}",
+        shell_option("--dispatcher", role)
+    ))
 }

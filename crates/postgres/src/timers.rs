@@ -15,8 +15,9 @@ pub use self::statement::MoveStatement;
 use crate::connect::control::{Control, SharedControl, flag, optional, parsed};
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
+use crate::error::{PRIVILEGE, hint_for};
 use crate::options::TableName;
-use crate::sql::quote_literal;
+use crate::sql::{quote_ident, quote_literal};
 
 /// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
 pub const MOST_COUNTED: u64 = 10_000;
@@ -165,7 +166,11 @@ impl Timers {
         );
         let rows = match self.control.rows("look for the timer", &sql).await {
             Err(fault) if ServerError::is_behind(&fault, INVALID_TEXT) => return Ok(None),
-            rows => rows?,
+            rows => rows.map_err(|fault| {
+                let role = quote_ident(&self.control.role);
+                let grants = format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT SELECT ON waljet.timer TO {role};");
+                hint_for(PRIVILEGE, fault, format!("connect with the role of the relay, or: {grants}"))
+            })?,
         };
         Ok(rows.first().map(|row| Timer {
             due_at: parsed(row, "due").ok().map(Timestamp::from_unix_micros),

@@ -13,6 +13,7 @@ mod operators;
 mod protocol;
 mod providers;
 mod puppet;
+mod separate_roles;
 mod shop;
 mod tenants;
 

@@ -73,7 +73,10 @@ fn explained(fault: Fault, role: &str) -> Fault {
     }
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.code != waljet_postgres::error::ROW_SECURITY {
         let grant = shell_option("--grant-to", role);
-        return fault.hint(format!("as the owner of the tables: waljet init --deliver {grant}"));
+        return fault.hint(format!(
+            "connect with the role of the deliverer; or let the owner of the tables give role {role:?} the deliverer's \
+             privileges: waljet init --deliver {grant}"
+        ));
     }
     // During a failover, the address may lead to a standby for a while.
     if fault.code == waljet_postgres::error::STANDBY { Fault { action: Action::Retry, ..fault } } else { fault }

@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
+use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError};
 
@@ -64,13 +65,23 @@ impl Targets {
         Box::pin(async move { if options.targets.is_empty() { Ok(()) } else { self.0.register(options).await } })
     }
 
-    /// Reads who delivers.
+    /// Reads who delivers. For a role that may not read it, nobody does until a target has been added.
     pub fn overview(&self) -> BoxFuture<'_, Result<Overview, Fault>> {
         Box::pin(async move {
             let query = "SELECT (SELECT owner FROM waljet.delivery WHERE lease_until >= now()),
                 (SELECT installation FROM waljet.delivery), (SELECT count(*) FROM waljet.target) AS target_count";
-            Ok(self.0.select("read the state of the deliverer", query).await?.pop().unwrap_or_default())
+            match self.0.select("read the state of the deliverer", query).await {
+                Err(fault) if fault.code == PRIVILEGE && !self.has_had_targets().await? => Ok(Overview::default()),
+                found => Ok(found?.pop().unwrap_or_default()),
+            }
         })
+    }
+
+    /// The size of a table needs no privilege.
+    async fn has_had_targets(&self) -> Result<bool, Fault> {
+        let sql = "SELECT to_json(pg_relation_size(oid) > 0) FROM pg_class
+            WHERE relname = 'target' AND relnamespace = to_regnamespace('waljet')";
+        Ok(self.0.rows("read the size of waljet.target", sql).await?.pop().unwrap_or(false))
     }
 
     /// Reads all targets, in the order of their names.

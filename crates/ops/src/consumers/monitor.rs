@@ -1,7 +1,8 @@
 //! Reads the consumers for the overview, the status and the metrics.
 //!
-//! A relay watches those of `consumers.databases` all the time, and has metrics for them. The services do not do this
-//! themselves, because a service that has stopped cannot report its lag.
+//! A relay watches those of `consumers.databases` and of its own dispatcher all the time, and has metrics for them. The
+//! services do not do this themselves, because a service that has stopped cannot report its lag. Without a dispatcher,
+//! the relay's own database may have no consumers at all, so it is read only when somebody asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,11 +11,13 @@ use serde::Serialize;
 use waljet_config::Config;
 use waljet_fault::{Code, Fault};
 use waljet_postgres::ConnectOptions;
+use waljet_postgres::error::PRIVILEGE;
 
 use super::Consumers;
 use super::reading::{self, ConsumerState, database_name};
 use crate::cache::{Cache, Reader, Schedule};
 use crate::metrics::{Families, Metric};
+use crate::problem::why_unread;
 
 /// The longest pause between two readings of a watched database.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -69,6 +72,8 @@ struct Database {
     name: String,
     cache: Cache<Snapshot>,
     is_watched: bool,
+    /// Whether it is that of `postgres.url`.
+    is_own: bool,
 }
 
 /// One reading of a database: what could be read, and why the rest could not.
@@ -85,9 +90,13 @@ impl ConsumerMonitor {
             let (name, nats) = (database_name(&database), config.relay.nats.clone());
             let is_watched = watched.iter().any(|watched| database_name(watched) == name);
             let schedule = if is_watched { Schedule::Every(INTERVAL) } else { Schedule::OnDemand };
-            let new_reader =
-                move || DatabaseReader { reader: reading::Reader::new(&database, &nats), is_watched, last_code: None };
-            Database { name, cache: Cache::start(schedule, new_reader), is_watched }
+            let is_logged = is_watched && config.consumer_databases.iter().any(|named| database_name(named) == name);
+            let is_own = name == database_name(&config.relay.source.connect);
+            let new_reader = move || {
+                let reader = reading::Reader::new(&database, &nats);
+                DatabaseReader { reader, is_watched, is_logged, last_code: None }
+            };
+            Database { name, cache: Cache::start(schedule, new_reader), is_watched, is_own }
         };
         Self { databases: Consumers::new(config, None).databases.into_iter().map(start).collect() }
     }
@@ -109,9 +118,16 @@ impl ConsumerMonitor {
         all
     }
 
+    /// Reads the relay's own database for the metrics, unless it is watched.
+    pub(crate) async fn read_own(&self) {
+        if let Some(own) = self.databases.iter().find(|database| database.is_own && !database.is_watched) {
+            let _ = own.cache.read().await;
+        }
+    }
+
     /// Answers from memory. `None` until a watched database has been read.
     pub(crate) fn status(&self) -> Option<ConsumersStatus> {
-        let watched = self.watched();
+        let watched = self.last_readings(|database, _| database.is_watched);
         (!watched.is_empty()).then(|| ConsumersStatus {
             consumer_faults: watched.values().filter_map(|snapshot| snapshot.fault.clone()).collect(),
             consumers: watched.into_values().flat_map(|snapshot| snapshot.consumers).collect(),
@@ -119,7 +135,8 @@ impl ConsumerMonitor {
     }
 
     pub(crate) fn write_metrics(&self, text: &mut String) {
-        let watched = self.watched();
+        let watched =
+            self.last_readings(|database, snapshot| database.is_watched || database.is_own && snapshot.shows_use());
         if watched.is_empty() {
             return;
         }
@@ -143,19 +160,28 @@ impl ConsumerMonitor {
         readable.write(text);
     }
 
-    /// Returns the last reading of each watched database, by its name.
-    fn watched(&self) -> BTreeMap<&str, Snapshot> {
-        let watched = self.databases.iter().filter(|database| database.is_watched);
-        watched
-            .filter_map(|database| Some((&*database.name, database.cache.last()?.result.as_ref().ok()?.clone())))
-            .collect()
+    /// Returns the last reading of each wanted database, by its name.
+    fn last_readings(&self, is_wanted: impl Fn(&Database, &Snapshot) -> bool) -> BTreeMap<&str, Snapshot> {
+        let readings = self.databases.iter().filter_map(|database| {
+            let snapshot = database.cache.last()?.result.as_ref().ok()?.clone();
+            is_wanted(database, &snapshot).then_some((&*database.name, snapshot))
+        });
+        readings.collect()
+    }
+}
+
+impl Snapshot {
+    /// Returns whether the database has consumers. A privilege is missed only for tables that have some.
+    fn shows_use(&self) -> bool {
+        !self.consumers.is_empty() || self.fault.as_ref().is_some_and(|fault| fault.code == PRIVILEGE)
     }
 }
 
 struct DatabaseReader {
     reader: reading::Reader,
-    /// The faults of a watched database are logged. Those of the others go only to the viewer who has asked.
     is_watched: bool,
+    /// The faults of `consumers.databases` are logged. Relay and dispatcher log those of their own databases.
+    is_logged: bool,
     /// The code of the last reading's fault, so that a fault that lasts is logged once.
     last_code: Option<Code>,
 }
@@ -167,12 +193,12 @@ impl Reader for DatabaseReader {
     async fn read(&mut self) -> Result<Snapshot, Fault> {
         let (consumers, fault) = self.reader.read().await;
         let database = database_name(&self.reader.database);
-        if let Some(fault) = fault.as_ref().filter(|fault| self.is_watched && self.last_code != Some(fault.code)) {
+        if let Some(fault) = fault.as_ref().filter(|fault| self.is_logged && self.last_code != Some(fault.code)) {
             let (error, hint) = (fault.summary(), fault.hint.as_deref());
             tracing::warn!(database, code = %fault.code, error, hint, "consumers cannot be read; retrying");
         }
         self.last_code = fault.as_ref().map(|fault| fault.code);
-        let fault = fault.map(|fault| DatabaseFault { database, code: fault.code, message: fault.summary() });
+        let fault = fault.map(|fault| DatabaseFault { database, code: fault.code, message: why_unread(&fault) });
         Ok(Snapshot { consumers, fault })
     }
 

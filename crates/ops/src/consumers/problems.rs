@@ -32,7 +32,7 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
     }
     if consumer.is_age_hidden {
         let what = format!("this role may not read the age of {} in its database", events(consumer.waiting));
-        problems.push(problem(Unknown, "not seen", what).hint("docs/dispatcher.md has the grants for monitoring"));
+        problems.push(problem(Unknown, "not seen", what).hint("waljet init --consumer --watcher ROLE"));
     }
     problems
 }

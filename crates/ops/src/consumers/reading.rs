@@ -2,12 +2,13 @@
 
 use serde::Serialize;
 use waljet_dispatch::Report;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::{halt, now};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, Crew, DeclarationRow};
+use waljet_postgres::error::PRIVILEGE;
 use waljet_stream::{Broker, Requests, StreamPosition};
 
 use super::causes::{self, Cause};
@@ -48,6 +49,9 @@ pub struct ConsumerState {
     /// Whether events wait in the database, and the role may not read since when.
     #[serde(skip)]
     pub(crate) is_age_hidden: bool,
+    /// Whether its stream or its workers could not be read. A fault of its database says why.
+    #[serde(skip)]
+    pub(crate) is_partly_read: bool,
     /// Why its events wait, as far as that is known.
     pub causes: Vec<Cause>,
     /// The code with which the crate reports that events may be missing.
@@ -134,6 +138,7 @@ impl ConsumerState {
             dead_letters: backlog.dead_letters,
             lag_seconds: backlog.age,
             is_age_hidden: backlog.waiting > 0 && backlog.age.is_none(),
+            is_partly_read: true,
             ..Self::default()
         }
     }
@@ -179,6 +184,8 @@ impl Reader {
     pub(crate) async fn read(&mut self) -> (Vec<ConsumerState>, Option<Fault>) {
         let mut reports = Vec::new();
         let fault = Box::pin(self.read_into(&mut reports)).await.err();
+        let fault =
+            fault.map(|fault| if fault.code == PRIVILEGE { fault.hint(watch_hint(&self.database)) } else { fault });
         for report in &mut reports {
             report.causes = causes::of(report);
         }
@@ -191,6 +198,7 @@ impl Reader {
             None => connect(&self.database).await?,
         };
         let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
+        let mut result = if declarations.is_empty() { tables.check_declarations_readable().await } else { Ok(()) };
         self.tables = Some(tables);
         reports.extend(rows.iter().map(|row| ConsumerState::new(&self.database, row)));
         for declaration in declarations {
@@ -204,16 +212,18 @@ impl Reader {
             }
         }
         if rows.is_empty() {
-            return Ok(());
+            return result;
         }
         let client = match self.client.take() {
             Some(client) => client,
             None => waljet_jetstream::connect(&self.nats).await?,
         };
         // A stream that is missing must not hide the lag of other streams' consumers.
-        let mut result = Ok(());
+        let knows_workers = result.is_ok();
         for (report, row) in reports.iter_mut().zip(&rows) {
-            result = result.and(report.compare(row, &client, &self.nats).await);
+            let compared = report.compare(row, &client, &self.nats).await;
+            report.is_partly_read = !knows_workers || compared.is_err();
+            result = result.and(compared);
         }
         self.client = result.is_ok().then_some(client);
         result
@@ -278,7 +288,15 @@ pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &Consume
 /// Connects. The usual hints would name the keys of the outbox's database.
 pub(crate) async fn connect(database: &ConnectOptions) -> Result<ConsumerTables, Fault> {
     let hint = "name the service's database with --database or consumers.databases, and connect without a pooler";
-    ConsumerTables::connect(database).await.map_err(|fault| fault.hint(hint))
+    ConsumerTables::connect(database)
+        .await
+        .map_err(|fault| if fault.code == PRIVILEGE { fault } else { fault.hint(hint) })
+}
+
+/// Says how the role of a database gets the privileges to watch its consumers.
+fn watch_hint(database: &ConnectOptions) -> String {
+    let (name, flag) = (database.dbname(), shell_option("--watcher", database.user()));
+    format!("in database {name:?}, as the owner of schema waljet: waljet init --consumer {flag}")
 }
 
 /// Names a database without its login.

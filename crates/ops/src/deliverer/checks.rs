@@ -4,37 +4,39 @@ use std::time::Duration;
 
 use waljet_config::Config;
 use waljet_deliver::{Prepared, Targets};
-use waljet_fault::{Check, Fault, shell_word};
+use waljet_fault::{Check, Fault, shell_option, shell_word};
 use waljet_job::units::format_duration;
 use waljet_pipeline::FromColumn;
-use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::{Duty, Holders, deliverer_grants};
 
 use crate::webhooks::source;
 
-pub(crate) async fn check(config: &Config) -> Vec<Check> {
+pub(crate) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
     let mut checks = vec![match Prepared::new(config.deliver.options.clone()) {
         Ok(_) => Check::good("master key", "it and the files of targets can be read"),
         Err(fault) => Check::fault("master key", fault),
     }];
-    checks.push(match Targets::new(&config.relay.source.connect).overview().await {
-        Ok(overview) => {
-            let owner = overview
-                .owner
-                .map_or_else(|| "waljet deliver does not run".to_owned(), |owner| format!("{owner} delivers"));
-            Check::good("targets", format!("{}; {owner}", overview.target_count))
-        }
-        // The deliverer may have a role of its own.
-        Err(fault) if fault.code == PRIVILEGE => {
-            Check::warning("targets", "this role cannot run waljet deliver", fault.hint.unwrap_or_default())
-        }
-        Err(fault) => Check::fault("targets", fault),
-    });
+    checks.push(targets(config, duty).await.unwrap_or_else(|fault| Check::fault(TARGETS, fault)));
     checks.push(retention(config).await.unwrap_or_else(|fault| Check::fault(RETENTION, fault)));
     checks.extend(missing_headers(config).map(|(what, hint)| Check::warning("headers", what, hint)));
     checks
 }
 
+const TARGETS: &str = "targets";
 const RETENTION: &str = "waiting events";
+
+async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
+    let connect = &config.relay.source.connect;
+    let (role, holders) = (connect.user(), Holders::of(connect, &deliverer_grants()).await?);
+    let init = format!("waljet init --deliver {}", shell_option("--grant-to", role));
+    if let Some(check) = holders.without_grant(TARGETS, role, duty, "deliver", &init).filter(|_| holders.is_installed) {
+        return Ok(check);
+    }
+    let overview = Targets::new(connect).overview().await?;
+    let owner =
+        overview.owner.map_or_else(|| "waljet deliver does not run".to_owned(), |owner| format!("{owner} delivers"));
+    Ok(Check::good(TARGETS, format!("{}; {owner}", overview.target_count)))
+}
 
 async fn retention(config: &Config) -> Result<Check, Fault> {
     let source = source(config).await?;

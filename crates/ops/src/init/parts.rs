@@ -6,13 +6,13 @@ use waljet_fault::Fault;
 use waljet_job::Job;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
-    ConnectOptions, DELIVER_SQL, Grantee, consumer_grants, deliverer_grants, dispatcher_grants, init_consumer,
-    init_deliver, ownership_warning, signal_grant, target_grants,
+    ConnectOptions, DELIVER_SQL, Grant, Grantee, connect_grant, connect_grant_sql, consumer_grants, deliverer_grants,
+    dispatcher_grants, init_consumer, init_deliver, ownership_warning, signal_grant, target_grants, watcher_grants,
 };
 use waljet_schema::{OWN_RELATIONS, private_statement};
 
-use super::StepReporter;
 use super::roles::{Roles, grant_missing, service, statements};
+use super::{Step, StepReporter};
 
 /// The parts that run in the process of the relay.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,14 +40,11 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
             reporter.step((&done).into());
         }
         grant(database, &grantees, roles.grant_to.as_deref(), reporter).await?;
-        let Some(dispatcher) = service(&roles.dispatcher, vec![signal_grant()]) else { return Ok(()) };
-        match grant_missing(database, &dispatcher, reporter).await {
-            // The owner of a database cannot grant it, and a dispatcher works without it.
-            Err(fault) if fault.code == PRIVILEGE => {
-                let (what, hint) = (fault.message, fault.hint.unwrap_or_default());
-                reporter.remark(&format!("warning: {what}, so it cannot end transactions of frozen workers; {hint}"));
-            }
-            granted => granted?,
+        for Grantee { role, .. } in &grantees {
+            grant_if_allowed(database, role, connect_grant(), "connect", reporter).await?;
+        }
+        if let Some(role) = &roles.dispatcher {
+            grant_if_allowed(database, role, signal_grant(), "end transactions of frozen workers", reporter).await?;
         }
         Ok(())
     })
@@ -55,10 +52,15 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
 
 /// Writes the same as SQL.
 pub fn consumer_sql(roles: &Roles) -> String {
-    // None of these grants names the database.
-    let grantees = consumer_grantees(roles).into_iter().chain(service(&roles.dispatcher, vec![signal_grant()]));
-    let grants = grantees.map(|grantee| format!("\n{}", statements(&grantee, "")));
-    crate::schema::of_consumer() + &grants.collect::<String>()
+    // Nothing here knows the name of the database.
+    let grants = |grantee: Grantee<'_>| statements(&grantee, "");
+    let with_connect = |grantee: Grantee<'_>| {
+        let connect = connect_grant_sql(grantee.role);
+        format!("\n{}\n{connect}\n", grants(grantee).trim_end())
+    };
+    let signal = service(&roles.dispatcher, vec![signal_grant()]).map(|grantee| format!("\n{}", grants(grantee)));
+    crate::schema::of_consumer()
+        + &consumer_grantees(roles).into_iter().map(with_connect).chain(signal).collect::<String>()
 }
 
 /// Creates the tables of webhooks, and the rows of the configured targets.
@@ -79,13 +81,37 @@ pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
 }
 
 fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
-    let named = [service(&roles.grant_to, consumer_grants()), service(&roles.dispatcher, dispatcher_grants())];
+    let named = [
+        service(&roles.grant_to, consumer_grants()),
+        service(&roles.dispatcher, dispatcher_grants()),
+        service(&roles.watcher, watcher_grants()),
+    ];
     named.into_iter().flatten().collect()
 }
 
 fn webhook_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
     let named = [service(&roles.grant_to, deliverer_grants()), service(&roles.producer, target_grants())];
     named.into_iter().flatten().collect()
+}
+
+/// Grants what the owner of the tables may be unable to grant. The rest is of use without it, so a refusal is only a
+/// warning, which says what the role then `cannot` do.
+async fn grant_if_allowed(
+    database: &ConnectOptions,
+    role: &str,
+    grant: Grant,
+    cannot: &str,
+    reporter: &dyn StepReporter,
+) -> Result<(), Fault> {
+    match waljet_postgres::grant(database, role, &[grant]).await {
+        Ok(granted) => granted.iter().for_each(|grant| reporter.step(Step::Granted(&format!("{grant} to {role}")))),
+        Err(fault) if fault.code == PRIVILEGE => {
+            let (what, hint) = (fault.message, fault.hint.unwrap_or_default());
+            reporter.remark(&format!("warning: {what}, so it cannot {cannot}; {hint}"));
+        }
+        Err(fault) => return Err(fault),
+    }
+    Ok(())
 }
 
 /// Grants what is missing. It warns if the service's role owns the schema: then nothing can limit that role.

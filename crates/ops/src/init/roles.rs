@@ -20,6 +20,8 @@ pub struct Roles {
     pub producer: Option<String>,
     /// The role of the dispatcher.
     pub dispatcher: Option<String>,
+    /// A role that shows the state of consumers, such as that of a relay which does not dispatch.
+    pub watcher: Option<String>,
 }
 
 impl Roles {
@@ -35,7 +37,7 @@ impl Roles {
 
     /// Returns the roles for the part of consumers, if the relay also dispatches and the service also runs workers.
     pub(super) fn of_workers(&self) -> Self {
-        Self { grant_to: self.producer.clone(), producer: None, dispatcher: self.grant_to.clone() }
+        Self { grant_to: self.producer.clone(), dispatcher: self.grant_to.clone(), ..Self::default() }
     }
 
     /// Writes all grants as SQL.

@@ -8,6 +8,7 @@ use waljet_jetstream::{Client, DurableConsumers, NatsOptions};
 use waljet_job::now;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_postgres::ConnectOptions;
 use waljet_relay::assemble::RelayStatus;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
@@ -34,8 +35,10 @@ impl Readings {
     }
 
     /// Also watches consumers and targets, so that a relay's status and metrics never wait for their databases.
-    pub(crate) fn of_relay(config: &Arc<Config>) -> Self {
-        Self::start(config, ConsumerMonitor::start(config, &config.consumer_databases), TargetMonitor::of_relay(config))
+    /// `served` are the databases of a dispatcher in the relay's process.
+    pub(crate) fn of_relay(config: &Arc<Config>, served: &[ConnectOptions]) -> Self {
+        let watched = [&config.consumer_databases[..], served].concat();
+        Self::start(config, ConsumerMonitor::start(config, &watched), TargetMonitor::of_relay(config))
     }
 
     fn start(config: &Arc<Config>, consumers: ConsumerMonitor, targets: TargetMonitor) -> Self {

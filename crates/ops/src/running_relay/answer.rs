@@ -47,8 +47,10 @@ lenient! {
     RelayDetails {
         version: String, reason: Option<String>, hint: Option<String>, polling: bool, source: SourceEnd, sink: SinkEnd,
         window: Window, events: EventCounts, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
-        dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<PartStatus>
+        dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<PartStatus>,
+        consumers: Vec<Consumer>
     }
+    Consumer { name: String, lag_seconds: Option<f64>, waiting: u64, dead_letters: u64 }
     SourceEnd { state: String, fault: Option<Retries>, received_lsn: Option<String>, confirmed_lsn: Option<String> }
     SinkEnd {
         state: String, fault: Option<Retries>, mode: Option<String>, last_sequence: Option<u64>,

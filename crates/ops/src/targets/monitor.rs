@@ -13,6 +13,7 @@ use waljet_fault::Fault;
 
 use super::Target;
 use crate::cache::{Cache, Reader, Schedule};
+use crate::problem::why_unread;
 
 /// The most targets in a status, and in the overview. `waljet targets` lists all.
 const IN_STATUS: usize = 200;
@@ -133,7 +134,7 @@ impl Reader for TargetReader {
             Err(fault) if fault.code == TABLES => WebhooksStatus::unread(&fault),
             status => status?,
         };
-        let webhooks = self.webhooks(status.overview.clone()).await.map_err(|fault| fault.summary());
+        let webhooks = self.webhooks(status.overview.clone()).await.map_err(|fault| why_unread(&fault));
         Ok(Snapshot { status, webhooks, reader: self.clone() })
     }
 }

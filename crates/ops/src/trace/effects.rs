@@ -135,12 +135,14 @@ pub(super) async fn at_consumers(
     database: &ConnectOptions,
     message: &StoredMessage,
 ) -> Result<Vec<Step>, Fault> {
+    // These come first, because their fault names the privileges for a trace, and not only those for watching.
+    let (tables, mut steps) = (connect(database).await?, Vec::new());
+    let rows = tables.consumers().await?;
+    tables.check_declarations_readable().await?;
     let (consumers, fault) = Reader::new(database, &config.relay.nats).read().await;
     if consumers.is_empty() {
         return fault.map_or(Ok(Vec::new()), Err);
     }
-    let (tables, mut steps) = (connect(database).await?, Vec::new());
-    let rows = tables.consumers().await?;
     for consumer in consumers {
         let (name, row) = (&consumer.name, rows.iter().find(|row| row.name == consumer.name));
         let reads = |subject: &String| covers(subject, message.event.subject());

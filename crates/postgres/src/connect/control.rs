@@ -23,7 +23,8 @@ use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, sessio
 use crate::connect::wal_functions::{PROBE, WalFunctions};
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY, UNREACHABLE};
-use crate::sql::quote_literal;
+use crate::options::TableName;
+use crate::sql::{quote_ident, quote_literal};
 
 /// The SQLSTATE of a write on a read-only server.
 const READ_ONLY: &str = "25006";
@@ -40,7 +41,7 @@ pub(crate) const REPEATABLE_READ: &str = "REPEATABLE READ";
 pub(crate) struct Control {
     client: Client,
     /// The role.
-    role: String,
+    pub(crate) role: String,
     /// Whether a new connection may have more rights: row-level security is only checked at the start of a session.
     is_outdated: AtomicBool,
     /// The address of the server. The replication connection uses the same one.
@@ -187,7 +188,7 @@ impl Control {
         let (client, connection) = timeout(HANDSHAKE_TIMEOUT, config.connect_raw(stream, Established))
             .await
             .map_err(|_| error::timed_out(&context, HANDSHAKE_TIMEOUT))?
-            .map_err(|error| from_login(&context, &login, error))?;
+            .map_err(|error| hint_connect(from_login(&context, &login, error), options.dbname(), &login.user))?;
         let mut task = JoinSet::new();
         task.spawn(async move {
             if let Err(error) = connection.await {
@@ -342,6 +343,13 @@ impl Control {
         fault
     }
 
+    /// Returns whether a table of schema `waljet` exists and takes up space. This needs no privilege, so a role that may
+    /// not read the table can still tell that nobody uses it.
+    pub(crate) async fn has_had_rows(&self, table: &str) -> Result<bool, Fault> {
+        let sql = format!("SELECT pg_relation_size({}) > 0 AS is_used", TableName::new("waljet", table).oid());
+        Ok(flag(&self.row(&format!("read the size of waljet.{table}"), &sql).await?, "is_used"))
+    }
+
     /// Runs statements and returns the rows of all of them. `context` is a verb and its object.
     pub(crate) async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         self.rows_within(context, sql, ANSWER_TIMEOUT).await
@@ -389,6 +397,15 @@ impl Control {
         let first = self.rows(context, sql).await?.into_iter().next();
         first.ok_or_else(|| error::protocol(format_args!("it sent no row for the request to {context}")))
     }
+}
+
+/// Names the grant, if the role may not connect to the database.
+fn hint_connect(fault: Fault, database: &str, role: &str) -> Fault {
+    if ServerError::of(&fault).is_none_or(|error| error.routine.as_deref() != Some("CheckMyDatabase")) {
+        return fault;
+    }
+    let grant = format!("GRANT CONNECT ON DATABASE {} TO {};", quote_ident(database), quote_ident(role));
+    error::hint_for(error::PRIVILEGE, fault, grant)
 }
 
 /// Returns a column's text, empty for NULL.

@@ -4,7 +4,8 @@ use tokio_postgres::Row;
 use waljet_fault::Fault;
 use waljet_schema::CONSUMER_LEASE;
 
-use super::{ConsumerTables, IS_OWNED};
+use super::{Columns, ConsumerTables, IS_OWNED, with_grant};
+use crate::error::PRIVILEGE;
 
 const PAUSES: &str = "d.paused_types, d.resumes";
 
@@ -60,14 +61,7 @@ impl ConsumerTables {
     /// Reads all declarations. There are none if the tables do not exist, or the role may not read them.
     pub async fn declarations(&self) -> Result<Vec<DeclarationRow>, Fault> {
         let context = "read the declarations of workers";
-        let declared = self.readable_columns("consumer_declaration").await?;
-        let dispatched = self.readable_columns("consumer_dispatch").await?;
-        if !declared.has(&["name", "declared_at", "accepted_gaps"])
-            || !dispatched.has(&["consumer", "workers", "unserved", "gap"])
-            || !self.readable_columns("consumer_type").await?.has(&["name", "pattern"])
-        {
-            return Ok(Vec::new());
-        }
+        let Some((declared, dispatched)) = self.readable_declarations().await? else { return Ok(Vec::new()) };
         let has_pauses = declared.has(&["paused_types", "resumes"]);
         let pauses = if has_pauses { PAUSES } else { "NULL::text[] AS paused_types" };
         let report = if dispatched.has(&["report"]) { REPORT } else { "NULL::text" };
@@ -82,6 +76,26 @@ impl ConsumerTables {
             ORDER BY d.name"
         );
         self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], declaration).await
+    }
+
+    /// Fails if workers have declared a consumer, and the role may not read that.
+    pub async fn check_declarations_readable(&self) -> Result<(), Fault> {
+        let is_used = self.0.lock().await.has_had_rows("consumer_declaration").await?;
+        if !is_used || self.readable_declarations().await?.is_some() {
+            return Ok(());
+        }
+        let role = &self.0.lock().await.role;
+        Err(with_grant(Fault::new(PRIVILEGE, format!("role {role:?} may not read which consumers have workers")), role))
+    }
+
+    /// Returns the readable columns of `consumer_declaration` and `consumer_dispatch`, unless a necessary one is missing.
+    async fn readable_declarations(&self) -> Result<Option<(Columns, Columns)>, Fault> {
+        let declared = self.readable_columns("consumer_declaration").await?;
+        let dispatched = self.readable_columns("consumer_dispatch").await?;
+        let is_enough = declared.has(&["name", "declared_at", "accepted_gaps"])
+            && dispatched.has(&["consumer", "workers", "unserved", "gap"])
+            && self.readable_columns("consumer_type").await?.has(&["name", "pattern"]);
+        Ok(is_enough.then_some((declared, dispatched)))
     }
 
     /// Lets a consumer continue after a gap, and get the copies of some runs of `waljet replay`.

@@ -1,13 +1,13 @@
 //! The table and the functions with which an event takes effect once in the database of a consumer.
 
-use waljet_fault::{Check, Fault, shell_option};
+use waljet_fault::{Check, Code, Fault, shell_option};
 use waljet_schema::{CONSUMERS, INBOX};
 
-use crate::connect::control::{Control, flag};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::error::PRIVILEGE;
-use crate::options::TableName;
 use crate::setup::check::before_init::Grantee;
+use crate::setup::grant::holders::{Duty, Holders};
 use crate::setup::grant::{dispatcher_grants, signal_grant};
 use crate::setup::install::{Done, Outcome};
 use crate::setup::part::{hint_refusal, init_part};
@@ -40,29 +40,26 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
     Ok(vec![inbox, others])
 }
 
-/// Checks that the connected role can dispatch. Also returns whether workers have ever declared a consumer here.
-pub async fn check_dispatcher(connect: &ConnectOptions) -> Result<(Check, bool), Fault> {
+/// Checks who can dispatch. `no_tables` is the code for a database without the functions for workers.
+///
+/// `None` if the role may have nothing to do with it, and no worker has ever declared a consumer here.
+pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: Code) -> Result<Option<Check>, Fault> {
     let (control, role, database) = (Box::pin(Control::connect(connect)).await?, connect.user(), connect.dbname());
-    // The size needs no privilege.
-    let declarations = TableName::new("waljet", "consumer_declaration").oid();
-    let sql = format!("SELECT {declarations} IS NOT NULL AS is_there, pg_relation_size({declarations}) > 0 AS is_used");
-    let row = control.row("look for the declarations of workers", &sql).await?;
-    let init = format!("waljet init --consumer {}", shell_option("--dispatcher", role));
-    let mut missing = Vec::new();
-    for grant in dispatcher_grants() {
-        missing.extend(grant.lacking(&control, "current_user").await?);
+    if duty == Duty::Unknown && !control.has_had_rows("consumer_declaration").await? {
+        return Ok(None);
     }
-    let warning = |what: String, hint: &str| Check::warning(CHECK, what, hint);
-    let check = if !flag(&row, "is_there") {
-        warning(format!("database {database:?} has no functions for workers"), &init)
-    } else if let Some(grant) = missing.first() {
-        let hint = format!("if the dispatcher has this role, as the owner of schema waljet: {init}");
-        warning(format!("role {role:?} cannot dispatch in database {database:?}: it lacks {grant}"), &hint)
+    let init = format!("waljet init --consumer {}", shell_option("--dispatcher", role));
+    let (holders, work) =
+        (Holders::read(&control, &dispatcher_grants()).await?, format!("dispatch in database {database:?}"));
+    Ok(Some(if !holders.is_installed {
+        let what = format!("database {database:?} has no functions for workers");
+        Check::fault(CHECK, Fault::new(no_tables, what).hint(init))
+    } else if let Some(check) = holders.without_grant(CHECK, role, duty, &work, &init) {
+        check
     } else if let Some(grant) = signal_grant().lacking(&control, "current_user").await? {
         let what = format!("role {role:?} may not end the transactions of frozen workers that have another role");
-        warning(what, &grant.statement(database, role))
+        Check::warning(CHECK, what, grant.statement(database, role))
     } else {
-        Check::good(CHECK, format!("role {role:?} may dispatch in database {database:?}"))
-    };
-    Ok((check, flag(&row, "is_used")))
+        Check::good(CHECK, format!("role {role:?} may {work}"))
+    }))
 }

@@ -1,11 +1,13 @@
 //! Privileges: what a role needs, what it lacks, and the statements that grant it.
 
+pub(crate) mod holders;
 pub(super) mod sequences;
 
 use std::fmt;
 
 use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault};
+use waljet_schema::dollar_quoted;
 
 use self::sequences::Sequences;
 use crate::connect::control::{Control, flag, text};
@@ -160,6 +162,35 @@ pub fn dispatcher_grants() -> Vec<Grant> {
         all.table(TableName::new(OWN_SCHEMA, format!("consumer{table}")), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
     }
     all.0
+}
+
+/// Returns what a role needs to show the state of consumers. It cannot read their events.
+#[must_use]
+pub fn watcher_grants() -> Vec<Grant> {
+    let own = |suffix| TableName::new(OWN_SCHEMA, format!("consumer{suffix}"));
+    let mut all = Grants::default();
+    for table in ["", "_position", "_type", "_dispatch"] {
+        all.table(own(table), &["SELECT"]);
+    }
+    let of_events = ["consumer", "dead", "attempts", "stored_at", "published_at", "is_postponed"];
+    let of_declarations = ["name", "declared_at", "accepted_gaps", "paused_types", "resumes"];
+    for (table, columns) in [("_event", &of_events[..]), ("_declaration", &of_declarations)] {
+        columns.iter().for_each(|name| all.add(Object::Column(own(table), (*name).to_owned()), &["SELECT"]));
+    }
+    all.0
+}
+
+/// Returns what each role needs in a database to which `PUBLIC` may not connect.
+#[must_use]
+pub fn connect_grant() -> Grant {
+    Grant { object: Object::Database, privileges: vec!["CONNECT"] }
+}
+
+/// Writes the same as a statement that works in a database of any name.
+#[must_use]
+pub fn connect_grant_sql(role: &str) -> String {
+    let grant = format!("format('GRANT CONNECT ON DATABASE %I TO %I', current_database(), {})", quote_literal(role));
+    format!("DO {};", dollar_quoted(&format!("BEGIN EXECUTE {grant}; END")))
 }
 
 /// Returns what a dispatcher needs to end the transactions of workers that have another role.

@@ -6,12 +6,16 @@ use clap::Args;
 use waljet_job::{Exit, Failure};
 use waljet_ops::check::{CheckResult, Verdict, check};
 
+use super::run::Part;
 use super::{Global, wait};
 use crate::render::{Style, plain_text, print, table};
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
 pub(crate) struct Check {
+    /// Also require what these parts of `waljet run --with` need; those of a running relay count without this flag
+    #[arg(long, value_name = "PARTS", value_delimiter = ',')]
+    with: Vec<Part>,
     /// Print JSON: an array with an object for each check
     #[arg(long)]
     json: bool,
@@ -20,7 +24,9 @@ pub(crate) struct Check {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    print(wait(check(&config))?, args.json, |checks| text(&checks.results, Style::of(&io::stdout())) + &checks.summary)
+    print(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
+        text(&checks.results, Style::of(&io::stdout())) + &checks.summary
+    })
 }
 
 /// Writes one line for each check, with its causes and its hint below it.

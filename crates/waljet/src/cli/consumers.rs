@@ -17,7 +17,7 @@ const CONFIRMATION: Duration = Duration::from_secs(10);
 /// Lists consumers, unless a command follows.
 #[derive(Debug, Args)]
 pub(crate) struct Consumers {
-    /// The database of the consumers, as a URL [default: consumers.databases and dispatch.databases,
+    /// The database of the consumers, as a URL [default: consumers.databases, and dispatch.databases
     /// or else postgres.url]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,

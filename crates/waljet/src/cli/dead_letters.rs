@@ -23,7 +23,8 @@ pub(crate) struct DeadLetters {
     /// The dead letters of this consumer, instead of the relay's
     #[arg(long, global = true, value_name = "NAME")]
     consumer: Option<String>,
-    /// The database of that consumer, as a URL [default: consumers.databases, or else postgres.url]
+    /// The database of that consumer, as a URL [default: consumers.databases, and dispatch.databases or else
+    /// postgres.url]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,
     /// The dead letters of this target of webhooks, instead of the relay's

@@ -3,7 +3,7 @@
 use clap::Args;
 use waljet_config::{Inputs, typed_database};
 use waljet_job::{Exit, Failure};
-use waljet_ops::init::{self, InitRequest, Parts, Roles};
+use waljet_ops::init::{self, InitRequest, Roles};
 
 use super::run::Part;
 use super::{Global, load_quietly, until_stopped, wait};
@@ -50,19 +50,27 @@ pub(crate) struct Init {
     /// With `--consumer`: grant this role the privileges that waljet dispatch needs
     #[arg(long, value_name = "ROLE", requires = "consumer")]
     dispatcher: Option<String>,
+    /// With `--consumer`: let this role see the state of consumers, but not their events; use it for the role of a relay
+    /// that does not dispatch
+    #[arg(long, value_name = "ROLE", requires = "consumer")]
+    watcher: Option<String>,
 }
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
-    let roles =
-        Roles { grant_to: args.grant_to.clone(), producer: args.producer.clone(), dispatcher: args.dispatcher.clone() };
+    let roles = Roles {
+        grant_to: args.grant_to.clone(),
+        producer: args.producer.clone(),
+        dispatcher: args.dispatcher.clone(),
+        watcher: args.watcher.clone(),
+    };
     if args.consumer {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }
     let config = load_quietly(&inputs(global, args))?;
     let Init { partitioned, failover, backfill, .. } = *args;
     let config_file = global.config.clone();
-    let with = Parts { dispatch: args.with.contains(&Part::Dispatch), deliver: args.with.contains(&Part::Deliver) };
+    let with = Part::all(&args.with);
     let request = InitRequest { partitioned, failover, backfill, with, roles, config_file, without_index: false };
     match (args.deliver, args.print) {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,

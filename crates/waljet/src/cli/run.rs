@@ -9,6 +9,7 @@ use waljet_config::Config;
 use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::deliverer;
+use waljet_ops::init::Parts;
 use waljet_ops::process::{CompanionHandles, Companions, MainPart};
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
@@ -36,6 +37,13 @@ pub(crate) struct Run {
 pub(super) enum Part {
     Dispatch,
     Deliver,
+}
+
+impl Part {
+    /// Returns the parts that `--with` names.
+    pub(super) fn all(named: &[Self]) -> Parts {
+        Parts { dispatch: named.contains(&Self::Dispatch), deliver: named.contains(&Self::Deliver) }
+    }
 }
 
 /// Send events to HTTP endpoints.

@@ -2,7 +2,9 @@
 
 use waljet_job::units::human_bytes;
 use waljet_ops::overview::{Condition, Problem};
-use waljet_ops::running_relay::{Checkpoint, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
+use waljet_ops::running_relay::{
+    Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot,
+};
 use waljet_ops::status::{Answer, Status, StreamState};
 
 use crate::render::{Style, lines, word};
@@ -96,7 +98,13 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
     rows.extend(
         postgres.held_back.iter().map(|holder| ("old WAL", format!("kept by {}: {}", holder.what, holder.remedy))),
     );
+    rows.extend(relay.consumers.iter().map(consumer));
     rows
+}
+
+fn consumer(Consumer { name, lag_seconds, waiting, dead_letters }: &Consumer) -> Line {
+    let lag = word(&lag_seconds.map(|lag| format!("{lag:.1} s")));
+    ("consumer", format!("{name}: lag {lag}, {waiting} waiting, {dead_letters} dead letters"))
 }
 
 /// Says how much of the stream was read back, and what could not be found out.

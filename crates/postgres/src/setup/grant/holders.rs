@@ -1,0 +1,93 @@
+//! Finds out which role has the privileges of a part: the connected one, or another one.
+
+use futures_util::future::BoxFuture;
+use waljet_fault::{Check, Fault};
+
+use super::{Grant, OWN_SCHEMA, Object};
+use crate::connect::control::{Control, flag, text};
+use crate::connect::options::ConnectOptions;
+use crate::error::PRIVILEGE;
+
+/// Whether the connected role runs a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// It does, so it must have the privileges.
+    Certain,
+    /// The part may have a role of its own.
+    Unknown,
+}
+
+/// Who has all of some grants. A column or function that an older schema does not have needs no grant.
+#[derive(Debug)]
+pub struct Holders {
+    /// Whether all their tables exist.
+    pub is_installed: bool,
+    /// The first one that the connected role lacks.
+    pub lacking: Option<Grant>,
+    /// The other roles that have all, and can log in. Superusers and the owner of schema `waljet` have them anyway, so
+    /// they say nothing about who runs the part, and are left out.
+    pub others: Vec<String>,
+}
+
+impl Holders {
+    /// Reads the catalogue.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub fn of<'a>(connect: &'a ConnectOptions, grants: &'a [Grant]) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move { Self::read(&Control::connect(connect).await?, grants).await })
+    }
+
+    pub(crate) async fn read(control: &Control, grants: &[Grant]) -> Result<Self, Fault> {
+        let mut lacking = None;
+        for grant in grants {
+            lacking = grant.without(control, |privilege| grant.is_met("current_user", privilege)).await?;
+            if lacking.is_some() {
+                break;
+            }
+        }
+        let exists = |grant: &Grant| match &grant.object {
+            Object::Table(table) => Some(format!("{} IS NOT NULL", table.oid())),
+            _ => None,
+        };
+        let sql = format!("SELECT {} AS is_installed", all(grants.iter().filter_map(exists)));
+        let is_installed = flag(&control.row("look for the tables of a part", &sql).await?, "is_installed");
+        let are_met =
+            grants.iter().flat_map(|grant| grant.privileges.iter().map(|privilege| grant.is_met("rolname", privilege)));
+        let sql = format!(
+            "SELECT rolname FROM pg_roles r WHERE rolcanlogin AND NOT rolsuper AND rolname <> current_user AND {} \
+             AND NOT EXISTS (SELECT FROM pg_namespace \
+                 WHERE nspname = '{OWN_SCHEMA}' AND pg_has_role(r.oid, nspowner, 'USAGE')) ORDER BY 1",
+            all(are_met)
+        );
+        let others = control.rows("look for the roles of a part", &sql).await?;
+        Ok(Self { is_installed, lacking, others: others.iter().map(|row| text(row, "rolname").to_owned()).collect() })
+    }
+
+    /// Returns the line of `waljet check`, if `role` lacks a grant. `work` is what the part does, such as "deliver",
+    /// and `init` is the command that lets `role` do it. That is no advice if another role does the work.
+    #[must_use]
+    pub fn without_grant(&self, check: &str, role: &str, duty: Duty, work: &str, init: &str) -> Option<Check> {
+        let what = format!("role {role:?} cannot {work}: it lacks {}", self.lacking.as_ref()?);
+        let hint = format!("as the owner of schema waljet: {init}");
+        Some(match (duty, self.others.first()) {
+            (Duty::Certain, _) => Check::fault(check, Fault::new(PRIVILEGE, what).hint(hint)),
+            (Duty::Unknown, Some(other)) => {
+                Check::good(check, format!("role {other:?} may {work}, and {role:?} may not"))
+            }
+            (Duty::Unknown, None) => Check::warning(check, what, format!("if this role is to do that, {hint}")),
+        })
+    }
+}
+
+impl Grant {
+    /// Makes the condition that a role has a privilege, or that its object does not exist. `role` is SQL.
+    fn is_met(&self, role: &str, privilege: &str) -> String {
+        format!("coalesce({}, true)", self.has(role, privilege))
+    }
+}
+
+fn all(conditions: impl Iterator<Item = String>) -> String {
+    conditions.chain(["true".to_owned()]).collect::<Vec<_>>().join(" AND ")
+}
