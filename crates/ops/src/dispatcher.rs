@@ -6,8 +6,10 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use waljet_config::Config;
+use waljet_dispatch::error::TABLES;
 use waljet_dispatch::{ConsumerState, ConsumerStatus, Failures, Monitor, Status};
 use waljet_fault::Check;
+use waljet_postgres::{Duty, check_dispatcher};
 
 use crate::consumers::Handler;
 use crate::health::{Health, with_hint};
@@ -113,17 +115,15 @@ pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
     handlers.write(text);
 }
 
-/// Checks each database of `dispatch.databases`, or else that of `postgres.url` if workers have declared anything
-/// there.
-pub(crate) async fn check(config: &Config) -> Vec<Check> {
-    let mut checks = Vec::new();
-    for checked in join_all(config.dispatch.options.databases.iter().map(waljet_postgres::check_dispatcher)).await {
-        checks.extend(match checked {
-            Ok((check, is_used)) if is_used || config.dispatch.names_databases => Some(check),
-            Err(fault) if config.dispatch.names_databases => Some(Check::fault("dispatcher", fault)),
-            // The checks of the relay report the faults of its database.
-            Ok(_) | Err(_) => None,
-        });
+/// Checks each database of `dispatch.databases`, whose roles are the dispatcher's. Otherwise it checks that of
+/// `postgres.url`, whose role has this `duty`.
+pub(crate) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
+    let is_named = config.dispatch.names_databases;
+    let (duty, mut checks) = (if is_named { Duty::Certain } else { duty }, Vec::new());
+    let databases = config.dispatch.options.databases.iter();
+    for found in join_all(databases.map(|database| check_dispatcher(database, duty, TABLES))).await {
+        // The checks of the relay report the faults of its database.
+        checks.extend(found.unwrap_or_else(|fault| is_named.then(|| Check::fault("dispatcher", fault))));
     }
     checks
 }

@@ -14,6 +14,7 @@ use waljet_jetstream::StoredEvent;
 use waljet_job::now;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{EventRow, RowOptions, ServerError, event_row};
 use waljet_relay::dead_letters::RelayDeadLetters;
@@ -25,6 +26,7 @@ use crate::consumers::Consumers;
 use crate::consumers::reading::database_name;
 use crate::dead_letters::is_open;
 use crate::overview::durable_consumers;
+use crate::problem::why_unread;
 use crate::running_relay;
 use crate::timers::{self, Timer};
 use crate::webhooks::source;
@@ -160,7 +162,7 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         // The timer is read before the row, so that one which fires meanwhile is found in one of the two places.
         let (timer, timers_unread) = match Box::pin(timers::find(config, id)).await {
             Ok(timer) => (timer, None),
-            Err(fault) => (None, Some(format!("warning: the timers could not be read: {}", fault.summary()))),
+            Err(fault) => (None, Some(format!("warning: the timers could not be read: {}", why_unread(&fault)))),
         };
         // Without the privilege to read the table, the stream can still be searched.
         let (found, unread) = match Box::pin(find_row(relay, id)).await {
@@ -180,7 +182,10 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
             stored = find_message(relay, event_id, None).await?;
         }
         // If the stream has the event, an open dead letter is a different event with the same id.
-        let letter = find_letter(relay, event_id).await.filter(|letter| stored.is_none() || is_open(letter.state));
+        let (letter, letters_unread) = match find_letter(relay, event_id).await {
+            Ok(letter) => (letter.filter(|letter| stored.is_none() || is_open(letter.state)), None),
+            Err(fault) => (None, Some(format!("warning: the dead letters could not be read: {}", why_unread(&fault)))),
+        };
         let state = match row {
             _ if is_scheduled => State::Scheduled,
             _ if stored.is_some() => State::Stored,
@@ -205,7 +210,7 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
             Trace { id, state, meaning, timer, table, stream, relay, dead_letter, consumers, targets, unread };
         trace.unread = Box::pin(trace.follow(config)).await;
         let warn = |why| format!("warning: not every consumer and target could be read: {why}");
-        let unread: Vec<_> = trace.unread.iter().map(warn).chain(timers_unread).collect();
+        let unread: Vec<_> = trace.unread.iter().map(warn).chain(timers_unread).chain(letters_unread).collect();
         let is_refused = trace.timer.as_ref().is_some_and(|timer| timer.refusal.is_some());
         let is_fine = matches!(state, State::Stored | State::Pending | State::Scheduled) && !is_refused;
         Ok(Outcome::of(trace).remarks(unread).shows_fault(!is_fine))
@@ -219,7 +224,7 @@ impl Trace {
         let Some((sequence, stored_at)) = self.stream.sequence.zip(stored_at) else { return Vec::new() };
         let message = match async { source(config).await?.event(sequence, stored_at).await }.await {
             Ok(Some(event)) => StoredMessage { event, sequence, stored_at },
-            other => return other.err().iter().map(Fault::summary).collect(),
+            other => return other.err().iter().map(why_unread).collect(),
         };
         let mut unread = Vec::new();
         let databases = Consumers::new(config, None).databases;
@@ -227,7 +232,7 @@ impl Trace {
         for (database, answer) in databases.iter().map(database_name).zip(join_all(databases.iter().map(ask)).await) {
             match answer {
                 Ok(Ok(steps)) => self.consumers.extend(steps),
-                Ok(Err(fault)) => unread.push(format!("{database}: {}", fault.summary())),
+                Ok(Err(fault)) => unread.push(format!("{database}: {}", why_unread(&fault))),
                 Err(_) => unread.push(format!("{database}: no answer within {} s", DATABASE_TIMEOUT.as_secs())),
             }
         }
@@ -237,7 +242,7 @@ impl Trace {
         }
         match effects::at_targets(config, &message).await {
             Ok(steps) => self.targets = steps,
-            Err(fault) => unread.push(fault.summary()),
+            Err(fault) => unread.push(why_unread(&fault)),
         }
         unread
     }
@@ -286,7 +291,7 @@ async fn find_row(relay: &RelayOptions, id: &str) -> Result<Option<OutboxRow>, F
 }
 
 /// Finds the last dead letter with this event id, and prefers an open one. A missing store counts as empty.
-async fn find_letter(relay: &RelayOptions, id: &str) -> Option<Letter> {
+async fn find_letter(relay: &RelayOptions, id: &str) -> Result<Option<Letter>, Fault> {
     let mut found: Option<Letter> = None;
     let each = |DeadLetterRecord { number, letter, .. }| {
         let is_it = letter.event.id.as_deref() == Some(id.as_bytes());
@@ -294,8 +299,10 @@ async fn find_letter(relay: &RelayOptions, id: &str) -> Option<Letter> {
             found = Some(Letter { letter: number, state: letter.state, reason: letter.reason, error: letter.error });
         }
     };
-    RelayDeadLetters::new(relay).list(&Scope::All, each).await.ok();
-    found
+    match RelayDeadLetters::new(relay).list(&Scope::All, each).await {
+        Err(fault) if fault.code != DEAD_LETTERS_MISSING => Err(fault),
+        _ => Ok(found),
+    }
 }
 
 async fn find_message(relay: &RelayOptions, id: &str, since: Option<Timestamp>) -> Result<Option<StoredEvent>, Fault> {

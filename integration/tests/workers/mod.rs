@@ -16,6 +16,7 @@ mod protocol;
 mod providers;
 mod puppet;
 mod restores;
+mod separate_roles;
 mod shop;
 mod streams;
 mod tenants;
