@@ -2,6 +2,7 @@
 //!
 //! The relay polls. So PostgreSQL needs no other settings, and no slot keeps WAL or prevents `DROP DATABASE`.
 
+mod admission;
 mod database;
 mod folder;
 mod nats_server;
@@ -18,7 +19,8 @@ use waljet_job::{Exit, Failure, Job, Shutdown, Silent, Trigger};
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_relay::service::{OnGap, Service};
 
-use self::database::{Database, Prepared};
+use self::admission::{Origin, admit, until_used_by_another};
+use self::database::{Database, Identity, Prepared};
 use self::folder::Folder;
 use self::nats_server::NatsServer;
 use crate::deliverer;
@@ -69,6 +71,11 @@ impl Dev {
         Ok(Self { config: Arc::new(config), inputs, folder, nats_port })
     }
 
+    /// Returns whether it starts a NATS server of its own.
+    pub fn starts_nats(&self) -> bool {
+        self.nats_port.is_some()
+    }
+
     /// Runs until it is stopped, or until a person has to act.
     pub fn run<'a>(&'a self, shutdown: Shutdown, host: &'a dyn Host) -> Job<'a, ()> {
         Box::pin(async move {
@@ -91,15 +98,22 @@ impl Dev {
         let (is_migrated, mut on_gap) = (known.has_outbox(), OnGap::CatchUp);
         loop {
             let prepared = tokio::select! {
-                prepared = database.prepare(self.nats_port.is_some(), shutdown.clone(), host) => prepared,
+                prepared = self.prepare(database, shutdown.clone(), host) => prepared,
                 () = shutdown.draining() => return Ok(()),
             };
             let ended = match prepared {
-                Ok(Prepared { identity, is_stream_new }) => {
+                Ok(Prepared { identity, origin, is_stream_new }) => {
                     known = identity;
+                    if origin == Origin::Copy {
+                        // In a table without times, a catch-up cannot tell the original's rows from new ones.
+                        on_gap = OnGap::Accept;
+                        host.remark(
+                            "this database is a copy: waljet status shows what is paused, and how to resume it",
+                        );
+                    }
                     host.ready(&self.config);
                     let begin = if is_stream_new { Begin::Last(FIRST_EVENTS) } else { Begin::Since(waljet_job::now()) };
-                    self.run_parts(on_gap, begin, database.changed(&known), shutdown.clone(), host).await
+                    self.run_parts(on_gap, begin, self.reason_to_stop(database, &known), shutdown.clone(), host).await
                 }
                 Err(failure) => Err(failure),
             };
@@ -128,12 +142,26 @@ impl Dev {
         }
     }
 
+    /// Changes nothing until it is known that no other installation has the database.
+    async fn prepare(&self, database: &Database<'_>, shutdown: Shutdown, host: &dyn Host) -> Result<Prepared, Failure> {
+        let origin = Box::pin(admit(&self.config, self.inputs.file.as_deref(), host)).await?;
+        database.prepare(origin, self.starts_nats(), shutdown, host).await
+    }
+
+    /// Waits until the parts must not go on with the database, and says why.
+    async fn reason_to_stop(&self, database: &Database<'_>, known: &Identity) -> &'static str {
+        tokio::select! {
+            () = database.changed(known) => "the database is away, or its tables were dropped",
+            () = Box::pin(until_used_by_another(&self.config)) => "another installation has begun to use the database",
+        }
+    }
+
     /// Runs relay, dispatcher and deliverer until `changed` ends, the relay fails, or a signal comes.
     async fn run_parts(
         &self,
         on_gap: OnGap,
         begin: Begin,
-        changed: impl Future<Output = ()>,
+        changed: impl Future<Output = &'static str>,
         mut signals: Shutdown,
         host: &dyn Host,
     ) -> Result<(), Failure> {
@@ -145,7 +173,7 @@ impl Dev {
         let _admin = host.serve(config, MainPart::Relay(relay.handle()), handles)?;
         let stop = async {
             tokio::select! {
-                () = changed => host.remark("the database is away, or its tables were dropped; the parts stop"),
+                reason = changed => host.remark(&format!("{reason}; the parts stop")),
                 () = signals.draining() => {}
             }
             trigger.advance();

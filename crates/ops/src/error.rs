@@ -16,6 +16,12 @@ pub const NOT_CONFIRMED: Code = Code::halt("consumer-not-confirmed");
 pub const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
 /// `waljet dev` cannot use its folder or its NATS server.
 pub const DEV: Code = Code::halt("dev");
+/// `waljet dev` or `waljet copy` has found a process that works with the database.
+pub const DATABASE_IN_USE: Code = Code::halt("database-in-use");
+/// `waljet dev` has found the traces of another installation.
+pub const OTHER_INSTALLATION: Code = Code::halt("other-installation");
+/// The stream of a copy may be that of its original.
+pub const COPY_STREAM: Code = Code::halt("copy-stream");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -55,5 +61,22 @@ pub const CODES: &[(Code, &str)] = &[
         DEV,
         "`waljet dev` cannot use its folder `.waljet`, or the nats-server that it starts. Only one can run in a \
          folder. The server's log is `.waljet/nats-server.log`. To use a server of your own, set `NATS_URL`.",
+    ),
+    (
+        DATABASE_IN_USE,
+        "`waljet dev` or `waljet copy` has changed nothing, because a process of waljet uses the database, or a \
+         dump is being restored into it. Check that the URL does not name production. If it names a copy, stop the \
+         processes there, and let the restore finish.",
+    ),
+    (
+        OTHER_INSTALLATION,
+        "`waljet dev` refuses a database that another installation has used: it would publish old events, and send \
+         them to the customers. If the database is a copy, such as a restored dump, run `waljet copy --dev --yes`.",
+    ),
+    (
+        COPY_STREAM,
+        "`waljet copy` has changed nothing, because `nats.stream` may be the original's stream: the database has used \
+         it, or it has stored messages. Give the copy its own NATS account or stream. If the stream is left from an \
+         earlier copy, remove it.",
     ),
 ];

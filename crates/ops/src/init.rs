@@ -3,6 +3,7 @@
 mod backfill;
 mod outbox;
 mod parts;
+pub(crate) mod relay_alone;
 mod roles;
 mod timers;
 mod warnings;

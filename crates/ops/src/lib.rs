@@ -9,6 +9,7 @@
 mod cache;
 pub mod check;
 pub mod consumers;
+pub mod copy;
 pub mod dead_letters;
 pub mod deliverer;
 pub mod dev;

@@ -2,6 +2,8 @@
 //!
 //! All of it is read from the database. So late timers are also seen if the relay hangs, is paused, or does not run.
 
+mod resume;
+
 use std::time::Duration;
 
 use waljet_config::Config;
@@ -11,6 +13,7 @@ use waljet_postgres::error::PRIVILEGE;
 pub use waljet_postgres::timers::Timer;
 use waljet_postgres::timers::{Late, MOST_COUNTED, Plan, TimerOptions, Timers};
 
+pub use self::resume::{Resumed, resume};
 use crate::cache::{Cache, Reader, Schedule};
 use crate::metrics::{Families, Metric};
 use crate::overview::{Condition, Part, Problem};
@@ -109,7 +112,7 @@ async fn read(timers: &Timers) -> Result<Reading, Fault> {
 /// The error of a refusal may quote a value of the event, so only `waljet trace` shows it.
 fn judge(Reading { late, obstacle }: Reading) -> Vec<Problem> {
     let problem = |condition, state, what: String| Problem::new(Part::Timers, "", condition, state, what);
-    let Some(Late { overdue, overdue_seconds, refused, refused_id }) = late else {
+    let Some(Late { overdue, overdue_seconds, refused, refused_id, paused }) = late else {
         return vec![match obstacle {
             Some((why, hint)) => unread(&why).hint(format!("if the relay has this role, {hint}")),
             None => unread("the role may not read waljet.timer"),
@@ -132,7 +135,11 @@ fn judge(Reading { late, obstacle }: Reading) -> Vec<Problem> {
         let what = format!("{} refused by the outbox, and tried again", count(refused));
         problem(Condition::Stuck, "refused", what).hint(format!("waljet trace {id}"))
     });
-    overdue.into_iter().chain(refused).collect()
+    let paused = (paused > 0).then(|| {
+        let what = format!("{} paused, because this database is a copy", count(paused));
+        problem(Condition::Attention, "paused", what).hint("waljet timers resume [TYPE]")
+    });
+    overdue.into_iter().chain(refused).chain(paused).collect()
 }
 
 fn unread(why: &str) -> Problem {

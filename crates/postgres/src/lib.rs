@@ -10,13 +10,14 @@
 //!
 //! Three modules use only SQL. [`setup`](init) creates missing objects, and checks everything that the relay needs.
 //! `outbox` reads the outbox tables and cleans them up. [`timers`] moves due timers into them.
-//! [`error`] lists all faults.
+//! [`installation`] looks at all parts together, for copies of a database. [`error`] lists all faults.
 
 mod connect;
 pub mod consumers;
 pub mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
+pub mod installation;
 mod options;
 mod outbox;
 mod setup;

@@ -1,5 +1,6 @@
 //! The table `waljet.timer`, as the relay and the operator's commands use it. Services use its SQL functions.
 
+mod pause;
 mod plan;
 mod statement;
 
@@ -10,6 +11,8 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pipeline::Columns;
 
+use self::pause::PAUSED;
+pub(crate) use self::pause::pause_all;
 pub use self::plan::Plan;
 pub use self::statement::MoveStatement;
 use crate::connect::control::{Control, SharedControl, flag, optional, parsed};
@@ -71,6 +74,8 @@ pub struct Late {
     pub refused: u64,
     /// The id of one of these.
     pub refused_id: Option<String>,
+    /// Those that `waljet copy` has paused, due or not, up to [`MOST_COUNTED`].
+    pub paused: u64,
 }
 
 /// A timer that waits.
@@ -80,6 +85,8 @@ pub struct Timer {
     pub due_at: Option<Timestamp>,
     /// The error with which the outbox has refused it.
     pub refusal: Option<String>,
+    /// Whether `waljet copy` has paused it.
+    pub paused: bool,
 }
 
 impl TimerOptions {
@@ -141,10 +148,12 @@ impl Timers {
             "WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM waljet.timer
                     WHERE retry_at IS NULL AND due_at <= now() ORDER BY due_at LIMIT {MOST_COUNTED}),
                 refused AS (SELECT id FROM waljet.timer
-                    WHERE retry_at IS NOT NULL ORDER BY retry_at LIMIT {MOST_COUNTED})
+                    WHERE retry_at < {PAUSED} ORDER BY retry_at LIMIT {MOST_COUNTED}),
+                paused AS (SELECT FROM waljet.timer WHERE retry_at = {PAUSED} LIMIT {MOST_COUNTED})
             SELECT count(*) AS overdue,
                 greatest(date_part('epoch', now()) - date_part('epoch', min(since)), 0) AS seconds,
-                (SELECT count(*) FROM refused) AS refused, (SELECT min(id::text) FROM refused) AS id
+                (SELECT count(*) FROM refused) AS refused, (SELECT min(id::text) FROM refused) AS id,
+                (SELECT count(*) FROM paused) AS paused
             FROM overdue"
         );
         let row = self.control.row("read the timers", &sql).await?;
@@ -153,6 +162,7 @@ impl Timers {
             overdue_seconds: parsed(&row, "seconds")?,
             refused: parsed(&row, "refused")?,
             refused_id: optional(&row, "id"),
+            paused: parsed(&row, "paused")?,
         })
     }
 
@@ -160,7 +170,7 @@ impl Timers {
     pub async fn find(&self, id: &str) -> Result<Option<Timer>, Fault> {
         let sql = format!(
             "SELECT CASE WHEN due_at < '10000-01-01' THEN (extract(epoch FROM due_at) * 1000000)::bigint END AS due, \
-             refusal FROM waljet.timer WHERE id = {}",
+             refusal, retry_at = {PAUSED} AS paused FROM waljet.timer WHERE id = {}",
             quote_literal(id)
         );
         let rows = match self.control.rows("look for the timer", &sql).await {
@@ -170,6 +180,7 @@ impl Timers {
         Ok(rows.first().map(|row| Timer {
             due_at: parsed(row, "due").ok().map(Timestamp::from_unix_micros),
             refusal: optional(row, "refusal"),
+            paused: flag(row, "paused"),
         }))
     }
 }

@@ -18,6 +18,7 @@ pub use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::recovery::{Recovered, Recovery};
 use waljet_postgres::Failover;
 use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::installation::copied_at;
 
 use self::owner::Owner;
 use self::passes::Publisher;
@@ -61,10 +62,11 @@ pub fn prepare<'a>(
             return Err(halt(CATCH_UP, what).hint("to continue without them: waljet run --accept-gap"));
         }
         let config = config.fitted().await?;
+        let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
         // Everything is checked again: another relay may have published what was missing.
         let owner = Arc::new(Box::pin(Owner::take(&config, compare)).await?);
         let polls = config.polls();
-        let mut servers = Servers::new(config, failover, Arc::clone(&owner));
+        let mut servers = Servers::new(config, failover, Arc::clone(&owner), copied_at.as_deref());
         let recovery = tokio::select! {
             biased;
             fault = owner.lost(), if polls => return Err(fault),

@@ -3,6 +3,7 @@
 mod check;
 mod config;
 mod consumers;
+mod copy;
 mod dead_letters;
 mod demo;
 mod dev;
@@ -23,6 +24,7 @@ mod status;
 mod tail;
 mod targets;
 mod test_consumer;
+mod timers;
 mod trace;
 mod verify;
 
@@ -118,12 +120,19 @@ pub(crate) enum Command {
     ///
     /// It creates missing tables, starts the nats-server on PATH unless nats.url or NATS_URL names a running one, and
     /// allows webhooks to this machine. Its files are in the folder .waljet. While it runs, other commands in the same
-    /// folder use its settings. It follows a database that is dropped WITH (FORCE) and migrated again.
+    /// folder use its settings. It follows a database that is dropped WITH (FORCE) and migrated again. It refuses a
+    /// database that another installation has used, until waljet copy --dev says that it is a copy.
     Dev,
     /// Publish events until a signal (SIGTERM, SIGINT or SIGQUIT) stops it; a second signal stops it at once
     Run(run::Run),
     /// Check both servers, then create what is missing: tables, publication, slot and stream
     Init(init::Init),
+    /// Say that a database is a copy, such as staging: pause its consumers, targets and timers, and begin a new stream
+    ///
+    /// Run it before anything else connects to the copy, as the role that runs waljet init. It removes the original's
+    /// positions, waiting events and dead letters. It refuses while a process of waljet works with the database, and if
+    /// nats.stream may be the original's.
+    Copy(copy::Declare),
     /// Print the SQL that a service needs, for its migration tool; needs no configuration
     Schema(schema::Schema),
     /// Check the configuration against both servers, and print how to fix each fault; exit code 3 if there is one
@@ -160,6 +169,9 @@ pub(crate) enum Command {
     Deliver(run::Deliver),
     /// List, show, test, pause, resume or remove the endpoints of webhooks; print a secret; send events again
     Targets(targets::Targets),
+    /// Resume the timers of a copy
+    #[command(subcommand)]
+    Timers(timers::Command),
     /// Show, check or explain the configuration
     #[command(subcommand)]
     Config(config::Command),
@@ -178,6 +190,7 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
         Command::Dev => dev::run(&cli.global),
         Command::Run(args) => run::relay(&cli.global, args),
         Command::Init(args) => init::run(&cli.global, args),
+        Command::Copy(args) => copy::run(&cli.global, args),
         Command::Schema(args) => schema::run(args),
         Command::Check(args) => check::run(&cli.global, args),
         Command::Status(args) => status::run(&cli.global, args),
@@ -195,6 +208,7 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
         Command::Dispatch => run::dispatch(&cli.global),
         Command::Deliver(args) => run::deliver(&cli.global, args),
         Command::Targets(args) => targets::run(&cli.global, args),
+        Command::Timers(command) => timers::run(&cli.global, command),
         Command::Config(command) => config::run(&cli.global, command),
         Command::Demo(args) => demo::run(args),
         Command::Version => data(concat!("waljet ", env!("CARGO_PKG_VERSION"), "\n")).map(|()| Exit::Done),

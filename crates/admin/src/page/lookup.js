@@ -38,7 +38,8 @@ export async function lookUp(submitted) {
  * @param {NonNullable<Trace['timer']>} timer
  * @returns {Step}
  */
-function timerStep({ due_at: dueAt, refusal }) {
+function timerStep({ due_at: dueAt, refusal, paused }) {
+  if (paused) return { name: '', state: 'paused', what: `due at ${dueAt}`, hint: 'waljet timers resume' };
   return { name: '', state: refusal ? 'refused' : 'scheduled', what: refusal ?? `due at ${dueAt}`, hint: null };
 }
 

@@ -124,7 +124,7 @@ export interface Step {
 export interface Trace {
   state: string;
   meaning: string;
-  timer: { due_at: string | null; refusal: string | null } | null;
+  timer: { due_at: string | null; refusal: string | null; paused: boolean } | null;
   dead_letter: { letter: number; error: string } | null;
   consumers: Step[];
   targets: Step[];

@@ -1,5 +1,6 @@
 //! Stores the checkpoint as a key in a JetStream bucket, for roles that are not allowed to write to the database.
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_event::{History, Lsn, Timestamp};
@@ -67,6 +68,15 @@ impl CheckpointBucket {
             });
             store_check("checkpoint", found)
         })
+    }
+
+    /// Deletes the checkpoint, if there is one.
+    pub async fn forget(&self) -> Result<(), Fault> {
+        match self.bucket.get(&self.key).await {
+            Ok(Some(_)) => self.bucket.put(&self.key, None, Bytes::new()).await.map(drop),
+            Err(fault) if fault.code != CHECKPOINT_MISSING => Err(fault),
+            Ok(None) | Err(_) => Ok(()),
+        }
     }
 
     /// Reads the key with its sequence, 0 if it does not exist.

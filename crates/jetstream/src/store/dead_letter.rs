@@ -97,6 +97,14 @@ impl DeadLetterBucket {
         store_check("dead letters", found)
     }
 
+    /// Removes all dead letters of the slot and the stream, with all that is known about them.
+    pub async fn forget(&self) -> Result<(), Fault> {
+        match self.bucket.purge(&format!("{}.>", self.prefix), None).await {
+            Err(fault) if fault.code == error::STREAM_MISSING => Ok(()),
+            purged => purged,
+        }
+    }
+
     fn key(&self, number: u64, what: &str) -> String {
         format!("{}.{number}.{what}", self.prefix)
     }

@@ -10,6 +10,7 @@ use waljet_job::{Failure, Progress, Reporter, Shutdown, Silent, halt};
 use waljet_postgres::SqlSession;
 use waljet_postgres::sql::quote_literal;
 
+use super::admission::Origin;
 use crate::error::DEV;
 use crate::init::{self, InitRequest, Roles, Step, StepReporter};
 
@@ -34,6 +35,7 @@ pub(super) struct Identity {
 /// A database in which nothing is missing.
 pub(super) struct Prepared {
     pub(super) identity: Identity,
+    pub(super) origin: Origin,
     pub(super) is_stream_new: bool,
 }
 
@@ -68,9 +70,10 @@ impl<'a> Database<'a> {
         Ok(Identity { own, outbox })
     }
 
-    /// Creates what is missing. In a database that is new to us, the rows of the outbox are published, too.
+    /// Creates what is missing. In a database that is new to us, the developer's rows of the outbox are published, too.
     pub(super) async fn prepare(
         &self,
+        origin: Origin,
         owns_stream: bool,
         shutdown: Shutdown,
         reporter: &dyn StepReporter,
@@ -80,16 +83,17 @@ impl<'a> Database<'a> {
         if is_new && owns_stream && self.delete_stream().await? {
             reporter.0.remark("the database is new, so the stream was emptied");
         }
-        let request = InitRequest { backfill: is_new, without_index: true, ..InitRequest::default() };
+        let backfill = is_new && origin == Origin::Own;
+        let request = InitRequest { backfill, without_index: true, ..InitRequest::default() };
         init::init(config, &request, reporter).await?;
         for database in &config.dispatch.options.databases {
             init::consumer(database, &Roles::default(), reporter).await?;
         }
         let identity = self.identity().await?;
-        if is_new {
+        if backfill {
             init::backfill(&config.relay, &request, shutdown, reporter).await?;
         }
-        Ok(Prepared { identity, is_stream_new: is_new && owns_stream })
+        Ok(Prepared { identity, origin, is_stream_new: is_new && owns_stream })
     }
 
     /// Ends when the database is away, or is another one.

@@ -8,13 +8,19 @@ use waljet_job::{Failure, halt};
 
 use super::folder::MASTER_KEY;
 
+/// The name of the checkpoint. It tells a developer's database from that of a server, in all releases.
+const CHECKPOINT: &str = "waljet_dev";
+/// The name of the sessions. Commands in a second terminal get it, too, so they do not look like another installation.
+pub(super) const APPLICATION_NAME: &str = "waljet dev";
+
 /// These have priority over the file, which may have been written for a server.
-const FIXED: [(&str, &str); 5] = [
+const FIXED: [(&str, &str); 6] = [
     ("postgres.source", "poll"),
     ("checkpoint.store", "postgres"),
     ("replay.window", "0s"),
     ("deliver.allow_http", "true"),
-    ("postgres.slot", "waljet_dev"),
+    ("postgres.slot", CHECKPOINT),
+    ("postgres.application_name", APPLICATION_NAME),
 ];
 
 const DEFAULTS: [(&str, &str); 6] = [
@@ -62,11 +68,18 @@ pub(super) fn complete(inputs: &Inputs) -> Result<(DevSettings, Option<u16>), Fa
 
 /// Refuses what an environment variable has changed although it must not change.
 pub(super) fn check(config: &Config) -> Result<(), Failure> {
-    if config.relay.polls() {
+    let slot = &config.relay.source.slot;
+    let (what, variable) = if !config.relay.polls() {
+        ("waljet dev polls, so that no slot stays behind, but postgres.source is \"wal\"".to_owned(), "SOURCE")
+    } else if slot != CHECKPOINT {
+        (
+            format!("waljet dev knows its database by the checkpoint {CHECKPOINT:?}, but postgres.slot is {slot:?}"),
+            "SLOT",
+        )
+    } else {
         return Ok(());
-    }
-    let fault = halt(CONFIG_CONFLICT, "waljet dev polls, so that no slot stays behind, but postgres.source is \"wal\"");
-    Err(Failure::usage([fault.hint("unset WALJET_POSTGRES__SOURCE")]))
+    };
+    Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint(format!("unset WALJET_POSTGRES__{variable}"))]))
 }
 
 /// Returns the first free port from `first` on, so that it is the same after a restart.

@@ -281,6 +281,12 @@ impl ConnectOptions {
         Self { pooled: false, ..self.clone() }
     }
 
+    /// Returns the options for sessions with another name in `pg_stat_activity`.
+    #[must_use]
+    pub fn named(&self, application_name: &str) -> Self {
+        Self { application_name: application_name.to_owned(), ..self.clone() }
+    }
+
     /// Returns the database. The default is the name of the role.
     #[must_use]
     pub fn dbname(&self) -> &str {

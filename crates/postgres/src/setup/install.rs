@@ -56,7 +56,7 @@ pub(crate) async fn usable(control: &Control, part: Part) -> Result<State, Fault
 }
 
 /// Upgrades those of the parts that are installed in an older version.
-pub(super) async fn upgrade(control: &Control, parts: &[Part]) -> Result<Vec<Done>, Fault> {
+pub(crate) async fn upgrade(control: &Control, parts: &[Part]) -> Result<Vec<Done>, Fault> {
     let mut done = Vec::new();
     for part in parts {
         if state(control, *part).await?.is_older() {

@@ -14,4 +14,4 @@ mod tree;
 
 pub use database::PolledDatabase;
 pub(crate) use detached::release_partition;
-pub(crate) use lease::check_not_polled;
+pub(crate) use lease::{check_not_polled, is_owned};

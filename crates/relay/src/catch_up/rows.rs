@@ -40,7 +40,7 @@ struct Table<'a> {
     event_ids: EventIds,
     /// The column with the id of the transaction that wrote the row.
     xid_column: Option<&'a str>,
-    /// The row filter of the publication. A row that does not pass it is no event.
+    /// A row that does not pass it is no event: the publication leaves it out, or it is from the original of a copy.
     filter: Option<&'a str>,
 }
 
@@ -54,7 +54,7 @@ struct DeadLetterId {
 impl Servers {
     /// Describes each outbox table, without the rows that `stored` shows.
     fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<Table<'_>> {
-        let tables = self.config.tables().zip(self.owner.filters());
+        let tables = self.config.tables().zip(&self.filters);
         tables
             .map(|((table, name), filter)| Table {
                 rows: RowOptions {

@@ -11,6 +11,7 @@ use waljet_pipeline::recovery::{KeptSlot, ServerState, Site, SlotPosition, Snaps
 use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
+use waljet_postgres::sql::quote_ident;
 use waljet_postgres::{
     Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
 };
@@ -26,6 +27,8 @@ pub(super) struct Servers {
     pub(super) config: RelayOptions,
     failover: Failover,
     pub(super) owner: Arc<Owner>,
+    /// For each table, the condition that a row is an event.
+    pub(super) filters: Vec<Option<String>>,
     /// The relay's slot as it was found.
     slot: Option<SlotState>,
     /// The rows of the snapshot, once it is taken.
@@ -33,8 +36,15 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(config: RelayOptions, failover: Failover, owner: Arc<Owner>) -> Self {
-        Self { config, failover, owner, slot: None, source: None }
+    /// In a copy of a database, the rows from before `copied_at` are the original's, and must not be published.
+    pub(super) fn new(config: RelayOptions, failover: Failover, owner: Arc<Owner>, copied_at: Option<&str>) -> Self {
+        let filter = |(table, published): (&OutboxTable, &Option<String>)| {
+            let written = table.columns.created_at.as_deref().zip(copied_at);
+            let is_new = written.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
+            published.clone().into_iter().chain(is_new).reduce(|one, other| format!("({one}) AND {other}"))
+        };
+        let filters = config.outbox.tables.iter().zip(owner.filters()).map(filter).collect();
+        Self { config, failover, owner, filters, slot: None, source: None }
     }
 
     /// Takes the rows of the snapshot.
@@ -109,7 +119,7 @@ impl Site for Servers {
             let sequence = table.columns.sequence.clone().unwrap_or_default();
             TableRows { table: Clone::clone(name), sequence, stored: known, filter: filter.clone() }
         };
-        let tables = self.config.tables().zip(self.owner.filters()).map(rows).collect();
+        let tables = self.config.tables().zip(&self.filters).map(rows).collect();
         let (slot, wait) = if kept {
             // Nothing can continue without the snapshot, so wait for older transactions even if they take long.
             (SlotLifetime::Temporary, OLDER_TRANSACTIONS)

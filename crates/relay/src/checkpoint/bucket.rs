@@ -30,6 +30,11 @@ impl NatsStore {
         self.bucket.init(options).await
     }
 
+    /// Deletes the key's value.
+    pub async fn forget(&self) -> Result<(), Fault> {
+        self.bucket.forget().await
+    }
+
     /// Checks that the bucket can be used.
     pub(super) async fn check(&self) -> Check {
         self.bucket.check().await

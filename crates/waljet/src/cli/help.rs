@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up and run", &["init", "check", "run", "dispatch", "deliver"]),
     ("Find out", &["status", "trace", "consumers", "targets", "verify", "route"]),
     ("Repair", &["dead-letters", "replay", "seek"]),
-    ("Maintain", &["slot", "retention"]),
+    ("Maintain", &["slot", "retention", "copy", "timers"]),
     ("Look up", &["config", "docs", "version"]),
 ];
 

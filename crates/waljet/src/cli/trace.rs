@@ -39,9 +39,10 @@ fn text(
         (None, _) => format!("not read: {}; hint: {}", word(&table.fault), word(&table.hint)),
     };
     let mut rows = vec![("event", id.clone()), ("state", format!("{}: {meaning}", word(state)))];
-    if let Some(Timer { due_at, refusal }) = timer {
+    if let Some(Timer { due_at, refusal, paused }) = timer {
         rows.push(("due", word(due_at)));
         rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay tries it again"))));
+        rows.extend(paused.then(|| ("paused", "this database is a copy; hint: waljet timers resume".to_owned())));
     }
     if *state != trace::State::Scheduled {
         rows.push(("table", row));

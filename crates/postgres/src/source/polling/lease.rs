@@ -34,7 +34,7 @@ pub(super) const ROUND: &str = "lsn, (extract(epoch FROM found_at) * 1000000)::b
 
 /// Returns the condition that a relay has the lease. It ends early with its server process, and if the server's clock
 /// is set back.
-pub(super) fn is_owned() -> String {
+pub(crate) fn is_owned() -> String {
     format!(
         "coalesce(owner IS NOT NULL AND abs(extract(epoch FROM clock_timestamp() - renewed_at)) < {} \
          AND (owner_pid IS NULL OR EXISTS (SELECT FROM pg_stat_get_activity(owner_pid))), false)",

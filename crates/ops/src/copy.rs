@@ -1,0 +1,108 @@
+//! `waljet copy`: says that a database is a copy, which waljet cannot tell from a failover.
+//!
+//! On the original, the command would lose positions and dead letters. So it first looks for signs of the original:
+//! a process that works with the database, and a stream that is in use. Until then, it changes nothing.
+
+mod report;
+mod stream;
+
+use waljet_config::Config;
+use waljet_fault::Fault;
+use waljet_job::{Failure, Job, halt};
+use waljet_postgres::ConnectOptions;
+use waljet_postgres::error::{PRIVILEGE, STANDBY};
+use waljet_postgres::installation::{Contents, Counted, Installation};
+use waljet_relay::RelayOptions;
+
+pub use self::report::{PausedConsumer, Separation};
+use crate::consumers::reading::database_name;
+use crate::error::DATABASE_IN_USE;
+use crate::init::relay_alone;
+use crate::{Effect, Outcome};
+
+/// The name of the command's sessions. With a pooler they outlive it, and must not look like those of a relay.
+const APPLICATION_NAME: &str = "waljet copy";
+
+/// What the command is about.
+#[derive(Debug)]
+pub enum Scope {
+    /// The database of `postgres.url`, and the stream of the configuration. A relay can start afterwards.
+    Configured,
+    /// Only this database.
+    Database(Box<ConnectOptions>),
+    /// The database of `waljet dev`, which sets up its relay by itself.
+    Dev {
+        /// Whether `waljet dev` starts its own NATS server, which cannot have the original's stream.
+        starts_nats: bool,
+    },
+}
+
+/// Pauses the consumers, targets and timers of a copy, and lets it begin with its own stream.
+pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<'a, Outcome<Separation>> {
+    Box::pin(async move {
+        let mut relay = config.relay.clone();
+        let database = if let Scope::Database(database) = scope { &**database } else { &relay.source.connect };
+        relay.source.connect = database.named(APPLICATION_NAME);
+        let (installation, contents) = inspect(&relay).await.map_err(hint_owner)?;
+        let starts_relay = contents.has_relay && matches!(scope, Scope::Configured);
+        if matches!(scope, Scope::Configured | Scope::Dev { starts_nats: false }) {
+            stream::check(&relay, &contents.streams, starts_relay).await?;
+        }
+        if starts_relay {
+            Box::pin(relay_alone::check(&relay)).await?;
+        }
+
+        let name = database_name(&relay.source.connect);
+        let would = format!("{name} would lose its positions and its unfinished events; make sure that it is the copy");
+        let next = report::next_steps(config, scope, &contents);
+        let stream = starts_relay.then(|| relay.stream.stream.clone());
+        let outcome = Outcome::of(Separation::new(name, contents, stream, scope, effect));
+        if !effect.is_confirmed() {
+            return Ok(outcome.and(effect.confirm(&would)));
+        }
+        if !starts_relay {
+            Box::pin(installation.separate()).await.map_err(hint_owner)?;
+            return Ok(outcome.remarks(next));
+        }
+        // The stream comes first: only the broker knows whether the original's stream has the same subjects.
+        stream::create(&relay).await?;
+        Box::pin(installation.separate()).await.map_err(hint_owner)?;
+        Ok(match Box::pin(set_up_relay(&relay)).await {
+            Ok(()) => outcome.remarks(next),
+            failed => outcome.remark("the copy is paused, but its relay is not set up; repeat the command").and(failed),
+        })
+    })
+}
+
+/// Reads the contents, unless the database may be the original.
+async fn inspect(relay: &RelayOptions) -> Result<(Installation, Contents), Fault> {
+    let name = database_name(&relay.source.connect);
+    let installation = Installation::open(&relay.source.connect, &relay.source).await?;
+    if installation.is_on_standby() {
+        let fault = halt(STANDBY, format!("{name} is on a standby, which still follows the original"));
+        return Err(fault.hint("if this server is meant to be the copy, promote it first: SELECT pg_promote();"));
+    }
+    if installation.is_being_restored {
+        let what = format!("the restore of {name} is not finished: primary keys are missing in schema waljet");
+        return Err(halt(DATABASE_IN_USE, what).hint("repeat the command when the restore has succeeded"));
+    }
+    if let Some(process) = installation.running_process(Counted::ProgramAndServices).await? {
+        let what = format!("nothing was changed: {name} may be the original, because {process} works with it");
+        let hint = "correct the URL; if this is the copy, stop its processes of waljet and repeat the command";
+        return Err(halt(DATABASE_IN_USE, what).hint(hint));
+    }
+    let contents = installation.contents().await?;
+    Ok((installation, contents))
+}
+
+async fn set_up_relay(relay: &RelayOptions) -> Result<(), Failure> {
+    stream::forget_earlier_copy(relay).await?;
+    relay_alone::create(relay).await
+}
+
+fn hint_owner(fault: Fault) -> Fault {
+    if fault.code != PRIVILEGE {
+        return fault;
+    }
+    fault.hint("connect as a superuser, or as the owner of schema waljet, who needs REPLICATION if there is a slot")
+}

@@ -1,0 +1,79 @@
+//! What `waljet copy` has paused, and how to resume it.
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_fault::shell_operand;
+use waljet_postgres::installation::{Contents, Unfinished};
+
+use super::Scope;
+use crate::Effect;
+use crate::consumers::Consumers;
+use crate::consumers::reading::database_name;
+
+/// What the command does to a copy.
+#[derive(Debug, Serialize)]
+pub struct Separation {
+    /// The database, without its login.
+    pub database: String,
+    /// The paused consumers.
+    pub consumers: Vec<PausedConsumer>,
+    /// The number of paused targets; `None` without the tables of webhooks.
+    pub targets: Option<u64>,
+    /// The number of paused timers.
+    pub timers: u64,
+    /// The waiting events and dead letters of the original, which are removed.
+    pub removed_events: Unfinished,
+    /// The slots that came with the copy, which are dropped.
+    pub dropped_slots: Vec<String>,
+    /// The stream with which the relay begins; `None` if the command sets up no relay.
+    pub stream: Option<String>,
+    /// `false` in a dry run.
+    pub done: bool,
+}
+
+/// A consumer that gets no events.
+#[derive(Debug, Serialize)]
+pub struct PausedConsumer {
+    /// Its name.
+    pub name: String,
+    /// The command after which it gets the events of the copy.
+    pub resume: String,
+}
+
+impl Separation {
+    pub(super) fn new(database: String, of: Contents, stream: Option<String>, scope: &Scope, effect: Effect) -> Self {
+        // The URL may have a password.
+        let flag = if matches!(scope, Scope::Database(_)) { " --database URL" } else { "" };
+        let paused = |verb: &str, name: String| {
+            let resume = format!("waljet consumers {verb}{flag} {}", shell_operand(&name));
+            PausedConsumer { name, resume }
+        };
+        let of_workers = of.consumers_of_workers.into_iter().map(|name| paused("resume", name));
+        let of_crate = of.consumers_of_crate.into_iter().map(|name| paused("remove --yes", name));
+        Self {
+            database,
+            consumers: of_workers.chain(of_crate).collect(),
+            targets: of.targets,
+            timers: of.timers,
+            removed_events: of.unfinished,
+            dropped_slots: of.slots,
+            stream,
+            done: effect.is_confirmed(),
+        }
+    }
+}
+
+/// Says what is left to do.
+pub(super) fn next_steps(config: &Config, scope: &Scope, contents: &Contents) -> Vec<String> {
+    let own = database_name(&config.relay.source.connect);
+    let mut others: Vec<_> = Consumers::new(config, None).databases.iter().map(database_name).collect();
+    others.retain(|name| *name != own && !matches!(scope, Scope::Database(_)));
+    let repeat = |name| format!("{name} was not changed; if it is a copy, too: waljet copy --database URL --yes");
+    let next = match scope {
+        Scope::Dev { .. } => "next: waljet dev; while it runs, the other commands work in the same folder",
+        Scope::Configured if contents.has_relay => "next: waljet check",
+        Scope::Database(_) if contents.has_relay => "next, with a new stream for the copy: waljet init",
+        Scope::Configured | Scope::Database(_) => "next, with the streams of the copies: waljet dispatch",
+    };
+    others.into_iter().map(repeat).chain([next.to_owned()]).collect()
+}

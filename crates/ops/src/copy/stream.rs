@@ -1,0 +1,55 @@
+//! The copy's own stream. waljet never empties or deletes a stream for it, because that may be the original's.
+
+use waljet_event::Timestamp;
+use waljet_fault::{Fault, shell_operand};
+use waljet_jetstream::StreamTimes;
+use waljet_jetstream::error::{STREAM_MISSING, STREAM_OVERLAP};
+use waljet_job::halt;
+use waljet_postgres::SharedControl;
+use waljet_relay::RelayOptions;
+use waljet_relay::checkpoint::Store;
+use waljet_relay::dead_letters::RelayDeadLetters;
+
+use crate::error::COPY_STREAM;
+
+const OWN_STREAM: &str = "give the copy its own NATS account, or its own nats.stream and beginning of route.subject";
+
+/// Refuses a stream that the database has `used`. If a relay is to begin with the stream, it also has to be new.
+pub(super) async fn check(relay: &RelayOptions, used: &[Timestamp], must_be_new: bool) -> Result<(), Fault> {
+    let (client, name) = (waljet_jetstream::connect(&relay.nats).await?, &relay.stream.stream);
+    let stream = match StreamTimes::read(&client, &relay.nats, name).await {
+        Err(fault) if fault.code == STREAM_MISSING => return Ok(()),
+        stream => stream?,
+    };
+    let refused = |why: &str| halt(COPY_STREAM, format!("nothing was changed: stream {name:?} {why}"));
+    if stream.created.is_some_and(|created| used.contains(&created)) {
+        return Err(refused("is the one that this database, or its original, has used").hint(OWN_STREAM));
+    }
+    if must_be_new && stream.last > 0 {
+        let remove = format!("nats stream rm {}", shell_operand(name));
+        let hint = format!("{OWN_STREAM}; only if the stream is left from an earlier copy, remove it: {remove}");
+        return Err(refused(&format!("has stored {} messages, expected a new stream", stream.last)).hint(hint));
+    }
+    Ok(())
+}
+
+/// Creates the stream unless it exists.
+pub(super) async fn create(relay: &RelayOptions) -> Result<(), Fault> {
+    // The usual hint would suggest the original's stream.
+    let with_hint = |fault: Fault| if fault.code == STREAM_OVERLAP { fault.hint(OWN_STREAM) } else { fault };
+    waljet_jetstream::init(&relay.nats, &relay.stream).await.map(drop).map_err(with_hint)
+}
+
+/// Removes the checkpoint and the dead letters that an earlier copy has left in buckets. Their keys begin with the
+/// name of the stream, which is new, so they are not the original's.
+pub(super) async fn forget_earlier_copy(relay: &RelayOptions) -> Result<(), Fault> {
+    for store in [Store::new(relay, SharedControl::default()), Store::for_dead_letter_count(relay)] {
+        if let Store::Nats(bucket) = store {
+            bucket.forget().await?;
+        }
+    }
+    match RelayDeadLetters::new(relay) {
+        RelayDeadLetters::Nats(bucket) => bucket.store().forget().await,
+        RelayDeadLetters::Postgres(_) | RelayDeadLetters::None(_) => Ok(()),
+    }
+}

@@ -1,0 +1,30 @@
+//! Resumes the timers that `waljet copy` has paused.
+
+use serde::Serialize;
+use waljet_postgres::timers::{TimerOptions, Timers};
+use waljet_relay::RelayOptions;
+
+use crate::{Operation, Outcome};
+
+/// The timers whose pause has ended.
+#[derive(Debug, Serialize)]
+pub struct Resumed {
+    /// The type or pattern. `*` is all types.
+    #[serde(rename = "type")]
+    pub pattern: String,
+    /// Their number.
+    pub resumed: u64,
+}
+
+/// Lets the paused timers of a type or pattern fire, or all of them. Those that are due fire at once.
+pub fn resume<'a>(relay: &'a RelayOptions, pattern: Option<&'a str>) -> Operation<'a, Resumed> {
+    Box::pin(async move {
+        let pattern = pattern.unwrap_or("*");
+        // Another relay may be the one that moves them.
+        let options = TimerOptions { connect: relay.source.connect.clone(), outbox: None, yields: false };
+        let timers = Timers::connect(&options).await?;
+        let resumed = if timers.are_used().await? { timers.resume(pattern).await? } else { 0 };
+        let none = (resumed == 0).then(|| format!("no paused timer matches {pattern:?}"));
+        Ok(Outcome::of(Resumed { pattern: pattern.to_owned(), resumed }).remarks(none))
+    })
+}

@@ -1,0 +1,109 @@
+//! What an installation of waljet has in a database, as a whole.
+//!
+//! A copy of a database has all of it: positions in the original's stream, waiting events, the customers' targets.
+//! `waljet dev` asks whether another installation [uses](Installation::running_process) a database or
+//! [has used](Installation::trace_of_another) it. `waljet copy` [separates](Installation::separate) a copy from its
+//! original. Both must work with the tables of every release, and with any subset of the parts.
+
+mod contents;
+mod processes;
+mod separate;
+mod traces;
+
+use waljet_fault::Fault;
+
+pub use self::contents::{Contents, Unfinished};
+pub use self::processes::Counted;
+use crate::connect::control::{Control, flag, optional};
+use crate::connect::options::ConnectOptions;
+use crate::options::SourceOptions;
+use crate::sql::quote_literal;
+
+/// The time in the function `waljet.copied_at`, which only a copy has. It is read from the catalogue, so it needs no
+/// privilege, and runs no code of the schema's owner.
+const COPIED_AT: &str = "(SELECT substring(prosrc FROM '''([0-9 :.+-]+)''')::timestamptz FROM pg_proc
+    WHERE proname = 'copied_at' AND pronamespace = to_regnamespace('waljet') LIMIT 1)";
+
+/// `pg_restore` creates primary keys after it has loaded the rows.
+const LACKS_KEYS: &str = "EXISTS (SELECT FROM pg_class c WHERE relnamespace = to_regnamespace('waljet')
+    AND relname IN ('checkpoint', 'consumer_declaration', 'target', 'timer')
+    AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p'))";
+
+/// A session in a database, and what the catalogue said when it began.
+#[derive(Debug)]
+pub struct Installation {
+    control: Control,
+    /// The configured name of the slot, or of the checkpoint of a polling relay.
+    slot: String,
+    /// The tables of schema `waljet`.
+    tables: Vec<String>,
+    has_publication: bool,
+    /// Whether `waljet copy` was run in this database, or in the one that it was copied from.
+    pub is_copy: bool,
+    /// Whether a dump is being restored, so that tables may still be empty.
+    pub is_being_restored: bool,
+}
+
+impl Installation {
+    /// Connects to a database. `source` has the names of slot and publication, and may be that of another database.
+    pub async fn open(database: &ConnectOptions, source: &SourceOptions) -> Result<Self, Fault> {
+        let control = Control::connect(database).await?;
+        let sql = format!(
+            "SELECT {COPIED_AT} IS NOT NULL AS is_copy, {LACKS_KEYS} AS lacks_keys,
+                EXISTS (SELECT FROM pg_publication WHERE pubname IN ('waljet', {})) AS has_publication",
+            quote_literal(&source.publication)
+        );
+        let found = control.row("look for an installation", &sql).await?;
+        let mut installation = Self {
+            control,
+            slot: source.slot.clone(),
+            tables: Vec::new(),
+            has_publication: flag(&found, "has_publication"),
+            is_copy: flag(&found, "is_copy"),
+            is_being_restored: flag(&found, "lacks_keys"),
+        };
+        let tables = "SELECT relname FROM pg_class WHERE relnamespace = to_regnamespace('waljet') AND relkind = 'r'";
+        installation.tables = installation.texts(&[], tables).await?;
+        Ok(installation)
+    }
+
+    /// Returns whether the server is a standby.
+    #[must_use]
+    pub fn is_on_standby(&self) -> bool {
+        self.control.standby
+    }
+
+    fn has(&self, table: &str) -> bool {
+        self.tables.iter().any(|name| name == table)
+    }
+
+    /// Returns the condition for the slots of relays in this database. Slots of other programs do not meet it, and
+    /// neither does that of an original on the same server.
+    fn is_slot_of_relay(&self) -> String {
+        let recorded = if self.has("checkpoint") { "OR slot_name IN (SELECT slot FROM waljet.checkpoint)" } else { "" };
+        let name = quote_literal(&self.slot);
+        format!("database = current_database() AND (slot_name = {name} OR starts_with(slot_name, 'waljet') {recorded})")
+    }
+
+    async fn slots(&self) -> Result<Vec<String>, Fault> {
+        let of_relay = self.is_slot_of_relay();
+        let sql = format!("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary AND {of_relay} ORDER BY 1");
+        self.texts(&[], &sql).await
+    }
+
+    /// Returns the first column of a query, without NULL. It is empty if one of the `needed` tables does not exist.
+    async fn texts(&self, needed: &[&str], query: &str) -> Result<Vec<String>, Fault> {
+        if !needed.iter().all(|table| self.has(table)) {
+            return Ok(Vec::new());
+        }
+        let rows = self.control.rows("read what the database has of waljet", query).await?;
+        Ok(rows.iter().filter_map(|row| row.try_get(0).ok().flatten().map(str::to_owned)).collect())
+    }
+}
+
+/// Returns when `waljet copy` was run in a database, as a value of SQL. Older rows of its outbox are the original's.
+pub async fn copied_at(database: &ConnectOptions) -> Result<Option<String>, Fault> {
+    let sql = format!("SELECT {COPIED_AT} AS time");
+    let found = Control::connect(database).await?.row("find out whether the database is a copy", &sql).await?;
+    Ok(optional(&found, "time").map(|time| format!("{}::timestamptz", quote_literal(&time))))
+}

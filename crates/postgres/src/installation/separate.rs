@@ -1,0 +1,79 @@
+//! Makes a copy forget the streams and the events of its original, and pauses what could act on its own.
+
+use std::time::Duration;
+
+use waljet_fault::Fault;
+use waljet_schema::{CONSUMERS, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
+
+use super::Installation;
+use crate::connect::control::{READ_COMMITTED, text};
+use crate::error::PRIVILEGE;
+use crate::setup::install::{self, Outcome};
+use crate::sql::quote_literal;
+use crate::timers::pause_all;
+
+const CONTEXT: &str = "separate the copy from its original";
+
+/// How long the statements of one part may take. There can be millions of timers.
+const LIMIT: Duration = Duration::from_secs(3600);
+
+/// The tables of relays. Which of them exist depends on the configuration.
+const OF_RELAYS: [&str; 5] = ["checkpoint", "round", "dead_letter", "dead_letter_payload", "dead_letter_relay"];
+
+impl Installation {
+    /// Upgrades the schema, since older versions have no pauses. Then it changes everything in one transaction.
+    ///
+    /// # Errors
+    ///
+    /// The role cannot act as the owner of the tables, or any fault of the connection.
+    pub async fn separate(self) -> Result<(), Fault> {
+        let upgrades = install::upgrade(&self.control, &PARTS).await?;
+        if let Some(left) = upgrades.iter().find(|upgrade| upgrade.outcome == Outcome::Existed) {
+            return Err(Fault::new(PRIVILEGE, format!("could not upgrade {}", left.what)));
+        }
+        let slots = self.slots().await?;
+        self.control.begin(CONTEXT, READ_COMMITTED).await?;
+        // A deferred trigger would run at the commit, with the privileges of the caller.
+        self.control.rows(CONTEXT, "SET LOCAL statement_timeout = 0; SET CONSTRAINTS ALL IMMEDIATE").await?;
+        self.run_as_owner(RELAY, &self.mark_and_forget_relays().await?).await?;
+        for (part, table, sql) in [
+            (CONSUMERS, "consumer", include_str!("separate/consumers.sql")),
+            (WEBHOOKS, "target", include_str!("separate/targets.sql")),
+            (TIMERS, "timer", &*pause_all()),
+        ] {
+            if self.has(table) {
+                self.run_as_owner(part, sql).await?;
+            }
+        }
+        // A rollback does not bring a slot back, so the slots come last.
+        for slot in slots {
+            let sql = format!("SELECT pg_drop_replication_slot({})", quote_literal(&slot));
+            self.control.rows(&format!("drop slot {slot:?}"), &sql).await?;
+        }
+        self.control.commit(CONTEXT).await
+    }
+
+    /// Returns the statements that mark the database as a copy, and empty the tables of relays.
+    async fn mark_and_forget_relays(&self) -> Result<String, Fault> {
+        let now = self.control.row(CONTEXT, "SELECT now()").await?;
+        let mut sql = format!(
+            "CREATE SCHEMA IF NOT EXISTS waljet;
+            CREATE OR REPLACE FUNCTION waljet.copied_at() RETURNS timestamptz
+                LANGUAGE sql IMMUTABLE AS $$ SELECT {}::timestamptz $$;",
+            quote_literal(text(&now, "now"))
+        );
+        let tables: Vec<_> =
+            OF_RELAYS.iter().filter(|name| self.has(name)).map(|name| format!("waljet.{name}")).collect();
+        if !tables.is_empty() {
+            sql.push_str(&format!("TRUNCATE {};", tables.join(", ")));
+        }
+        Ok(sql)
+    }
+
+    async fn run_as_owner(&self, part: Part, sql: &str) -> Result<(), Fault> {
+        let refused =
+            || Fault::new(PRIVILEGE, format!("could not act as the owner of part {} of the schema", part.name));
+        let script = install::usable(&self.control, part).await?.script(sql).ok_or_else(refused)?;
+        self.control.rows_within(CONTEXT, &format!("{script}\n;SET LOCAL role TO DEFAULT"), LIMIT).await.map(drop)
+    }
+}

@@ -1,0 +1,43 @@
+//! Tells a database that only one polling relay and its parts have used from one of another installation.
+//!
+//! Earlier releases leave no note of who they are. So this goes by what every relay leaves in its database.
+
+use waljet_fault::Fault;
+use waljet_pipeline::poll::POLLED;
+
+use super::Installation;
+use crate::sql::quote_literal;
+
+impl Installation {
+    /// Describes something that another installation has left, if there is any. The own installation is the one that
+    /// polls with the configured checkpoint. It must store that before it starts its other parts.
+    pub async fn trace_of_another(&self) -> Result<Option<String>, Fault> {
+        let is_own = format!("slot = {} AND publication = '{POLLED}'", quote_literal(&self.slot));
+        let others = format!("SELECT slot FROM waljet.checkpoint WHERE ({is_own}) IS NOT TRUE ORDER BY 1 LIMIT 1");
+        if let Some(name) = self.texts(&["checkpoint"], &others).await?.pop() {
+            return Ok(Some(format!("it has the checkpoint {name:?}")));
+        }
+        if let Some(name) = self.slots().await?.pop() {
+            return Ok(Some(format!("it has the slot {name:?}")));
+        }
+        if self.texts(&["checkpoint"], "SELECT slot FROM waljet.checkpoint").await?.is_empty() {
+            return self.trace_without_checkpoint().await;
+        }
+        Ok(None)
+    }
+
+    /// A database need not have a relay, and a dump shows little of a relay whose checkpoint is in NATS.
+    async fn trace_without_checkpoint(&self) -> Result<Option<String>, Fault> {
+        let dispatched = "SELECT name FROM waljet.consumer JOIN waljet.consumer_declaration USING (name) LIMIT 1";
+        if let Some(name) = self.texts(&["consumer_declaration"], dispatched).await?.pop() {
+            return Ok(Some(format!("a dispatcher has served its consumer {name:?}")));
+        }
+        let served = "SELECT target FROM waljet.target_state LIMIT 1";
+        if !self.texts(&["target_state"], served).await?.is_empty() {
+            return Ok(Some("a deliverer has served its targets".to_owned()));
+        }
+        // A migration with the output of `waljet init --print` has the publication, but also the checkpoint's table.
+        let has_relay = self.has_publication && !self.has("checkpoint") && !self.is_copy;
+        Ok(has_relay.then(|| "it has the publication of a relay".to_owned()))
+    }
+}

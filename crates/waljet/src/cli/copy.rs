@@ -1,0 +1,69 @@
+//! `waljet copy`: says that a database is a copy.
+
+use clap::Args;
+use waljet_config::typed_database;
+use waljet_job::{Exit, Failure};
+use waljet_ops::copy::{self, Scope, Separation};
+use waljet_ops::dev::Dev;
+use waljet_postgres::installation::Unfinished;
+
+use super::{Global, consumers, effect, wait};
+use crate::render::{lines, print};
+
+/// Say that a database is a copy.
+#[derive(Debug, Args)]
+pub(crate) struct Declare {
+    /// Change only this database, and leave NATS alone; for one that has only consumers [default: postgres.url]
+    #[arg(long, value_name = "URL")]
+    database: Option<String>,
+    /// Change the database that waljet dev uses in this folder, so that it accepts that database
+    #[arg(long, conflicts_with = "database")]
+    dev: bool,
+    /// Do it; without this flag, the command only shows what it would do
+    #[arg(long)]
+    yes: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub(crate) fn run(global: &Global, args: &Declare) -> Result<Exit, Failure> {
+    let effect = effect(args.yes);
+    let outcome = if args.dev {
+        let dev = Dev::open(global.inputs())?;
+        wait(copy::declare(&dev.config, &Scope::Dev { starts_nats: dev.starts_nats() }, effect))
+    } else {
+        let (config, _) = consumers::load(global, args.database.as_deref())?;
+        let named =
+            args.database.as_deref().map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
+        let scope = named.map_or(Scope::Configured, |database| Scope::Database(Box::new(database)));
+        wait(copy::declare(&config, &scope, effect))
+    };
+    print(outcome?, args.json, separation)
+}
+
+fn separation(of: &Separation) -> String {
+    let [paused, removed, dropped, begins] = if of.done {
+        ["paused", "removed", "dropped", "begins"]
+    } else {
+        ["would be paused", "would be removed", "would be dropped", "would begin"]
+    };
+    let mut rows = vec![("copy", of.database.clone())];
+    for consumer in &of.consumers {
+        rows.push(("consumer", format!("{} {paused}; to resume it: {}", consumer.name, consumer.resume)));
+    }
+    if let Some(count) = of.targets {
+        let resume = "to resume one that has no customer's URL: waljet targets resume NAME";
+        rows.push(("targets", format!("{count} {paused}, and so will each new one be; {resume}")));
+    }
+    if of.timers > 0 {
+        rows.push(("timers", format!("{} {paused}; to let them fire: waljet timers resume [TYPE]", of.timers)));
+    }
+    let Unfinished { relay, consumers, targets } = of.removed_events;
+    let counts = format!("{relay} of the relay, {consumers} of consumers and {targets} of targets");
+    rows.push(("unfinished events", format!("{counts} {removed}")));
+    rows.extend(of.dropped_slots.iter().map(|slot| ("old slot", format!("{slot} {dropped}"))));
+    rows.extend(of.stream.iter().map(|stream| ("relay", format!("{begins} with the next event, in stream {stream}"))));
+    lines(rows)
+}
