@@ -7,6 +7,7 @@ mod bounds;
 mod catch_up;
 mod consumer_crate;
 mod consumers;
+mod copies;
 mod cost;
 mod dead_letters;
 mod delivery;

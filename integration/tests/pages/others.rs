@@ -16,6 +16,7 @@ const OWN_TEST: &[(&str, &str)] = &[
     ("docs/webhooks-operation.md", "integration/tests/webhooks/examples.rs"),
     ("docs/polling.md", "integration/tests/polling/setup.rs"),
     ("docs/backfill.md", "integration/tests/migration/backfill.rs"),
+    ("docs/staging.md", "integration/tests/copies/staging.rs"),
     ("docs/migrate.md", "integration/tests/migration/mod.rs"),
 ];
 

@@ -48,7 +48,7 @@ async fn a_timer_reaches_a_worker_and_a_target_with_the_roles_of_one_init() -> R
     ensure!(shop.query_one("SELECT waljet.cancel('order.overdue', 'paid')", &[]).await?.try_get::<_, bool>(0)?);
 
     let (stop, mut stopped) = watch::channel(());
-    let consumer = waljet_consumer::connect(&rig.nats.url(), Database::new(&url(&rig, "shop"), NoTls)?).await?;
+    let consumer = waljet_consumer::connect(rig.nats.url(), Database::new(&url(&rig, "shop"), NoTls)?).await?;
     let worker =
         consumer.named("reminders").worker_for("order.*").stop_when(async move { _ = stopped.changed().await });
     let worker = worker
