@@ -45,4 +45,6 @@ export interface PoolUsage {
   /** How many connections the pool may open. */
   size: number;
   inUse: number;
+  /** The pool itself, by which the workers of a process notice that they share it. */
+  pool?: object;
 }

@@ -57,6 +57,9 @@ export class ConnectionLost extends Error {
 export const SQLSTATE = {
   claimedByAnother: "WJ001",
   foreignTicket: "WJ002",
+  otherStream: "WJ004",
+  otherRole: "WJ005",
+  tooManyConsumers: "WJ006",
   readOnly: "25006",
   transactionAborted: "25P02",
   idleForTooLong: "25P03",

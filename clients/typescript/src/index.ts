@@ -12,6 +12,7 @@ export type { EventDetails, NewEvent } from "./new-event.js";
 export { type PublishManyOptions, type PublishOptions, publish, publishMany } from "./publish.js";
 export type { Rate } from "./rate.js";
 export { RetryLater, type RetryLaterOptions } from "./retry-later.js";
+export { run } from "./run.js";
 export type { Schema } from "./schema.js";
 export type { Queryable, Row } from "./sql.js";
 export { type CancelOptions, cancel } from "./timers.js";

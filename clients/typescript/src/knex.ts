@@ -90,7 +90,7 @@ function knexDriver<Tx>(client: KnexClient, use: UseClient<Tx>): Driver<Tx> {
       };
       return pgConnection(connection, giveBack, use);
     },
-    poolUsage: () => client.pool && { size: client.pool.max, inUse: client.pool.numUsed() },
+    poolUsage: () => client.pool && { size: client.pool.max, inUse: client.pool.numUsed(), pool: client.pool },
   };
 }
 

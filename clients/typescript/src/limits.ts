@@ -8,6 +8,9 @@ const HOUR = 3600 * 1000;
 /** For how many milliseconds a failing event is tried, unless the user has set `attempts` or `retryFor`. */
 export const DEFAULT_RETRY_FOR = 3 * 24 * HOUR;
 
+/** What `waljet.add_consumer` takes if a declaration has no attempts. */
+export const DEFAULT_ATTEMPTS = 15;
+
 /** The limits of the protocol. Checked here, a wrong option fails at the start and in the caller's line. */
 const LIMITS = {
   concurrency: ["a whole number", 1, 1000],
@@ -18,6 +21,16 @@ const LIMITS = {
   timeout: ["milliseconds", 1, 24 * HOUR],
   maxSilence: ["milliseconds", DEFAULT_MAX_SILENCE, HOUR],
 } as const;
+
+const STREAM_NAME = /^[^\s\p{Cc}\p{Cs}.*>/\\]+$/u;
+
+export function checkStream(name: string): void {
+  if (typeof name === "string" && Buffer.byteLength(name) <= 255 && STREAM_NAME.test(name)) return;
+  throw new TypeError(
+    `option stream is ${describe(name).slice(0, 80)}, expected a name of 1 to 255 bytes such as "SHIPPING", ` +
+      "without white space, control characters or any of . * > / \\",
+  );
+}
 
 export function checkLimit(option: keyof typeof LIMITS, value: number): number {
   const [what, least, most] = LIMITS[option];

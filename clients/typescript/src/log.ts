@@ -33,11 +33,11 @@ export class Log {
   }
 
   /** Warns of a state that is noticed again and again while it lasts. */
-  warnRarely(problem: string, detail: string): void {
+  warnRarely(problem: string, detail?: string): void {
     const now = performance.now();
     if (now - (this.#lastWarned.get(problem) ?? -REPEAT_AFTER) < REPEAT_AFTER) return;
     this.#lastWarned.set(problem, now);
-    this.warn(`${problem}: ${detail}`);
+    this.warn(detail === undefined ? problem : `${problem}: ${detail}`);
   }
 
   #write(level: keyof Logger, message: string): void {

@@ -22,7 +22,7 @@ export function pgDriver<Tx>(pool: Pool, use: UseClient<Tx>): Required<Omit<Driv
       const client = await (pool.idleCount > pool.waitingCount ? pool.connect() : awaitClient(pool, signal));
       return pgConnection(client, (isBroken) => client.release(isBroken), use);
     },
-    poolUsage: () => ({ size: pool.options.max, inUse: pool.totalCount - pool.idleCount }),
+    poolUsage: () => ({ size: pool.options.max, inUse: pool.totalCount - pool.idleCount, pool }),
     async closeIdle() {
       // Not pool.end(): the rest of the service may still use the pool.
       while (pool.idleCount > pool.waitingCount && !pool.ending) (await pool.connect()).release(true);

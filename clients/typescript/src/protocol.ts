@@ -2,7 +2,7 @@
 
 import { type Event, parsePayload } from "./event.js";
 import type { Handler } from "./handlers.js";
-import { DEFAULT_RETRY_FOR } from "./limits.js";
+import { DEFAULT_ATTEMPTS, DEFAULT_RETRY_FOR } from "./limits.js";
 import { literal } from "./sql.js";
 
 export interface Request extends Identity {
@@ -123,11 +123,13 @@ export interface Declaration {
   types: string[];
   start: "first" | "new";
   attempts: number | undefined;
+  stream: string | undefined;
 }
 
 /** Returns the statement whose column `subject` says where to send requests. */
-export function declareStatement({ name, types, start, attempts }: Declaration): string {
-  const values = [literal(name), `ARRAY[${types.map(literal)}]`, literal(start), ...(attempts ? [attempts] : [])];
+export function declareStatement({ name, types, start, attempts, stream }: Declaration): string {
+  const values = [literal(name), `ARRAY[${types.map(literal)}]`, literal(start), attempts ?? DEFAULT_ATTEMPTS];
+  if (stream) values.push(literal(stream));
   return `SELECT waljet.add_consumer(${values}) AS subject`;
 }
 

@@ -38,6 +38,7 @@ export interface SessionOptions {
   nats: NatsConnection;
   inboxPrefix: string | undefined;
   subject: string;
+  stream: string | undefined;
   concurrency: number;
   terms: Terms;
   handlers: Handler[];
@@ -208,9 +209,7 @@ export class Session {
       this.#options.log.warnRarely("can run no event", detail);
     }
     if (now - this.#repliedAt < SILENCE_LIMIT) return;
-    if (this.#running.size === 0) {
-      this.#options.log.warnRarely("no dispatcher answers", "is `waljet dispatch` running for this database and NATS?");
-    }
+    if (this.#running.size === 0) this.#options.log.warnRarely(nobodyAnswers(this.#options.stream));
     void this.#declareAgain();
   }
 
@@ -296,6 +295,14 @@ export class Session {
     if (this.#answers.length > 0) this.#request();
     await atMost(STOP_LIMIT, this.#options.nats.flush());
   }
+}
+
+function nobodyAnswers(stream: string | undefined): string {
+  if (!stream) return "no dispatcher answers: is `waljet dispatch` running for this database and NATS?";
+  return (
+    `no dispatcher answers for stream "${stream}"; the stream has to exist, and to be in nats.stream or ` +
+    "dispatch.streams of a running dispatcher"
+  );
 }
 
 /** Waits until the promise settles in either way, or the time is over. */

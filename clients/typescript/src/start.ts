@@ -41,8 +41,9 @@ export class Start<Tx> {
   }
 
   /** Returns nothing if the worker is stopped meanwhile. */
-  async reachDatabase(concurrency: number): Promise<Declared | undefined> {
-    const retry = <T>(action: () => Promise<T>) => this.#retry("call waljet.add_consumer", action, setupHint);
+  async reachDatabase(): Promise<Declared | undefined> {
+    const hintFor = (error: unknown) => setupHint(error, this.#declaration);
+    const retry = <T>(action: () => Promise<T>) => this.#retry("call waljet.add_consumer", action, hintFor);
     const sharing = await retry(() => this.#transact(SET_MARK, (tx, _, beforeCommit) => trySharing(tx, beforeCommit)));
     const refusal = sharing === "separate" ? NOT_SHARED : await retry(() => this.#checkClient());
     if (refusal) throw new Error(`${this.#declaration.name}: ${refusal}`);
@@ -51,10 +52,6 @@ export class Start<Tx> {
 
     if (sharing === "unknown") {
       this.#log.warn("cannot keep a handler from committing tx: the adapter should pass beforeCommit to work()");
-    }
-    const size = this.#database.poolUsage?.()?.size ?? concurrency;
-    if (size < concurrency) {
-      this.#log.warn(`the pool has ${size} connections, but concurrency is ${concurrency}: enlarge the pool`);
     }
     return { subject, usesGuard: sharing === "shared" };
   }
@@ -128,8 +125,18 @@ async function trySharing(tx: unknown, beforeCommit: unknown): Promise<"shared" 
 }
 
 /** Returns what to do about an error of the declaration, unless waiting may help. */
-function setupHint(error: unknown): string | undefined {
+function setupHint(error: unknown, { stream }: Declaration): string | undefined {
   const code = sqlstate(error);
+  // Older tables have the function, but not its parameter for the stream.
+  if (code === SQLSTATE.noFunction && stream)
+    return "option stream needs the tables of waljet 0.3.0: run `waljet init --consumer` for this database";
+  // The messages of these three errors end with the command for this consumer, since some drivers drop the hint.
+  if (code === SQLSTATE.otherStream)
+    return "correct the worker's option stream, or move the consumer with the command in this message";
+  if (code === SQLSTATE.otherRole)
+    return "correct the role in the URL of the database, or use the command in this message";
+  if (code === SQLSTATE.tooManyConsumers)
+    return "remove the consumers that have no workers any more; `waljet consumers` lists them";
   if (code === SQLSTATE.noSchema || code === SQLSTATE.noFunction)
     return "run `waljet init --consumer` for this database";
   if (code === SQLSTATE.noPrivilege)

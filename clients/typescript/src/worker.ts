@@ -7,16 +7,19 @@ import type { Database } from "./database.js";
 import { describe } from "./errors.js";
 import type { ActiveEvent, EventWithoutTransaction } from "./event.js";
 import { type HandlerOptions, Handlers } from "./handlers.js";
-import { checkLimit } from "./limits.js";
+import { checkLimit, checkStream } from "./limits.js";
 import { Log, type Logger } from "./log.js";
 import { connectionOptions } from "./nats.js";
 import { warnOfUnknownOption } from "./options.js";
+import { joinPool } from "./pools.js";
 import { Session } from "./session.js";
 import { listenForSignals } from "./signals.js";
 import { Start } from "./start.js";
 import { runTask } from "./task.js";
 
 export interface WorkerOptions {
+  /** The stream whose events it gets, such as that of another service. Default: the dispatcher's `nats.stream`. */
+  stream?: string | undefined;
   /** How many handlers run at once in this process. Default: 8. */
   concurrency?: number | undefined;
   /** URLs, separated by commas, or the options of the NATS client. Default: `NATS_URL`, or else this machine. */
@@ -41,7 +44,7 @@ export interface WorkerOptions {
   signals?: readonly NodeJS.Signals[] | undefined;
 }
 
-const OPTIONS = "concurrency nats retryFor attempts fair timeout maxSilence start inbox logger signals".split(" ");
+const OPTIONS = "stream concurrency nats retryFor attempts fair timeout maxSilence start inbox logger signals".split(" ");
 const HANDLER_OPTIONS = "timeout schema batch transaction rate maxRunning per".split(" ");
 
 type Types = string | readonly string[];
@@ -70,6 +73,7 @@ export class Worker<Tx> {
       const value = options[option];
       if (value !== undefined && value !== null) checkLimit(option, value);
     }
+    if (options.stream !== undefined && options.stream !== null) checkStream(options.stream);
     if (typeof (options.fair ?? false) !== "boolean") {
       throw new TypeError(`option fair is ${describe(options.fair)}, expected true or false`);
     }
@@ -159,14 +163,17 @@ export class Worker<Tx> {
 
   async #work(stop: AbortSignal): Promise<void> {
     const { concurrency = 8, start: position = "first", attempts, retryFor, fair, inbox, maxSilence } = this.#options;
-    const { nats: servers = process.env.NATS_URL || "127.0.0.1" } = this.#options;
+    const { nats: servers = process.env.NATS_URL || "127.0.0.1", stream } = this.#options;
     const { database, wrapper, handlers } = this;
     const [name, log, stopped] = [this.#name, this.#log, once(stop, "abort")];
     const natsOptions = { name: `waljet worker ${name}`, ...connectionOptions(servers) };
     const context = new AsyncResource("waljet.worker");
 
-    const start = new Start(database, { name, types: handlers.types(), start: position, attempts }, log, stop);
-    const declared = await start.reachDatabase(concurrency);
+    const start = new Start(database, { name, types: handlers.types(), start: position, attempts, stream }, log, stop);
+    const declared = await start.reachDatabase();
+    // Only now, since the adapter for Prisma finds its pool with the first transaction.
+    const warning = joinPool({ name, concurrency, database }, stop);
+    if (warning) log.warn(warning);
     const nats = await start.reachNats(natsOptions);
     if (!declared || !nats) return;
 
@@ -185,6 +192,7 @@ export class Worker<Tx> {
       nats,
       inboxPrefix: natsOptions.inboxPrefix,
       subject,
+      stream,
       concurrency,
       // Plain JavaScript can pass null, which must not be sent.
       terms: {

@@ -15,6 +15,8 @@ import "./connections.js";
 import "./own-adapters.js";
 import "./prisma.js";
 import "./session.js";
+import "./streams.js";
+import "./several-workers.js";
 import "./limits.js";
 import "./signals.js";
 import "./tracing.js";

@@ -18,7 +18,7 @@ from ._publish import cancel, publish, publish_many
 from ._retry_later import RetryLater
 from ._row import NewEvent
 from ._schema import schema
-from ._worker import Worker
+from ._worker import Worker, run
 
 __all__ = [
     "Adapter",
@@ -33,5 +33,6 @@ __all__ = [
     "cancel",
     "publish",
     "publish_many",
+    "run",
     "schema",
 ]

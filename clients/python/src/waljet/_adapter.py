@@ -29,6 +29,8 @@ class PoolUsage:
 
     size: int
     in_use: int
+    pool: object = None
+    """The pool itself, by which the workers of a process notice that they share it."""
 
 
 class Adapter:
@@ -91,7 +93,7 @@ class Adapter:
         """The worker calls it when it starts, which may be in a process that was forked after the adapter was made."""
 
     async def close(self) -> None:
-        """Closes connections that the adapter has opened. The worker calls it when it has stopped."""
+        """Closes connections that the adapter has opened. The last worker that uses it calls this at its end."""
 
 
 @contextmanager

@@ -1,14 +1,26 @@
 """Refuses the values of options that cannot work. Durations are in seconds."""
 
+import re
 from datetime import timedelta
 
 HOUR = 60 * 60
 DAY = 24 * HOUR
 
+NOT_IN_A_STREAM_NAME = re.compile(r"[\s\x00-\x1f\x7f-\x9f.*>/\\]")
+
 
 def check_text(what: str, value: object, most: int) -> None:
     if not isinstance(value, str) or not 1 <= len(value.encode()) <= most or "\0" in value:
         raise ValueError(f"{what} is {value!r:.80}; expected a string of 1 to {most} bytes")
+
+
+def check_stream(name: str) -> None:
+    check_text("stream", name, 255)
+    if NOT_IN_A_STREAM_NAME.search(name):
+        raise ValueError(
+            f"stream is {name!r:.80}; expected the name of a stream, such as 'SHIPPING', "
+            "without white space, control characters or any of . * > / \\"
+        )
 
 
 def check_count(what: str, value: object, most: int) -> None:

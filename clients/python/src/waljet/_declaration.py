@@ -10,6 +10,7 @@ from ._access import Access, complete
 from ._adapter import literal
 from ._errors import WorkerError, describe, sqlstate
 from ._handler import Handler
+from ._settings import Settings
 from ._task import DATABASE_PATIENCE
 from ._threads import Threads
 
@@ -25,6 +26,15 @@ HINTS = {
     "42883": INSTALL,
     "42501": "let the role of the worker call it: waljet init --consumer --grant-to ROLE",
     "22023": "correct the worker's options",
+    # The messages of these errors end with the command for this consumer, since some drivers drop PostgreSQL's hint.
+    "WJ004": "correct the worker's option stream, or move the consumer with the command in this message",
+    "WJ005": "correct the role of the worker's database URL, or use the command in this message",
+    "WJ006": "remove the consumers that have no workers any more; `waljet consumers` lists them",
+}
+
+# Older tables have the function, but not its parameter for the stream.
+HINTS_WITH_STREAM = HINTS | {
+    "42883": "the option stream needs the tables of waljet 0.3.0; " + INSTALL,
 }
 
 # libpq drops the code of an error that comes while it connects. With a server in another language, these texts do not
@@ -44,18 +54,22 @@ NOT_SHARED = (
 )
 
 
-def hint_for(error: Exception) -> str | None:
-    """Returns what to do if the error is a mistake of the set-up."""
-    text = describe(error)
-    code = sqlstate(error) or next((code for code, words in LOGIN_ERRORS.items() if words.search(text)), "")
-    return HINTS.get(code)
-
-
 class Declaration:
-    def __init__(self, access: Access, name: str, handlers: Sequence[Handler], start: str, attempts: int) -> None:
+    def __init__(self, access: Access, settings: Settings, handlers: Sequence[Handler]) -> None:
         types = ", ".join(literal(handler.pattern) for handler in handlers)
-        self._sql = f"SELECT waljet.add_consumer({literal(name)}, ARRAY[{types}], {literal(start)}, {attempts})"
-        self._access, self._name = access, name
+        attempts = str(settings.retries.declared_attempts)
+        values = [literal(settings.name), f"ARRAY[{types}]", literal(settings.start), attempts]
+        if settings.stream is not None:
+            values.append(literal(settings.stream))
+        self._sql = f"SELECT waljet.add_consumer({', '.join(values)})"
+        self._hints = HINTS if settings.stream is None else HINTS_WITH_STREAM
+        self._access, self._name = access, settings.name
+
+    def hint_for(self, error: Exception) -> str | None:
+        """Returns what to do if the error is a mistake of the set-up."""
+        text = describe(error)
+        code = sqlstate(error) or next((code for code, words in LOGIN_ERRORS.items() if words.search(text)), "")
+        return self._hints.get(code)
 
     async def send(self, threads: Threads) -> str:
         """Returns the subject for the worker's requests."""

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 
 from nats.aio.msg import Msg
 
-from . import _protocol
+from . import _protocol, _sharing
 from ._access import Access
 from ._broker import Broker
 from ._claims import ClaimHealth
-from ._declaration import Declaration, hint_for
+from ._declaration import Declaration
 from ._errors import WorkerError, describe
 from ._handler import Handler
 from ._log import log
@@ -44,9 +44,7 @@ class Session:
         claims, loop = ClaimHealth(self._name), asyncio.get_running_loop()
         self._consumer = Consumer(self._name, settings.database, settings.inbox, claims, loop)
         access = Access(settings.database, handlers[0].asynchronous)
-        self._declaration = Declaration(
-            access, self._name, handlers, settings.start, settings.retries.declared_attempts
-        )
+        self._declaration = Declaration(access, settings, handlers)
         self._due = asyncio.Event()
         # One more thread than places, for the declaration.
         self._threads = Threads(f"waljet-{self._name}", settings.concurrency + 1)
@@ -73,7 +71,9 @@ class Session:
         self._stopping = True
 
     async def run(self) -> None:
-        self._warn_about_small_pool()
+        _sharing.add(self._settings)
+        if warning := _sharing.warning_about_pool(self._settings.database):
+            log(logging.WARNING, self._name, warning)
         loops = (self._tick_until_stopped, self._stay_declared, self._broker.stay_connected, self._send_when_due)
         tasks = [asyncio.create_task(loop()) for loop in loops]
         try:
@@ -88,18 +88,14 @@ class Session:
             for task in tasks:
                 task.cancel()
             self._threads.close()
+            _sharing.remove(self._settings)
             await self._broker.close()
-            await self._settings.database.close()
+            if not _sharing.is_in_use(self._settings.database):
+                await self._settings.database.close()
         for task in ended:
             task.result()
         if self._refusal:
             raise self._refusal
-
-    def _warn_about_small_pool(self) -> None:
-        pool, concurrency = self._settings.database.pool_usage(), self._settings.concurrency
-        if pool and pool.size < concurrency:
-            message = f"the pool has {pool.size} connections, but concurrency is {concurrency}, so handlers will wait"
-            log(logging.WARNING, self._name, f"{message}; enlarge the pool, or lower concurrency")
 
     async def _tick_until_stopped(self) -> None:
         while not self._stopping:
@@ -187,12 +183,12 @@ class Session:
                     self._must_declare = False
                     self._due.set()
                     if silent and self._broker.connected and time.monotonic() - self._heard_at > SILENCE:
-                        self._change("alone", logging.WARNING, "no dispatcher answers; is `waljet dispatch` running?")
+                        self._change("alone", logging.WARNING, _nobody_answers(self._settings.stream))
             self.has_started.set()
             await asyncio.sleep(DECLARE_EVERY)
 
     def _report_declaration(self, error: Exception) -> None:
-        text, hint = f"could not call waljet.add_consumer: {describe(error)}", hint_for(error)
+        text, hint = f"could not call waljet.add_consumer: {describe(error)}", self._declaration.hint_for(error)
         if hint and not self._subject:
             raise WorkerError(f"{self._name}: {text}\nhint: {hint}") from error
         self._change(text, logging.WARNING, f"{text}; {hint or 'trying again'}")
@@ -202,3 +198,12 @@ class Session:
         if state != self._state:
             self._state = state
             log(level, self._name, message)
+
+
+def _nobody_answers(stream: str | None) -> str:
+    if stream is None:
+        return "no dispatcher answers; is `waljet dispatch` running?"
+    return (
+        f'no dispatcher answers for stream "{stream}"; the stream has to exist, and to be in nats.stream or '
+        "dispatch.streams of a running dispatcher"
+    )

@@ -16,6 +16,7 @@ DEFAULT_SILENCE = 6.0
 class Settings:
     name: str
     database: Adapter
+    stream: str | None
     concurrency: int
     retries: Retries
     fair: bool

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from ._adapter import Adapter
-from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_text
+from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_stream, check_text
 from ._errors import WorkerError, describe
 from ._handler import Handler, is_asynchronous, takes
 from ._limits import Limits, Retries
@@ -34,6 +34,8 @@ class Worker:
     Args:
         name: The consumer. Each name gets every event of its types once.
         database: `Database` of `waljet.psycopg`, `waljet.sqlalchemy` or `waljet.django`.
+        stream: The stream whose events it gets, such as that of another service. The default is the dispatcher's
+            `nats.stream`.
         concurrency: How many handlers run at once. Each needs a connection.
         nats: URLs with commas between them, or keyword arguments for `nats.connect`. The default is `NATS_URL`.
         retry_for: For so many seconds a failing event is tried again, and then it is a dead letter. The default is
@@ -53,6 +55,7 @@ class Worker:
         name: str,
         database: Adapter,
         *,
+        stream: str | None = None,
         concurrency: int = 8,
         nats: str | Mapping[str, Any] | None = None,
         retry_for: float | timedelta | None = None,
@@ -65,6 +68,8 @@ class Worker:
         alive_file: str | os.PathLike[str] | None = None,
     ) -> None:
         check_text("the name of the consumer", name, 200)
+        if stream is not None:
+            check_stream(stream)
         check_count("concurrency", concurrency, 1000)
         check_flag("fair", fair)
         check_seconds("timeout", timeout, 0.001, DAY)
@@ -77,6 +82,7 @@ class Worker:
         self._settings = Settings(
             name=name,
             database=database,
+            stream=stream,
             concurrency=concurrency,
             retries=Retries.checked(attempts, retry_for),
             fair=fair,
@@ -183,7 +189,7 @@ class Worker:
         Raises:
             WorkerError: The database lacks waljet's functions, or the options cannot work. Outages raise nothing.
         """
-        run_all([self])
+        run(self)
 
     async def run_async(self) -> None:
         """Like `run`, in your event loop and without handlers for signals. Call `stop()`, or cancel it."""
@@ -196,19 +202,19 @@ class Worker:
         A mistake of the set-up raises `WorkerError` before the block. At its end, the running handlers may finish.
         """
         session = self._begin()
-        run = asyncio.create_task(self._run(session))
+        work = asyncio.create_task(self._run(session))
         started = asyncio.create_task(session.has_started.wait())
         try:
-            await asyncio.wait([run, started], return_when=asyncio.FIRST_COMPLETED)
-            if run.done():
-                run.result()
+            await asyncio.wait([work, started], return_when=asyncio.FIRST_COMPLETED)
+            if work.done():
+                work.result()
             # Nobody awaits the run before the application ends.
-            run.add_done_callback(self._log_end)
+            work.add_done_callback(self._log_end)
             yield
         finally:
             started.cancel()
             session.stop()
-            await run
+            await work
 
     def stop(self) -> None:
         """Lets `run` return when the running handlers have finished. Any thread may call it."""
@@ -243,8 +249,8 @@ class Worker:
         finally:
             self._session, self._stop_requested = None, False
 
-    def _log_end(self, run: "asyncio.Task[None]") -> None:
-        if not run.cancelled() and (error := run.exception()):
+    def _log_end(self, work: "asyncio.Task[None]") -> None:
+        if not work.cancelled() and (error := work.exception()):
             log(logging.ERROR, self.name, f"the worker has stopped: {describe(error)}", error)
 
     def _own_session(self) -> Session | None:
@@ -276,8 +282,19 @@ class Worker:
         return replace(handler, function=function, asynchronous=is_asynchronous(function))
 
 
-def run_all(workers: Sequence[Worker]) -> None:
-    """Runs the workers until a signal comes, or one of them ends."""
+def run(*workers: Worker) -> None:
+    """Runs several workers in this process, as `Worker.run` runs one.
+
+    They end together. After a signal, after `stop()` of one, or if one refuses to start, the running handlers of all
+    workers may finish. So the process never goes on with only some of its workers.
+
+    Raises:
+        WorkerError: One of the workers cannot work. The error begins with its name.
+    """
+    if not workers or not all(isinstance(worker, Worker) for worker in workers):
+        raise TypeError("run() needs one or more workers, as in waljet.run(tracking, billing) or waljet.run(*workers)")
+    if len(set(workers)) < len(workers):
+        raise ValueError("run() got the same worker twice; to run more handlers at once, raise its concurrency")
 
     def stop() -> None:
         for worker in workers:
@@ -289,14 +306,14 @@ def run_all(workers: Sequence[Worker]) -> None:
 
 
 async def _run_together(workers: Sequence[Worker]) -> None:
-    runs = [asyncio.create_task(worker.run_async()) for worker in workers]
-    await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
-    for worker, run in zip(workers, runs, strict=True):
-        if not run.done():
+    tasks = [asyncio.create_task(worker.run_async()) for worker in workers]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for worker, task in zip(workers, tasks, strict=True):
+        if not task.done():
             worker.stop()
-    await asyncio.wait(runs)
-    for run in runs:
-        run.result()
+    for error in await asyncio.gather(*tasks, return_exceptions=True):
+        if error is not None:
+            raise error
 
 
 def _name_of(function: object) -> str:

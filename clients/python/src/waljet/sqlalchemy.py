@@ -145,7 +145,7 @@ class Database(Adapter):
             pool = source.core.pool
             # Size 0 and overflow -1 both mean that there is no limit.
             if isinstance(pool, sa.QueuePool) and pool.size() > 0 and pool._max_overflow >= 0:
-                return PoolUsage(pool.size() + pool._max_overflow, pool.checkedout())
+                return PoolUsage(pool.size() + pool._max_overflow, pool.checkedout(), pool)
         return None
 
     def on_worker_start(self) -> None:

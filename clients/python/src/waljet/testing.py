@@ -7,6 +7,8 @@
 
 Each handler runs in a savepoint of the test's transaction, so nothing is committed. What would fail the attempt in a
 worker, such as an exception or a `commit()`, fails the test. `RetryLater` is raised to the test, too.
+
+A test has no streams. For a worker with `stream`, publish the other service's event, and deliver it to that worker.
 """
 
 from datetime import timedelta

@@ -105,7 +105,7 @@ class Database(Adapter):
         if pool is None:
             return None
         counts = pool.get_stats()
-        return PoolUsage(pool.max_size, counts["pool_size"] - counts["pool_available"])
+        return PoolUsage(pool.max_size, counts["pool_size"] - counts["pool_available"], pool)
 
     def on_worker_start(self) -> None:
         if self._alias not in connections or connections[self._alias].vendor != "postgresql":
@@ -124,7 +124,7 @@ class Database(Adapter):
 
     async def close(self) -> None:
         for driver in list(self._drivers):
-            # Another worker of this process may share this adapter, and be in a transaction.
+            # A handler that has timed out may still use its connection.
             if _driver.is_outside_of_transaction(driver):
                 _driver.cut(driver)
 

@@ -7,8 +7,7 @@ from django.apps import apps
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.utils.module_loading import import_string, module_has_submodule
 
-from waljet import Worker, WorkerError
-from waljet._worker import run_all
+from waljet import Worker, WorkerError, run
 
 
 class Command(BaseCommand):
@@ -24,7 +23,7 @@ class Command(BaseCommand):
         self.stdout.write(f"Running {', '.join(worker.name for worker in workers)}")
         self.stdout.flush()
         try:
-            run_all(workers)
+            run(*workers)
         except WorkerError as error:
             raise CommandError(error) from error
 
