@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from rig.dispatcher import AsyncNotes, Dispatcher, Notes, dispatching, until
 from rig.pages import block_of
 from rig.process import PATIENCE
+from rig.servers import Nats, program
 
 import waljet
 import waljet.psycopg
@@ -448,3 +449,25 @@ def test_any_text_passes_through_a_literal(url: str) -> None:
     with database.transaction() as tx:
         assert database.execute(tx, f"SELECT {literal(text)}") == text
     asyncio.run(database.close())
+
+
+def test_the_login_of_the_url_is_also_for_the_other_servers_of_a_cluster(tmp_path: Path) -> None:
+    (tmp_path / "nats.conf").write_text("authorization { user: shop, password: secret }")
+    cluster = Nats(tmp_path, program("WALJET_NATS_SERVER"), 2, tmp_path / "nats.conf")
+    first, second = cluster.url.replace("//", "//shop:secret@").split(",")
+    worker = waljet.Worker("w", Notes(), nats=first)
+    worker.on("a.*")(lambda event, tx: None)
+
+    async def play() -> None:
+        async with dispatching(worker, second) as dispatcher:
+            cluster.servers[0].kill()
+            # Requests of the old connection may still be on their way, but no task can reach that one.
+            dispatcher.requests.clear()
+            await until(lambda: len(dispatcher.requests) > 1)
+            await dispatcher.give("1")
+            assert await dispatcher.outcome("1") == "done"
+
+    try:
+        asyncio.run(play())
+    finally:
+        cluster.kill()

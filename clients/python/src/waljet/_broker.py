@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
+from urllib.parse import urlsplit
 
 import nats.errors
 from nats.aio.client import Client
@@ -27,10 +28,11 @@ class Broker:
     def __init__(self, name: str, options: str | Mapping[str, Any] | None, receive: Callable[[Msg], Awaitable[None]]):
         given = {"servers": options} if isinstance(options, str) else dict(options or {})
         servers = given.get("servers") or os.environ.get("NATS_URL") or "nats://127.0.0.1:4222"
-        if isinstance(servers, str):
-            servers = [url.strip() for url in servers.split(",")]
-            # Only a single URL may leave out its port.
-            servers = servers[0] if len(servers) == 1 else servers
+        urls = [url.strip() for url in servers.split(",")] if isinstance(servers, str) else servers
+        if not given.keys() & {"user", "password", "token"}:
+            given |= _common_login(urls)
+        # Only a single URL may leave out its port.
+        servers = urls[0] if isinstance(servers, str) and len(urls) == 1 else urls
         self._options: dict[str, Any] = {**DEFAULTS, "name": name, "error_cb": self._log, **given, "servers": servers}
         self._name, self._receive = name, receive
         self._client = Client()
@@ -79,3 +81,17 @@ class Broker:
         if (text := describe(error)) != self._last_error:
             self._last_error = text
             log(logging.WARNING, self._name, f"NATS: {text}; trying again")
+
+
+def _common_login(urls: list[str]) -> dict[str, str]:
+    """Returns the login of the URLs as options. Otherwise the client would not use it for the servers it discovers."""
+    logins: set[tuple[str | None, str | None]] = set()
+    # The client reports a URL that is wrong.
+    with contextlib.suppress(AttributeError, TypeError, ValueError):
+        logins = {(url.username, url.password) for url in map(urlsplit, urls)}
+    match list(logins):
+        case [(str(user), str(password))]:
+            return {"user": user, "password": password}
+        case [(str(token), None)]:
+            return {"token": token}
+    return {}
