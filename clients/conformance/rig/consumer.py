@@ -3,12 +3,13 @@
 import itertools
 import json
 import uuid
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from .comparison import differences
 from .process import PATIENCE, Process, wait_for
 from .programs import Program, search_path
 from .service import Service
@@ -169,21 +170,7 @@ class Consumer:
     def faults(self, expected: Sequence[Event]) -> dict[str, Any]:
         """Compares all effects with these events. The result is empty if each has one, in its aggregate's order."""
         found = [effect.event_id for effect in self.effects()]
-        aggregate_of = {event.id: event.aggregate_id for event in expected}
-        counts = Counter(found)
-        sent, handled = defaultdict(list), defaultdict(list)
-        for event in expected:
-            if event.id in counts:
-                sent[event.aggregate_id].append(event.id)
-        for id in counts:
-            handled[aggregate_of.get(id)].append(id)
-        faults = {
-            "lost": [id for id in aggregate_of if id not in counts],
-            "duplicated": [id for id, count in counts.items() if count > 1],
-            "unexpected": handled[None],
-            "reordered": [aggregate for aggregate, ids in sent.items() if ids != handled[aggregate]],
-        }
-        return {kind: (len(which), which[:5]) for kind, which in faults.items() if which}
+        return differences({event.id: event.aggregate_id for event in expected}, found)
 
     def close(self) -> None:
         for worker in self.workers:

@@ -85,7 +85,7 @@ class Postgres:
 class Nats:
     """One nats-server with JetStream, or a cluster."""
 
-    def __init__(self, folder: Path, binary: Path, count: int = 1) -> None:
+    def __init__(self, folder: Path, binary: Path, count: int = 1, config: Path | None = None) -> None:
         ports = [(free_port(), free_port(), free_port()) for _ in range(count)]
         routes = ",".join(f"nats://127.0.0.1:{route}" for _, _, route in ports)
         self.url = ",".join(f"nats://127.0.0.1:{client}" for client, _, _ in ports)
@@ -93,6 +93,8 @@ class Nats:
         for number, (client, monitor, route) in enumerate(ports):
             name = folder / f"nats-{number}"
             options = f"-js -a 127.0.0.1 -p {client} -m {monitor} -n {name.name}".split()
+            if config:
+                options += ["--config", str(config)]
             if count > 1:
                 options += f"--cluster_name test --cluster nats://127.0.0.1:{route} --routes {routes}".split()
             self.servers.append(Process(name, [binary, "-sd", name, *options]))
@@ -128,7 +130,12 @@ class Pooler:
 
 
 def answers(url: str) -> bool:
+    return body_of(url, timeout=2) is not None
+
+
+def body_of(url: str, timeout: float) -> bytes | None:
+    """Returns None unless the request succeeds."""
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with contextlib.suppress(OSError), without_proxy.open(url, timeout=2):
-        return True
-    return False
+    with contextlib.suppress(OSError), without_proxy.open(url, timeout=timeout) as response:
+        return bytes(response.read())
+    return None

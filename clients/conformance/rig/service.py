@@ -52,9 +52,9 @@ class Service:
         self.sql(TABLES)
         self.waljet("init")
         self.waljet("init", "--consumer", "--grant-to", ROLE)
-        self.relay, port = self._start("relay", "run", "WALJET_ADMIN__LISTEN")
+        self.relay, port = self.start("relay", "run")
         self.relay.wait_until("to be ready", lambda: answers(f"http://127.0.0.1:{port}/readyz"))
-        self.dispatchers = [self._start(f"dispatcher-{n}", "dispatch", "WALJET_DISPATCH__LISTEN")[0] for n in (0, 1)]
+        self.dispatchers = [self.start(f"dispatcher-{n}", "dispatch")[0] for n in (0, 1)]
 
     def url_for_workers(self, *, pooler: bool = False) -> str:
         if not (pooler or self._setup.pooler):
@@ -68,11 +68,11 @@ class Service:
         cursor = self.connection.execute(statement.encode(), values)
         return cursor.fetchall() if cursor.description else []
 
-    def waljet(self, *arguments: str) -> str:
+    def waljet(self, *arguments: str, **variables: str) -> str:
         """Runs a command that has to succeed, and returns its output."""
         result = subprocess.run(
             [program("WALJET_PROGRAM"), *arguments],
-            env=environment() | self._variables,
+            env=environment() | self._variables | variables,
             cwd=self.folder,
             capture_output=True,
             text=True,
@@ -87,9 +87,10 @@ class Service:
         self.postgres.start()
         self.connection = psycopg.connect(self.postgres.url(), autocommit=True)
 
-    def _start(self, name: str, verb: str, listen: str) -> tuple[Process, int]:
-        port = free_port()
-        variables = self._variables | {listen: f"127.0.0.1:{port}"}
+    def start(self, name: str, verb: str, **variables: str) -> tuple[Process, int]:
+        """Starts a relay or a dispatcher, and returns it with the port of its page."""
+        port, listen = free_port(), "WALJET_ADMIN__LISTEN" if verb == "run" else "WALJET_DISPATCH__LISTEN"
+        variables = self._variables | variables | {listen: f"127.0.0.1:{port}"}
         process = Process(self.folder / name, [program("WALJET_PROGRAM"), verb], variables=variables)
         self._cleanup.callback(process.kill)
         return process, port

@@ -44,7 +44,9 @@ export interface WorkerOptions {
   signals?: readonly NodeJS.Signals[] | undefined;
 }
 
-const OPTIONS = "stream concurrency nats retryFor attempts fair timeout maxSilence start inbox logger signals".split(" ");
+const OPTIONS = "stream concurrency nats retryFor attempts fair timeout maxSilence start inbox logger signals".split(
+  " ",
+);
 const HANDLER_OPTIONS = "timeout schema batch transaction rate maxRunning per".split(" ");
 
 type Types = string | readonly string[];

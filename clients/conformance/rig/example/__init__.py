@@ -1,0 +1,1 @@
+"""Runs examples/two-services without Docker."""

@@ -1,0 +1,110 @@
+"""The option `stream`, and consumers that are bound to a role. All adapters are tested at once."""
+
+import contextlib
+import itertools
+from collections.abc import Iterator
+
+import psycopg
+import pytest
+from rig.consumer import Event
+from rig.fleet import Member, started, working
+from rig.programs import Program
+from rig.service import ROLE, Service
+
+DECLARED = "SELECT waljet.add_consumer('tracking', '{a.b}', 'first', 15, 'ORDERS');"
+
+# For each refusal, the statements that cause it, and the words that a worker has to say.
+REFUSALS = {
+    "other stream": (DECLARED, ["waljet consumers move tracking --stream SHIPPING"]),
+    "other role": (
+        DECLARED + "UPDATE waljet.consumer_declaration SET stream = NULL, bound_role = 'postgres'",
+        ["is bound to role", "waljet consumers bind"],
+    ),
+    "too many": (
+        "SELECT waljet.add_consumer('replica-' || n, '{a.b}') FROM generate_series(1, 1000) n",
+        ["1000 consumers", "waljet consumers remove"],
+    ),
+    "older tables": (
+        "DROP FUNCTION waljet.add_consumer(text, text[], text, integer, text)",
+        ["stream", "waljet 0.3.0", "waljet init --consumer"],
+    ),
+}
+
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def able(programs: list[Program], request: pytest.FixtureRequest) -> list[Program]:
+    """The default run takes one adapter of each language."""
+    able = [program for program in programs if "stream" not in program.lacks]
+    return able if request.config.getoption("--long") else list({one.folder: one for one in reversed(able)}.values())
+
+
+@contextlib.contextmanager
+def second_relay(service: Service, stream: str) -> Iterator[None]:
+    """It stores the same events in another stream."""
+    variables = {
+        "WALJET_POSTGRES__SLOT": "second",
+        "WALJET_NATS__STREAM": stream,
+        "WALJET_ROUTE__SUBJECT": "second.{id}",
+    }
+    service.waljet("init", **variables)
+    relay, _ = service.start("second-relay", "run", **variables)
+    try:
+        yield
+    finally:
+        relay.stop()
+        service.waljet("slot", "drop", "--yes", **variables)
+
+
+@pytest.mark.long
+def test_a_worker_waits_for_a_dispatcher_of_its_stream(service: Service, able: list[Program]) -> None:
+    with second_relay(service, "SHIPPING"), started(service, able, kinds=["plain"], stream="SHIPPING") as fleet:
+        fleet.wait_until("to declare its types", lambda member: member.consumer.types())
+        fleet.publish(event := Event("parcel"))
+        line = 'no dispatcher answers for stream "SHIPPING"; the stream has to exist, and to be in nats.stream or '
+        fleet.having("alive").wait_until("to say why it waits", lambda member: line in member.log())
+        # The two dispatchers that run have this event in their own stream.
+        assert fleet.failing(lambda member: not member.consumer.effects()) == []
+
+        dispatcher, _ = service.start("second-dispatcher", "dispatch", WALJET_DISPATCH__STREAMS="SHIPPING")
+        try:
+            fleet.wait_for_effects(event)
+        finally:
+            dispatcher.kill()
+
+
+@pytest.mark.parametrize(
+    "refusal", [pytest.param(name, marks=[pytest.mark.long] * (name != "other stream")) for name in REFUSALS]
+)
+def test_a_refused_worker_ends_with_the_command_that_helps(service: Service, able: list[Program], refusal: str) -> None:
+    database, (statements, words) = f"refusing_{next(_numbers)}", REFUSALS[refusal]
+    service.sql(f"CREATE DATABASE {database}")
+    service.waljet("init", "--consumer", "--grant-to", ROLE, "--database", service.postgres.url(database=database))
+    with psycopg.connect(service.postgres.url(database=database)) as connection:
+        connection.execute(statements.encode())
+
+    variables = {"DATABASE_URL": service.postgres.url(ROLE, database), "WORKER_CONSUMER": "tracking"}
+    with started(service, able, variables, kinds=["plain"], stream="SHIPPING") as fleet:
+        fleet.wait_until("to end", lambda member: member.worker.exit_code)
+        assert fleet.failing(lambda member: all(part in member.log() for part in words)) == []
+
+
+@pytest.mark.long
+def test_a_claim_of_the_wrong_role_is_no_attempt(service: Service, able: list[Program]) -> None:
+    """With one attempt, a claim that counted would make a dead letter."""
+    with working(service, able, kinds=["plain", "mail"], stream="OUTBOX", attempts=1) as fleet:
+        bind = "UPDATE waljet.consumer_declaration SET bound_role = %s WHERE name = ANY (%s)"
+        names = [member.consumer.name for member in fleet.members]
+        service.sql(bind, ["postgres", names])
+        fleet.publish(event := Event("order"))
+        fleet.having("no-transaction").publish(mail := Event("mail", {"answer": True}, "mail"))
+        fleet.wait_until("to be reported", lambda member: "is bound to role" in str(member.consumer.report()))
+        service.sql(bind, [ROLE, names])
+        fleet.wait_for_effects(event)
+        fleet.having("no-transaction").wait_for_effects(mail)
+
+        def has_called_each_once(member: Member) -> bool:
+            return set(member.consumer.calls().values()) == {1} == {one.attempt for one in member.consumer.effects()}
+
+        assert fleet.failing(has_called_each_once) == []
