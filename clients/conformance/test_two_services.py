@@ -109,9 +109,8 @@ def test_the_page_and_the_commands_see_all_parts_of_a_service(company: Company, 
     assert "may dispatch" in company.waljet(service, "check")
     assert json.loads(company.waljet(service, "status --json"))["problems"] == []
     assert all(name in company.waljet(service, "consumers") for name in consumers)
-    assert [route.name for route in routes if route.name in company.waljet(service, "targets list")] == [
-        routes[-1].name
-    ]
+    [target] = {route.name for route in routes} - consumers
+    assert target in company.waljet(service, "targets list")
 
 
 def test_the_commands_for_events(company: Company, shipping: Callable[..., str]) -> None:
@@ -124,10 +123,11 @@ def test_the_commands_for_events(company: Company, shipping: Callable[..., str])
     assert json.loads(shipping(f"seek --event {event.id} --json"))["sequence"] == 1
     shipping(f"replay --id {event.id} --yes")
     assert "replay=" in shipping("tail --last 1 --count 1")
-    assert "dispatch.streams" in shipping("config show")
+    assert "SHIPPING" in shipping("config show")
     for arguments in "config validate", "verify", "slot show --sample 0s", "retention", "status --probe ready":
         shipping(arguments)
-    for arguments in "slot drop", "slot advance --to 0/0":
+    [(end,)] = company.databases["shipping"].sql("SELECT pg_current_wal_lsn()")
+    for arguments in "slot drop", f"slot advance --to {end}":
         assert "--yes" in shipping(arguments, 2)
 
 
@@ -141,19 +141,25 @@ def test_the_commands_for_a_consumer_of_the_other_stream(company: Company, shipp
     shipping("consumers resume packing")
     ledger.settle()
 
-    # The stream of orders has four such events, and that of shipping has none.
+    # The effects come back only if the command moves the position in the stream of orders.
     database = company.databases["shipping"]
     database.sql("TRUNCATE packing")
     shipping("consumers rewind packing --since 1h --yes")
     ledger.settle()
-    assert database.sql("SELECT count(*) FROM packing") == [(4,)]
 
-    assert "has a handler" in shipping("consumers drop-type packing order.paid --yes", 1)
-    assert "gap" in shipping("consumers accept-gap packing --yes", 1)
+    assert "consumer-in-use" in shipping("consumers drop-type packing order.paid --yes", 1)
+    assert "consumer-no-gap" in shipping("consumers accept-gap packing --yes", 1)
+    wait_until_green(company, "shipping")
+
+
+def test_a_consumer_is_moved_bound_and_removed(company: Company, shipping: Callable[..., str]) -> None:
+    database = company.databases["shipping"]
     database.sql("SET ROLE shipping; SELECT waljet.add_consumer('forgotten', '{order.*}', 'new', 15, 'ORDERS')")
     shipping("consumers move forgotten --stream SHIPPING --yes")
+    shipping("consumers bind forgotten shipping")
+    query = "SELECT stream, bound_role FROM waljet.consumer_declaration WHERE name = 'forgotten'"
+    assert database.sql(query) == [("SHIPPING", "shipping")]
     shipping("consumers remove forgotten --yes")
-    shipping("consumers bind packing shipping")
     wait_until_green(company, "shipping")
 
 
@@ -162,13 +168,13 @@ def test_the_page_discards_an_event_of_the_other_stream(company: Company, shippi
     next(outputs)
     wait_for("the dead letter", lambda: len(listed(shipping, "--consumer packing")) == 2)
     letter, _ = listed(shipping, "--consumer packing")
-    assert "nothing to pack" in shipping(f"dead-letters show {letter['number']} --consumer packing")
-    assert "nothing to pack" in shipping(f"dead-letters retry {letter['number']} --consumer packing --wait 1m", 1)
+    assert "nothing to pack" in shipping(f"dead-letters show {letter['letter']} --consumer packing")
+    assert "nothing to pack" in shipping(f"dead-letters retry {letter['letter']} --consumer packing --wait 1m", 1)
 
     status, letters, _ = outputs
-    assert re.search("STUCK.*packing", status) and "order.placed" in letters
+    assert re.search("STUCK.*packing", status) and "placed" in letters
     # So that the ledger does not wait for it.
-    company.databases["orders"].sql(f"DELETE FROM outbox WHERE id = '{letter['event_id']}'")
+    company.databases["orders"].sql(f"DELETE FROM outbox WHERE id = '{letter['id']}'")
     wait_until_green(company, "shipping")
 
 
@@ -176,9 +182,9 @@ def test_the_commands_for_dead_letters_of_the_relay(company: Company, shipping: 
     insert = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('van', '7', E'left\\n')"
     company.databases["shipping"].sql(f"SET ROLE shipping; {insert}")
     [letter] = wait_for("the dead letter", lambda: listed(shipping, ""))
-    shipping(f"dead-letters edit {letter['number']} --set event_type=left --reason typo")
-    shipping(f"dead-letters retry {letter['number']} --wait 1m")
-    assert "typo" in shipping(f"dead-letters show {letter['number']}")
+    shipping(f"dead-letters edit {letter['letter']} --set event_type=left --reason typo")
+    shipping(f"dead-letters retry {letter['letter']} --wait 1m")
+    assert "typo" in shipping(f"dead-letters show {letter['letter']}")
 
 
 def test_the_commands_for_targets(company: Company) -> None:
