@@ -1,0 +1,234 @@
+package waljet
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"example.com/waljet/internal/adapter"
+)
+
+// databasePatience is the time for getting a connection and claiming, whatever the handler may take. A commit has at
+// least as long.
+const databasePatience = 10 * time.Second
+
+const (
+	allowCommit = "CLOSE waljet_guard"
+	firstTimes  = `SELECT json_agg(waljet.first_time_exact($1::text, id) ORDER BY n)::text
+		FROM json_array_elements_text($2::text::json) WITH ORDINALITY AS event (id, n)`
+)
+
+// Values of SQLSTATE.
+const (
+	alreadyClaimed    = "WJ001"
+	foreignTicket     = "WJ002"
+	commitRefused     = "WJ003"
+	guardIsMissing    = "34000"
+	failedTransaction = "25P02"
+	readOnly          = "25006"
+	statementCanceled = "57014"
+)
+
+// The causes for which an attempt is given up.
+var (
+	errHandlerIsLate       = errors.New("the handler's time is over")
+	errClaimIsLate   error = &claimError{errors.New("no connection came in time, or the database did not answer the claim")}
+	errCommitIsLate  error = &adapter.LostError{Err: errors.New("the database did not answer the commit in time")}
+)
+
+// A claimError says that the events could not be claimed. That costs them no attempt.
+type claimError struct{ err error }
+
+func (e *claimError) Error() string { return e.err.Error() }
+func (e *claimError) Unwrap() error { return e.err }
+
+// An attempt takes the steps for one task: claim, handler and commit.
+type attempt[Tx any] struct {
+	consumer *consumer[Tx]
+	handler  *handler[Tx]
+	events   []Envelope
+	claimSQL string
+
+	// giveUp is called when a step is late, and ends the context of run. In a test it is nil, and no step has a limit.
+	giveUp func(cause error)
+
+	// awaited has the cause for giving up while the attempt waits for the database.
+	awaited      atomic.Pointer[error]
+	hasCommitted atomic.Bool
+}
+
+// run returns the error of the handler or of the database. All its transactions end with ctx.
+func (a *attempt[Tx]) run(ctx context.Context) error {
+	// The methods of a handler's error can panic, too.
+	return recovering(func() error {
+		return inSpan(ctx, a.consumer.name, a.events, func(ctx context.Context) error {
+			if a.handler.withTx == nil {
+				return a.runWithoutTx(ctx)
+			}
+			return a.transact(ctx, func(events []Envelope, tx Tx) error {
+				return a.call(ctx, Call[Tx]{Events: events, Tx: tx}, func(ctx context.Context) error {
+					return a.handler.withTx(ctx, events, tx)
+				})
+			})
+		})
+	})
+}
+
+func (a *attempt[Tx]) runWithoutTx(ctx context.Context) error {
+	// An event that cannot be claimed comes again. Without this trial, its handler would send a mail each time.
+	trial, events, err := a.claim(ctx)
+	if err != nil {
+		return err
+	}
+	if len(events) == 0 {
+		return a.commit(trial)
+	}
+	stop := a.awaitDatabase(databasePatience, errClaimIsLate)
+	isLost := trial.Rollback()
+	stop()
+	if isLost || ctx.Err() != nil {
+		return &claimError{errors.New("the connection was lost after the claim")}
+	}
+
+	access := &Access[Tx]{attempt: a, ctx: ctx}
+	err = access.close(a.call(ctx, Call[Tx]{Events: events}, func(ctx context.Context) error {
+		return a.handler.withoutTx(ctx, events, access)
+	}))
+	if err != nil || a.hasCommitted.Load() {
+		return err
+	}
+	return a.transact(ctx, func([]Envelope, Tx) error { return nil })
+}
+
+// call runs the wrappers and the handler within the handler's time limit.
+func (a *attempt[Tx]) call(ctx context.Context, call Call[Tx], handle func(context.Context) error) error {
+	if a.giveUp == nil {
+		return callWrapped(ctx, a.consumer.wrappers, call, handle)
+	}
+	ctx, cancel := context.WithTimeout(ctx, a.handler.timeout)
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { a.giveUp(a.causeOfDelay()) })()
+	err := callWrapped(ctx, a.consumer.wrappers, call, handle)
+	if ctx.Err() != nil {
+		return a.causeOfDelay()
+	}
+	return err
+}
+
+// causeOfDelay does not blame a handler without a transaction for the time that its claim or commit takes.
+func (a *attempt[Tx]) causeOfDelay() error {
+	if cause := a.awaited.Load(); cause != nil {
+		return *cause
+	}
+	return errHandlerIsLate
+}
+
+// transact commits the claim together with what work writes. It leaves work out if the inbox knows all events.
+func (a *attempt[Tx]) transact(ctx context.Context, work func([]Envelope, Tx) error) error {
+	tx, events, err := a.claim(ctx)
+	if err != nil {
+		return err
+	}
+	if len(events) > 0 {
+		if err := recovering(func() error { return work(events, tx.Tx()) }); err != nil {
+			return a.rollBack(tx, err)
+		}
+	}
+	return a.commit(tx)
+}
+
+// claim returns an open transaction, and those events that the inbox does not know.
+func (a *attempt[Tx]) claim(ctx context.Context) (adapter.Transaction[Tx], []Envelope, error) {
+	defer a.awaitDatabase(databasePatience, errClaimIsLate)()
+	plan := adapter.Plan{First: a.claimSQL, Last: allowCommit, Log: a.consumer.log}
+	tx, err := a.consumer.database.Begin(ctx, plan)
+	// Often the connection was only closed while it was idle.
+	if err != nil && ctx.Err() == nil && adapter.SQLState(err) != alreadyClaimed {
+		tx, err = a.consumer.database.Begin(ctx, plan)
+	}
+	if err != nil {
+		return nil, nil, &claimError{err}
+	}
+	events, err := a.newEvents(ctx, tx.Tx())
+	if err != nil {
+		tx.Rollback()
+		return nil, nil, &claimError{err}
+	}
+	a.consumer.health.claimSucceeded()
+	return tx, events, nil
+}
+
+func (a *attempt[Tx]) newEvents(ctx context.Context, tx Tx) ([]Envelope, error) {
+	if !a.consumer.hasInbox {
+		return a.events, nil
+	}
+	ids := make([]string, len(a.events))
+	for n, event := range a.events {
+		ids[n] = event.ID
+	}
+	answer, err := a.consumer.database.Statements(tx).Text(ctx, firstTimes, a.consumer.name, jsonArray(ids))
+	if err != nil {
+		return nil, err
+	}
+	var isNew []bool
+	if err := json.Unmarshal([]byte(answer), &isNew); err != nil {
+		return nil, err
+	}
+	var events []Envelope
+	for n, event := range a.events {
+		if isNew[n] {
+			events = append(events, event)
+		}
+	}
+	return events, nil
+}
+
+func (a *attempt[Tx]) commit(tx adapter.Transaction[Tx]) error {
+	defer a.awaitDatabase(max(databasePatience, a.handler.timeout), errCommitIsLate)()
+	err := tx.Commit()
+	switch adapter.SQLState(err) {
+	case failedTransaction:
+		return adapter.ErrIgnored
+	case guardIsMissing:
+		return adapter.ErrEnded
+	}
+	a.hasCommitted.Store(err == nil)
+	return err
+}
+
+// rollBack returns the handler's error. Only the rollback tells whether a lost connection is behind that error.
+func (a *attempt[Tx]) rollBack(tx adapter.Transaction[Tx], err error) error {
+	defer a.awaitDatabase(databasePatience, err)()
+	isLost := tx.Rollback()
+	// Drivers close the connection of a statement whose context ends. That is the handler's own doing.
+	isCanceled := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) ||
+		errors.Is(err, errHandlerIsLate) || adapter.SQLState(err) == statementCanceled
+	switch {
+	case isLost && !isCanceled:
+		return &adapter.LostError{Err: err}
+	case adapter.SQLState(err) == commitRefused:
+		return adapter.ErrEnded
+	}
+	return err
+}
+
+// awaitDatabase gives the attempt up for this cause, unless stop is called in time.
+func (a *attempt[Tx]) awaitDatabase(limit time.Duration, cause error) (stop func()) {
+	if a.giveUp == nil {
+		return func() {}
+	}
+	a.awaited.Store(&cause)
+	timer := time.AfterFunc(limit, func() { a.giveUp(cause) })
+	return func() {
+		timer.Stop()
+		a.awaited.Store(nil)
+	}
+}
+
+func jsonArray(texts []string) string {
+	// Texts can always be encoded.
+	array, _ := json.Marshal(texts)
+	return string(array)
+}

@@ -1,0 +1,214 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"database/sql/driver"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"strings"
+	"sync"
+	"time"
+
+	"example.com/waljet"
+)
+
+// orders is the payload, which says what the handler is to do.
+type orders struct {
+	Show, Context, Answer, Afterwards, Pause bool
+	Do, Hold, Hang, Until                    string
+	Sleep, After                             seconds
+	Provider                                 int
+	Times                                    *int
+	Read                                     any
+}
+
+type event = waljet.Event[orders]
+
+type tenantKey struct{}
+
+type unprintable struct{}
+
+func (unprintable) Error() string    { panic(unprintable{}) }
+func (unprintable) SQLState() string { panic(unprintable{}) }
+
+func wrap[Tx any](ctx context.Context, call waljet.Call[Tx], next func(context.Context) error) error {
+	first := call.Events[0]
+	if len(call.Events) == 1 && first.TenantID != "" {
+		ctx = context.WithValue(ctx, tenantKey{}, first.TenantID)
+	}
+	if next(ctx) != nil {
+		fmt.Println("around", first.ID)
+	}
+	return nil
+}
+
+type handler[Tx any] struct{ library[Tx] }
+
+func (h handler[Tx]) single(ctx context.Context, e event, tx Tx) error {
+	return h.batch(ctx, []event{e}, tx)
+}
+
+func (h handler[Tx]) typed(ctx context.Context, e waljet.Event[struct {
+	Total int `json:"total"`
+}], tx Tx) error {
+	return h.single(ctx, event{Envelope: e.Envelope}, tx)
+}
+
+func (h handler[Tx]) batch(ctx context.Context, events []event, tx Tx) error {
+	for _, e := range events {
+		insert := func() error { return h.insert(ctx, tx, e, len(events)) }
+		orders, err := begin(e)
+		if err == nil {
+			err = insert()
+		}
+		if err == nil {
+			err = follow(ctx, orders)
+		}
+		if err != nil {
+			return err
+		}
+		h.misbehave(ctx, tx, orders.Do, insert)
+	}
+	return nil
+}
+
+func (h handler[Tx]) withoutTx(ctx context.Context, e event, db *waljet.Access[Tx]) error {
+	insert := func(tx Tx) error { return h.insert(ctx, tx, e, 1) }
+	orders, err := begin(e)
+	if err == nil && orders.Read == "write" {
+		err = db.Read(insert)
+	} else if err == nil && orders.Read != nil {
+		err = db.Read(func(tx Tx) error { return h.exec(ctx, tx, "SELECT 1") })
+	}
+	if err == nil {
+		err = follow(ctx, orders)
+	}
+	if err == nil && e.Data.Answer {
+		err = db.Finish(insert)
+	}
+	if err == nil && orders.Afterwards {
+		err = errors.New("told to fail afterwards")
+	}
+	return err
+}
+
+// begin reports the call, and returns what the event asks for in this attempt.
+func begin(e event) (orders, error) {
+	fmt.Println("call", e.ID, e.Attempt)
+	err := callProvider(e)
+	if _, isBroken := os.LookupEnv("WORKER_BROKEN"); isBroken {
+		return orders{Do: "fail"}, err
+	}
+	if e.Data.Times != nil && e.Attempt > *e.Data.Times {
+		return orders{}, err
+	}
+	return e.Data, err
+}
+
+func callProvider(e event) error {
+	if e.Data.Provider == 0 {
+		return nil
+	}
+	provider, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", e.Data.Provider))
+	if err != nil {
+		return err
+	}
+	defer provider.Close()
+	fmt.Fprintln(provider, e.ID)
+	line, _ := bufio.NewReader(provider).ReadString('\n')
+	switch word, after, _ := strings.Cut(strings.TrimSpace(line), " "); word {
+	case "ok":
+		return nil
+	case "later":
+		return waljet.RetryLater(waljet.RetryAfter(after, 0))
+	case "pause":
+		return waljet.Pause(waljet.RetryAfter(after, 0))
+	}
+	return errors.New("the provider has failed")
+}
+
+func (h handler[Tx]) insert(ctx context.Context, tx Tx, e event, batch int) error {
+	var seen any
+	if e.Data.Context {
+		seen = ctx.Value(tenantKey{})
+	}
+	if e.Data.Show {
+		seen = show(e)
+	}
+	return h.exec(ctx, tx,
+		"INSERT INTO effect (consumer, event_id, worker, attempt, batch, seen) VALUES ($1, $2, $3, $4, $5, $6)",
+		os.Getenv("WORKER_CONSUMER"), e.ID, os.Getenv("WORKER_NAME"), e.Attempt, batch, seen)
+}
+
+func show(e event) string {
+	fields := map[string]any{
+		"id": e.ID, "type": e.Type, "aggregate_type": e.AggregateType, "aggregate_id": e.AggregateID, "tenant_id": nil,
+		"schema_version": e.SchemaVersion, "data": json.RawMessage(e.Payload), "payload": string(e.Payload),
+		"headers": e.Headers, "committed_at": e.CommittedAt, "attempt": e.Attempt,
+	}
+	if e.TenantID != "" {
+		fields["tenant_id"] = e.TenantID
+	}
+	text, err := json.Marshal(fields)
+	check(err)
+	return string(text)
+}
+
+// follow waits as the orders say, and returns the error that they ask for.
+func follow(ctx context.Context, orders orders) error {
+	time.Sleep(orders.Sleep.duration())
+	for (isMissing(orders.Hold) && ctx.Err() == nil) || isMissing(orders.Hang) {
+		time.Sleep(20 * time.Millisecond)
+	}
+	switch orders.Do {
+	case "fail":
+		return errors.New("told to fail")
+	case "reject":
+		return waljet.Reject(errors.New("told to reject"))
+	case "later":
+		if orders.Until == "" || isMissing(orders.Until) {
+			return &waljet.RetryLaterError{After: orders.After.duration(), Pause: orders.Pause}
+		}
+	case "unprintable":
+		return unprintable{}
+	case "exit":
+		os.Exit(9)
+	}
+	return nil
+}
+
+func isMissing(file string) bool {
+	if file == "" {
+		return false
+	}
+	_, err := os.Stat(file)
+	return err != nil
+}
+
+// misbehave ignores all errors.
+func (h handler[Tx]) misbehave(ctx context.Context, tx Tx, deed string, insert func() error) {
+	switch deed {
+	case "swallow":
+		_ = h.exec(ctx, tx, "SELECT 1/0")
+	case "commit", "rollback", "close":
+		_, _ = h.end(ctx, tx, deed), insert()
+	case "unawaited":
+		hasBegun := make(chan struct{})
+		go func() {
+			_, _ = h.exec(ctx, tx, "SELECT pg_sleep($1)", announcing(sync.OnceFunc(func() { close(hasBegun) }))), insert()
+		}()
+		<-hasBegun
+	}
+}
+
+// announcing is the parameter 0.2, which says when its statement has begun.
+type announcing func()
+
+func (announce announcing) Value() (driver.Value, error) {
+	announce()
+	return "0.2", nil
+}

@@ -1,0 +1,148 @@
+// Conformance is the worker that the suite in clients/conformance drives. Its README.md says what this program does.
+//
+//	worker pgx
+//	worker sql DRIVER
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net"
+	"os"
+	"os/signal"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"example.com/waljet"
+)
+
+type workerOptions struct {
+	Concurrency, Attempts int
+	Start, Stream         string
+	Inbox, Fair           bool
+	Timeout               seconds
+	MaxSilence            seconds `json:"max_silence"`
+	RetryFor              seconds `json:"retry_for"`
+}
+
+type handlerOptions struct {
+	On, Rate, Per string
+	Transaction   *bool
+	Batch         int
+	Typed         bool
+	Timeout       seconds
+	MaxRunning    int `json:"max_running"`
+}
+
+type seconds float64
+
+func (s seconds) duration() time.Duration { return time.Duration(float64(s) * float64(time.Second)) }
+
+func main() {
+	var options workerOptions
+	read("WORKER_OPTIONS", &options)
+	if os.Args[1] == "pgx" {
+		work(openPgx(options.Concurrency), options)
+	} else {
+		work(openSQL(os.Args[2], options.Concurrency), options)
+	}
+}
+
+func work[Tx any](library library[Tx], options workerOptions) {
+	worker := waljet.NewWorker(os.Getenv("WORKER_CONSUMER"), library.database, options.list()...)
+	worker.Around(wrap)
+	var handlers []handlerOptions
+	read("WORKER_HANDLERS", &handlers)
+	for _, options := range handlers {
+		add(worker, handler[Tx]{library}, options)
+	}
+	go reportEndOfLife(worker.Alive)
+
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	check(worker.Run(ctx))
+	stop()
+	if _, hasServer := os.LookupEnv("WORKER_SERVER"); hasServer {
+		// The signal ends this process only if the library has installed no handler of its own.
+		server, err := net.Listen("tcp", "127.0.0.1:0")
+		check(err)
+		check(syscall.Kill(os.Getpid(), syscall.SIGTERM))
+		_, err = server.Accept()
+		check(err)
+	}
+}
+
+func add[Tx any](worker *waljet.Worker[Tx], h handler[Tx], options handlerOptions) {
+	switch list := options.list(); {
+	case options.Transaction != nil && !*options.Transaction:
+		waljet.OnWithoutTx(worker, options.On, h.withoutTx, list...)
+	case options.Batch > 0:
+		waljet.OnBatch(worker, options.On, options.Batch, h.batch, list...)
+	case options.Typed:
+		waljet.On(worker, options.On, h.typed, list...)
+	default:
+		waljet.On(worker, options.On, h.single, list...)
+	}
+}
+
+func (o workerOptions) list() []waljet.WorkerOption {
+	return chosen([]choice[waljet.WorkerOption]{
+		{o.Concurrency != 0, waljet.Concurrency(o.Concurrency)},
+		{o.Attempts != 0, waljet.Attempts(o.Attempts)},
+		{o.Start == "new", waljet.StartAtNew()},
+		{o.Stream != "", waljet.Stream(o.Stream)},
+		{o.Inbox, waljet.Inbox()},
+		{o.Fair, waljet.Fair()},
+		{o.Timeout != 0, waljet.Timeout(o.Timeout.duration())},
+		{o.MaxSilence != 0, waljet.MaxSilence(o.MaxSilence.duration())},
+		{o.RetryFor != 0, waljet.RetryFor(o.RetryFor.duration())},
+	})
+}
+
+func (o handlerOptions) list() []waljet.HandlerOption {
+	count, unit, _ := strings.Cut(o.Rate, "/")
+	starts, _ := strconv.Atoi(count)
+	units := map[string]time.Duration{"s": time.Second, "m": time.Minute, "h": time.Hour}
+	return chosen([]choice[waljet.HandlerOption]{
+		{o.Rate != "", waljet.Rate(starts, units[unit])},
+		{o.MaxRunning != 0, waljet.MaxRunning(o.MaxRunning)},
+		{o.Per == "tenant", waljet.PerTenant()},
+		{o.Timeout != 0, waljet.Timeout(o.Timeout.duration())},
+	})
+}
+
+type choice[T any] struct {
+	isSet  bool
+	option T
+}
+
+func chosen[T any](choices []choice[T]) (options []T) {
+	for _, choice := range choices {
+		if choice.isSet {
+			options = append(options, choice.option)
+		}
+	}
+	return options
+}
+
+func reportEndOfLife(isAlive func() bool) {
+	for _, state := range []bool{false, true} {
+		for isAlive() == state {
+			time.Sleep(200 * time.Millisecond)
+		}
+	}
+	fmt.Println("not alive")
+}
+
+func read(variable string, into any) {
+	check(json.Unmarshal([]byte(os.Getenv(variable)), into))
+}
+
+func check(err error) {
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+}

@@ -1,0 +1,105 @@
+package waljet
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"sync"
+
+	"example.com/waljet/internal/adapter"
+	"example.com/waljet/internal/protocol"
+)
+
+var errGoexit = errors.New("the handler has ended its goroutine with runtime.Goexit; return an error instead")
+
+// A consumer has what all tasks of one run share. It does not change during that run.
+type consumer[Tx any] struct {
+	workerSettings
+	database adapter.Database[Tx]
+	routes   []route[Tx]
+	wrappers []Wrapper[Tx]
+	log      *slog.Logger
+	health   *health
+}
+
+// request returns the members that are the same in all requests.
+func (c *consumer[Tx]) request() protocol.Request {
+	host, _ := os.Hostname()
+	request := protocol.Request{Worker: fmt.Sprintf("%s:%d", host, os.Getpid()), Fair: c.isFair}
+	if c.maxSilence != defaultSilence {
+		request.MaxSilenceMS = c.maxSilence.Milliseconds()
+	}
+	// With only Attempts, the count of the declaration decides.
+	if c.retryFor != 0 {
+		request.RetryForMS, request.Attempts = c.retryFor.Milliseconds(), c.attempts
+	} else if c.attempts == 0 {
+		request.RetryForMS = defaultRetryFor.Milliseconds()
+	}
+	for _, route := range c.routes {
+		h := route.handler
+		offer := protocol.Offer{
+			Types: []string{route.pattern}, TimeoutMS: h.timeout.Milliseconds(), Batch: h.batch,
+			Rate: h.rate, MaxRunning: h.maxRunning,
+		}
+		if len(h.types) > 1 {
+			offer.Name = h.name()
+		}
+		if h.isPerTenant {
+			offer.Per = "tenant"
+		}
+		request.Handlers = append(request.Handlers, offer)
+	}
+	return request
+}
+
+// perform runs a task, and calls report once. It does so at a time limit even if the handler or the database goes on.
+func (c *consumer[Tx]) perform(ctx context.Context, task protocol.Task, report func(protocol.Answer)) {
+	a := &attempt[Tx]{
+		consumer: c, handler: c.routes[task.Handler].handler, events: envelopesOf(task),
+		claimSQL: "SELECT waljet.claim('" + task.Ticket + "', true)",
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	var once sync.Once
+	var isHanging bool
+	settle := func(err error, isLate bool) {
+		once.Do(func() {
+			// Before the connection is taken away, since the answer may mention a full pool.
+			answer := a.answer(ctx, err)
+			answer.Task = task.ID
+			cancel(err)
+			if isHanging = isLate && answer.Outcome == protocol.TimedOut; isHanging {
+				c.health.hanging.Add(1)
+			}
+			report(answer)
+		})
+	}
+	a.giveUp = func(cause error) { settle(cause, true) }
+
+	result := errGoexit
+	defer func() {
+		settle(result, false)
+		if isHanging {
+			c.health.hanging.Add(-1)
+		}
+	}()
+	result = a.run(ctx)
+}
+
+// hintForFullPool explains why a claim or a handler may have waited in vain.
+func (c *consumer[Tx]) hintForFullPool() string {
+	size, inUse := c.database.Pool()
+	if size == 0 || inUse < size {
+		return ""
+	}
+	return fmt.Sprintf("; the pool has %d connections, and all are in use. A handler that also uses the pool needs a "+
+		"second one, so use tx, or a pool that is larger than Concurrency", size)
+}
+
+func (c *consumer[Tx]) warnAboutSmallPool() {
+	if size, _ := c.database.Pool(); size > 0 && size < c.concurrency {
+		c.log.Warn("the pool has fewer connections than Concurrency, so handlers will wait; enlarge the pool, or lower "+
+			"Concurrency", "connections", size, "concurrency", c.concurrency)
+	}
+}

@@ -1,0 +1,83 @@
+package waljet
+
+import (
+	"fmt"
+	"time"
+)
+
+// A HandlerOption is an option of [On] and its relatives.
+type HandlerOption interface {
+	applyToHandler(*handlerSettings) error
+}
+
+// An Option is for one handler, or in [NewWorker] for all handlers that do not have it themselves.
+type Option interface {
+	WorkerOption
+	HandlerOption
+}
+
+type handlerSettings struct {
+	types       []string
+	batch       int
+	timeout     time.Duration
+	rate        string
+	maxRunning  int
+	isPerTenant bool
+}
+
+type handlerOption func(*handlerSettings) error
+
+func (option handlerOption) applyToHandler(settings *handlerSettings) error { return option(settings) }
+
+// Timeout sets after how long a handler has failed, up to a day. Its context ends then, and it can commit nothing. The
+// default is 30 seconds.
+func Timeout(limit time.Duration) Option {
+	return timeoutOption(limit)
+}
+
+type timeoutOption time.Duration
+
+func (option timeoutOption) applyToWorker(s *workerSettings) error   { return option.set(&s.timeout) }
+func (option timeoutOption) applyToHandler(s *handlerSettings) error { return option.set(&s.timeout) }
+
+func (option timeoutOption) set(timeout *time.Duration) error {
+	*timeout = time.Duration(option)
+	return checkRange("Timeout", *timeout, time.Millisecond, day)
+}
+
+// AlsoOn gives the handler further types. All types of one handler share its limits.
+func AlsoOn(eventTypes ...string) HandlerOption {
+	return handlerOption(func(s *handlerSettings) error {
+		s.types = append(s.types, eventTypes...)
+		return nil
+	})
+}
+
+// Rate lets the handler start at most so often, in all workers together, and with retries included. per is
+// [time.Second], [time.Minute] or [time.Hour]. The starts are spread evenly.
+func Rate(starts int, per time.Duration) HandlerOption {
+	return handlerOption(func(s *handlerSettings) error {
+		unit, isKnown := map[time.Duration]string{time.Second: "s", time.Minute: "m", time.Hour: "h"}[per]
+		if !isKnown {
+			return fmt.Errorf("the unit of Rate is %v; expected time.Second, time.Minute or time.Hour", per)
+		}
+		s.rate = fmt.Sprintf("%d/%s", starts, unit)
+		return checkRange("Rate", starts, 1, 999_999_999)
+	})
+}
+
+// MaxRunning lets at most so many calls of the handler run at once, in all workers together.
+func MaxRunning(calls int) HandlerOption {
+	return handlerOption(func(s *handlerSettings) error {
+		s.maxRunning = calls
+		return checkRange("MaxRunning", calls, 1, 1_000_000)
+	})
+}
+
+// PerTenant makes [Rate], [MaxRunning] and [Pause] count for each tenant separately.
+func PerTenant() HandlerOption {
+	return handlerOption(func(s *handlerSettings) error {
+		s.isPerTenant = true
+		return nil
+	})
+}

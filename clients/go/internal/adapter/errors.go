@@ -1,0 +1,41 @@
+package adapter
+
+import (
+	"errors"
+	"strings"
+)
+
+// The mistakes with which a handler fails its attempt.
+var (
+	ErrEnded = errors.New("the handler has ended its transaction; " +
+		"remove its Commit or Rollback, since the worker commits when the handler returns nil")
+	ErrIgnored = errors.New("the handler has ignored an error of SQL, which ends the transaction; " +
+		"return that error, or put a savepoint around the statement")
+	ErrUnfinished = errors.New("the handler has returned before all its statements had ended; " +
+		"close all rows and batches, and wait for each goroutine that uses tx")
+)
+
+// ErrNoPool says that a database for tests was given to a worker that runs.
+var ErrNoPool = errors.New("the pool of the database is nil")
+
+// A LostError says that the server or the network has ended a connection. That costs the event no attempt.
+type LostError struct{ Err error }
+
+func (e *LostError) Error() string { return e.Err.Error() }
+func (e *LostError) Unwrap() error { return e.Err }
+
+// SQLState returns PostgreSQL's code of the error, or "" if the server has not sent it.
+func SQLState(err error) string {
+	var server interface{ SQLState() string }
+	if errors.As(err, &server) {
+		return server.SQLState()
+	}
+	return ""
+}
+
+// EndsConnection reports whether the error of one of our own statements means that its connection is gone.
+func EndsConnection(err error) bool {
+	const idleForTooLong = "25P03"
+	code := SQLState(err)
+	return code == "" || code == idleForTooLong || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P")
+}

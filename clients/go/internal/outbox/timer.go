@@ -1,0 +1,99 @@
+package outbox
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"time"
+
+	"example.com/waljet"
+	"example.com/waljet/internal/adapter"
+)
+
+// LongestDelay is a hundred years.
+const LongestDelay = 36_525 * 24 * time.Hour
+
+const (
+	// The database's clock decides. A multiple of a second, unlike days, does not depend on the session's time zone.
+	schedule = `SELECT waljet.schedule(
+			type => t.aggregate_type || '.' || t.event_type, aggregate_id => t.aggregate_id,
+			due_at => coalesce(t.at, clock_timestamp() + t.delay * interval '1 second'), payload => t.payload,
+			key => t.key, replace => t.replace, id => t.id, tenant_id => t.tenant_id, schema_version => t.schema_version,
+			headers => t.headers)::text
+		FROM json_to_record($1::text::json) AS t (` + typedColumns + `, at timestamptz, delay float8, key text, replace boolean)`
+	cancel = "SELECT waljet.cancel(type => $1::text, aggregate_id => $2::text, key => $3::text)::text"
+)
+
+type timerRow struct {
+	row
+	At      time.Time `json:"at,omitzero"`
+	Delay   float64   `json:"delay"`
+	Key     string    `json:"key"`
+	Replace bool      `json:"replace"`
+}
+
+// Schedule sets a timer, and returns the id of its event.
+func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message, timing waljet.Timing) (string, error) {
+	event, err := newRow(ctx, message)
+	if err != nil {
+		return "", err
+	}
+	if err := checkTiming(message, timing); err != nil {
+		return "", err
+	}
+	text, err := json.Marshal(timerRow{event, timing.At.UTC(), timing.Delay.Seconds(), timing.Key, !timing.KeepExisting})
+	if err != nil {
+		return "", fmt.Errorf("the time of %s is out of range: %w", message.Type, err)
+	}
+	id, err := tx.Text(ctx, schedule, string(text))
+	if err != nil {
+		return "", fmt.Errorf("could not set the timer %s: %w", message.Type, WithHint(err))
+	}
+	return id, nil
+}
+
+// Cancel removes a waiting timer, and reports whether there was one.
+func Cancel(ctx context.Context, tx adapter.Statements, timer waljet.TimerName) (bool, error) {
+	if err := checkAggregate(timer.Type, timer.AggregateID); err != nil {
+		return false, err
+	}
+	if err := checkText(timer.Key); err != nil {
+		return false, fmt.Errorf("the key of %s %w", timer.Type, err)
+	}
+	found, err := tx.Text(ctx, cancel, timer.Type, timer.AggregateID, timer.Key)
+	if err != nil {
+		return false, fmt.Errorf("could not cancel the timer %s: %w", timer.Type, WithHint(err))
+	}
+	return found == "true", nil
+}
+
+// WithHint adds what to do if a statement about timers has failed because of the set-up.
+func WithHint(err error) error {
+	// The functions name the command themselves, if the role can reach them.
+	if strings.Contains(err.Error(), "waljet init") {
+		return err
+	}
+	switch adapter.SQLState(err) {
+	case "3F000", "42883", "42P01":
+		return fmt.Errorf("%w\nhint: timers need the schema of waljet 0.3.0; run the service's migrations, or: waljet init", err)
+	case "42501":
+		return fmt.Errorf("%w\nhint: let the owner of schema waljet run: waljet init --producer ROLE", err)
+	}
+	return err
+}
+
+func checkTiming(message waljet.Message, timing waljet.Timing) error {
+	switch {
+	case message.Table != "" && message.Table != DefaultTable:
+		return fmt.Errorf("the timer %s has a Table; remove it, since all timers go to the relay's first outbox", message.Type)
+	case timing.Delay != 0 && !timing.At.IsZero():
+		return fmt.Errorf("the timer %s has both Delay and At; expected one of them", message.Type)
+	case timing.Delay < 0 || timing.Delay > LongestDelay:
+		return fmt.Errorf("the delay of %s is %v; expected 0 to 100 years", message.Type, timing.Delay)
+	}
+	if err := checkText(timing.Key); err != nil {
+		return fmt.Errorf("the key of %s %w", message.Type, err)
+	}
+	return nil
+}

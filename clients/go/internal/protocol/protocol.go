@@ -1,0 +1,120 @@
+// Package protocol has the messages between a worker and the dispatcher, as docs/worker-protocol.md describes them.
+package protocol
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+)
+
+// The revisions of the protocol that have added these features.
+const (
+	RevisionOfSilence = 2
+	RevisionOfLimits  = 3
+)
+
+// A Request asks for tasks, and carries the answers to earlier ones.
+type Request struct {
+	Worker       string   `json:"worker"`
+	Concurrency  int      `json:"concurrency"`
+	MaxSilenceMS int64    `json:"max_silence_ms,omitempty"`
+	Fair         bool     `json:"fair,omitempty"`
+	RetryForMS   int64    `json:"retry_for_ms,omitempty"`
+	Attempts     int      `json:"attempts,omitempty"`
+	Handlers     []Offer  `json:"handlers"`
+	Working      []string `json:"working"`
+	Answers      []Answer `json:"answers"`
+}
+
+// An Offer describes a handler. Offers with the same name share their limits.
+type Offer struct {
+	Types      []string `json:"types"`
+	Name       string   `json:"name,omitempty"`
+	TimeoutMS  int64    `json:"timeout_ms"`
+	Batch      int      `json:"batch"`
+	Rate       string   `json:"rate,omitempty"`
+	MaxRunning int      `json:"max_running,omitempty"`
+	Per        string   `json:"per,omitempty"`
+}
+
+// An Answer explains how a task has ended. Only the database says what is done.
+type Answer struct {
+	Task         string  `json:"task"`
+	Outcome      Outcome `json:"outcome"`
+	Reason       string  `json:"reason,omitempty"`
+	SQLState     string  `json:"sqlstate,omitempty"`
+	RetryAfterMS *int64  `json:"retry_after_ms,omitempty"`
+	Pause        bool    `json:"pause,omitempty"`
+}
+
+// An Outcome is the kind of an answer.
+type Outcome string
+
+// All outcomes. Failed and TimedOut are attempts.
+const (
+	Done        Outcome = "done"
+	Failed      Outcome = "failed"
+	RetryLater  Outcome = "retry_later"
+	Rejected    Outcome = "rejected"
+	TimedOut    Outcome = "timed_out"
+	Interrupted Outcome = "interrupted"
+	Returned    Outcome = "returned"
+)
+
+// A Reply is a message of the dispatcher.
+type Reply struct {
+	Revision int    `json:"revision"`
+	Tasks    []Task `json:"tasks"`
+	Declare  bool   `json:"declare"`
+	Recall   bool   `json:"recall"`
+	Error    string `json:"error"`
+}
+
+// A Task has the events for one transaction. Handler is an index into the request's offers.
+type Task struct {
+	ID      string  `json:"id"`
+	Ticket  string  `json:"ticket"`
+	Handler int     `json:"handler"`
+	Events  []Event `json:"events"`
+}
+
+// An Event is part of a task.
+type Event struct {
+	ID            string            `json:"id"`
+	Type          string            `json:"type"`
+	AggregateType string            `json:"aggregate_type"`
+	AggregateID   string            `json:"aggregate_id"`
+	TenantID      string            `json:"tenant_id"`
+	SchemaVersion int               `json:"schema_version"`
+	CommittedAt   string            `json:"committed_at"`
+	Attempt       int               `json:"attempt"`
+	Headers       map[string]string `json:"headers"`
+	Size          int               `json:"size"`
+	Payload       []byte            `json:"-"`
+}
+
+// ReadReply reads a line of JSON and the payloads behind it, for a worker with so many offers.
+func ReadReply(body []byte, offers int) (Reply, error) {
+	reply := Reply{Revision: 1}
+	head, payloads, _ := bytes.Cut(body, []byte("\n"))
+	if err := json.Unmarshal(head, &reply); err != nil {
+		return Reply{}, err
+	}
+	for _, task := range reply.Tasks {
+		// The ticket becomes part of a statement.
+		isTicket := task.Ticket != "" && strings.Trim(task.Ticket, "0123456789,-") == ""
+		if !isTicket || task.Handler < 0 || task.Handler >= offers || len(task.Events) == 0 {
+			return Reply{}, fmt.Errorf("task %.80q lacks a valid ticket, handler or event", task.ID)
+		}
+		for n := range task.Events {
+			event := &task.Events[n]
+			if event.Size < 0 || event.Size > len(payloads) {
+				return Reply{}, errors.New("a payload is incomplete")
+			}
+			event.Payload, payloads = payloads[:event.Size:event.Size], payloads[event.Size:]
+		}
+	}
+	return reply, nil
+}

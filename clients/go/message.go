@@ -1,0 +1,48 @@
+package waljet
+
+import "time"
+
+// A Message is an event that is about to be published. Only Type and AggregateID are required.
+type Message struct {
+	// Type has the aggregate's type, a dot, and what has happened, as in "order.created".
+	Type string
+
+	// AggregateID says which order it is. The events of one aggregate are handled one after the other.
+	AggregateID string
+
+	// Data becomes the payload, by encoding/json. With nil, the event has none.
+	Data any
+
+	TenantID string
+
+	// SchemaVersion is the version of the payload's form. Zero means 1.
+	SchemaVersion int
+
+	// Headers become those of the message in NATS. The trace of the context is added.
+	Headers map[string]string
+
+	// Table names another outbox with the same columns, such as "billing.outbox". The default is "public.outbox".
+	Table string
+}
+
+// Timing says when a timer publishes its event. Set Delay or At. With neither, the timer is due at once.
+type Timing struct {
+	// Delay counts from now, by the database's clock.
+	Delay time.Duration
+
+	// At is a point in time. One in the past is due at once.
+	At time.Time
+
+	// Key tells apart several timers of one type and aggregate.
+	Key string
+
+	// KeepExisting lets a waiting timer of this name stay. By default it is replaced, and its event is never published.
+	KeepExisting bool
+}
+
+// A TimerName identifies a timer. There is at most one for each name.
+type TimerName struct {
+	Type        string
+	AggregateID string
+	Key         string
+}

@@ -1,0 +1,142 @@
+package waljet_test
+
+import (
+	"context"
+	"encoding/json"
+	"math"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"go.opentelemetry.io/otel/trace"
+
+	"example.com/waljet"
+	"example.com/waljet/waljettest"
+)
+
+func TestEventsKeepTheirFieldsAndTheirOrder(t *testing.T) {
+	withBothLibraries(t, eventsKeepTheirFieldsAndTheirOrder, eventsKeepTheirFieldsAndTheirOrder)
+}
+
+func eventsKeepTheirFieldsAndTheirOrder[Tx any](s shop[Tx]) {
+	const text = `Zoë's "$1" \ <😀>`
+	messages := []waljet.Message{
+		{
+			Type: "order.line.added", AggregateID: text, Data: text, TenantID: text, SchemaVersion: 3,
+			Headers: map[string]string{"Note": text},
+		},
+		{Type: "order.paid", AggregateID: "1"},
+		{Type: "order.paid", AggregateID: "2", Data: json.RawMessage(`[12345678901234567890.5]`)},
+	}
+	for n := range 100 {
+		messages = append(messages, waljet.Message{Type: "order.created", AggregateID: strconv.Itoa(n)})
+	}
+	ids := must(s.publishMany(s.t.Context(), s.tx, messages))
+
+	events := s.outbox.Events()
+	for n, id := range ids {
+		wantEqual(s.t, events[n].ID, id)
+	}
+	wantEqual(s.t, must(waljet.Decode[string](events[0])).Data, text)
+	wantEqual(s.t, events[0], waljet.Envelope{
+		ID: ids[0], Type: "order.line.added", AggregateType: "order", AggregateID: text, TenantID: text, SchemaVersion: 3,
+		Headers: map[string]string{"Note": text}, Attempt: 1, Payload: events[0].Payload, CommittedAt: events[0].CommittedAt,
+	})
+	wantEqual(s.t, s.text("SELECT (payload IS NULL AND tenant_id IS NULL)::text FROM outbox WHERE id = '"+ids[1]+"'"), "true")
+	wantEqual(s.t, string(events[2].Payload), `[12345678901234567890.5]`)
+}
+
+func TestAnotherTableGetsItsOwnEvents(t *testing.T) {
+	s := pgxShop(t)
+	wantEqual(t, s.exec(s.tx, `CREATE TABLE "Other-box" (LIKE outbox INCLUDING ALL)`), nil)
+	other := waljettest.NewOutboxOfTable(t, s.database, s.tx, "public.Other-box")
+	message := waljet.Message{Type: "order.created", AggregateID: "1", Table: "public.Other-box"}
+	must(s.publishMany(t.Context(), s.tx, []waljet.Message{message}))
+	wantEqual(t, []int{len(other.Events()), len(s.outbox.Events())}, []int{1, 0})
+}
+
+func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
+	s := pgxShop(t)
+	header := func(name, value string) func(*waljet.Message) {
+		return func(m *waljet.Message) { m.Headers = map[string]string{name: value} }
+	}
+	for reason, spoil := range map[string]func(*waljet.Message){
+		"two parts with a dot": func(m *waljet.Message) { m.Type = "created" },
+		"is empty":             func(m *waljet.Message) { m.AggregateID = "" },
+		"line break":           func(m *waljet.Message) { m.AggregateID = "1\n" },
+		"valid UTF-8":          func(m *waljet.Message) { m.TenantID = "\xff" },
+		"schema version":       func(m *waljet.Message) { m.SchemaVersion = -1 },
+		"json.RawMessage":      func(m *waljet.Message) { m.Data = []byte("{}") },
+		"written as JSON":      func(m *waljet.Message) { m.Data = math.NaN() },
+		"publish them apart":   func(m *waljet.Message) { m.Table = "other" },
+		"no valid name":        header("a:b", ""),
+		"is reserved":          header("NATS-Msg-Id", ""),
+		"control character":    header("Note", "\u0085"),
+		"at most 65535":        header("Note", strings.Repeat("x", 65_535)),
+	} {
+		messages := []waljet.Message{{Type: "order.created", AggregateID: "1"}, {Type: "order.created", AggregateID: "1"}}
+		spoil(&messages[1])
+		_, err := s.publishMany(t.Context(), s.tx, messages)
+		wantError(t, err, reason)
+	}
+	_, err := s.publishMany(t.Context(), s.tx, []waljet.Message{{Type: "a.b", AggregateID: "1", Table: `a"; --`}})
+	wantError(t, err, "without quotes")
+	wantEqual(t, len(s.outbox.Events()), 0)
+}
+
+func TestTimersThatCannotWorkAreRefusedAtTheCall(t *testing.T) {
+	s := pgxShop(t)
+	for reason, timing := range map[string]waljet.Timing{
+		"both Delay and At": {Delay: time.Second, At: time.Now()},
+		"0 to 100 years":    {Delay: -time.Second},
+		"out of range":      {At: time.Now().AddDate(10_000, 0, 0)},
+		"the key":           {Key: "\x00"},
+	} {
+		_, err := s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, timing)
+		wantError(t, err, reason)
+	}
+	_, err := s.schedule(t.Context(), s.tx, waljet.Message{Type: "a.b", AggregateID: "1", Table: "other"}, waljet.Timing{})
+	wantError(t, err, "has a Table")
+	wantEqual(t, len(s.outbox.Timers()), 0)
+}
+
+func TestATimerIsReplacedKeptOrCancelled(t *testing.T) {
+	withBothLibraries(t, aTimerIsReplacedKeptOrCancelled, aTimerIsReplacedKeptOrCancelled)
+}
+
+func aTimerIsReplacedKeptOrCancelled[Tx any](s shop[Tx]) {
+	ctx, overdue := s.t.Context(), waljet.Message{Type: "order.overdue", AggregateID: "1", Data: 99}
+	at := time.Date(2100, 1, 2, 3, 4, 5, 0, time.FixedZone("", 3600))
+	must(s.schedule(ctx, s.tx, overdue, waljet.Timing{Delay: time.Hour}))
+	second := must(s.schedule(ctx, s.tx, overdue, waljet.Timing{At: at}))
+	kept := must(s.schedule(ctx, s.tx, overdue, waljet.Timing{KeepExisting: true}))
+	keyed := must(s.schedule(ctx, s.tx, overdue, waljet.Timing{Delay: time.Hour, Key: "first"}))
+
+	timers := s.outbox.Timers()
+	wantEqual(s.t, []string{timers[0].ID, timers[1].ID, kept}, []string{keyed, second, second})
+	wantEqual(s.t, []any{timers[1].DueAt.Equal(at), string(timers[1].Payload)}, []any{true, "99"})
+	name := waljet.TimerName{Type: "order.overdue", AggregateID: "1", Key: "first"}
+	wantEqual(s.t, []bool{must(s.cancel(ctx, s.tx, name)), must(s.cancel(ctx, s.tx, name))}, []bool{true, false})
+	wantEqual(s.t, len(s.outbox.Timers()), 1)
+}
+
+func TestAHandlerContinuesTheTraceOfItsProducer(t *testing.T) {
+	s := pgxShop(t)
+	producer := trace.NewSpanContext(trace.SpanContextConfig{TraceID: trace.TraceID{7}, SpanID: trace.SpanID{8}})
+	traced := trace.ContextWithSpanContext(t.Context(), producer)
+	must(s.publishMany(traced, s.tx, []waljet.Message{{Type: "order.created", AggregateID: "1"}}))
+	s.publish(s.tx, "order.created")
+
+	var traces []trace.TraceID
+	worker := workerWith(s, func(ctx context.Context, _ pgx.Tx) error {
+		traces = append(traces, trace.SpanContextFromContext(ctx).TraceID())
+		return nil
+	})
+	for _, event := range s.outbox.Events() {
+		// The event without a trace must not join that of the worker's own context.
+		must(worker.Rehearse(traced, s.tx, event))
+	}
+	wantEqual(t, traces, []trace.TraceID{{7}, {}})
+}

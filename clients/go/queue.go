@@ -1,0 +1,74 @@
+package waljet
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"example.com/waljet/internal/protocol"
+)
+
+// A queue has the tasks that a worker has received, until their answers are sent. It has no I/O.
+type queue struct {
+	waiting []queued
+	running map[string]queued
+	answers []protocol.Answer
+}
+
+type queued struct {
+	protocol.Task
+	// handler is the same for the tasks of all types of one handler.
+	handler    string
+	receivedAt time.Time
+}
+
+// next starts the task that has waited longest, if fewer than concurrency are running.
+func (q *queue) next(concurrency int) (task protocol.Task, isFound bool) {
+	if len(q.waiting) == 0 || len(q.running) >= concurrency {
+		return protocol.Task{}, false
+	}
+	first := q.waiting[0]
+	q.waiting = slices.Delete(q.waiting, 0, 1)
+	q.running[first.ID] = first
+	return first.Task, true
+}
+
+func (q *queue) finish(answer protocol.Answer) {
+	handler := q.running[answer.Task].handler
+	delete(q.running, answer.Task)
+	q.answers = append(q.answers, answer)
+	if answer.Pause {
+		q.giveBack(func(task queued) bool { return task.handler == handler })
+	}
+}
+
+// giveBack returns waiting tasks to the dispatcher, for a worker that is free.
+func (q *queue) giveBack(isChosen func(queued) bool) {
+	q.waiting = slices.DeleteFunc(q.waiting, func(task queued) bool {
+		if !isChosen(task) {
+			return false
+		}
+		q.answers = append(q.answers, protocol.Answer{Task: task.ID, Outcome: protocol.Returned})
+		return true
+	})
+}
+
+func (q *queue) giveBackAll() {
+	q.giveBack(func(queued) bool { return true })
+}
+
+// takeAnswers returns the first answers, and the ids of all other tasks. Neither list is nil, since JSON has null for that.
+func (q *queue) takeAnswers(most int) (answers []protocol.Answer, working []string) {
+	count := min(most, len(q.answers))
+	answers = append([]protocol.Answer{}, q.answers[:count]...)
+	q.answers = slices.Delete(q.answers, 0, count)
+
+	working = slices.AppendSeq(make([]string, 0, len(q.running)+len(q.waiting)+len(q.answers)), maps.Keys(q.running))
+	for _, task := range q.waiting {
+		working = append(working, task.ID)
+	}
+	for _, answer := range q.answers {
+		working = append(working, answer.Task)
+	}
+	return answers, working
+}

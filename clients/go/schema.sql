@@ -1,0 +1,2049 @@
+-- waljet 0.2.0. This can run in a transaction, and more than once.
+
+DO $outbox$ BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+IF to_regclass('public.outbox') IS NULL THEN EXECUTE $sql$
+-- The outbox table. A row is an event: it is written in the transaction that it describes, and never changed. The relay reads it
+-- from the WAL and does not update it, so rows may be deleted at any time, even in the same transaction.
+--
+-- The constraints let a producer's mistake fail in the producer's own transaction, not in the relay.
+
+CREATE TABLE public.outbox (
+    id             uuid        NOT NULL DEFAULT gen_random_uuid(),
+    aggregate_type text        NOT NULL CHECK (aggregate_type <> ''),
+    aggregate_id   text        NOT NULL CHECK (aggregate_id <> ''),
+    event_type     text        NOT NULL CHECK (event_type <> ''),
+    payload        jsonb,
+    headers        jsonb       NOT NULL DEFAULT '{}' CHECK (jsonb_typeof(headers) = 'object'),
+    tenant_id      text,
+    schema_version integer     NOT NULL DEFAULT 1 CHECK (schema_version > 0),
+    created_at     timestamptz NOT NULL DEFAULT now(),
+    seq            bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
+    xid            xid8        NOT NULL DEFAULT pg_current_xact_id(),
+    -- No stream stores more, and the relay would have to hold all of it in memory.
+    CONSTRAINT event_has_at_most_64_mib CHECK (
+        coalesce(octet_length(payload::text), 0) + octet_length(headers::text) + coalesce(octet_length(tenant_id), 0)
+        + octet_length(aggregate_type) + octet_length(aggregate_id) + octet_length(event_type) <= 67108864),
+    PRIMARY KEY (id)
+);
+
+COMMENT ON TABLE public.outbox IS 'Events, written with the changes that they tell of; relayed from the WAL.';
+COMMENT ON COLUMN public.outbox.id IS 'The event id: the same event never has two.';
+COMMENT ON COLUMN public.outbox.aggregate_type IS 'The kind of thing that the event is about, such as order.';
+COMMENT ON COLUMN public.outbox.aggregate_id IS 'Which one it is about; events of one aggregate keep their order.';
+COMMENT ON COLUMN public.outbox.event_type IS 'What happened, such as created.';
+COMMENT ON COLUMN public.outbox.payload IS 'The content, passed on byte for byte.';
+COMMENT ON COLUMN public.outbox.headers IS 'Message headers, such as traceparent: an object of strings.';
+COMMENT ON COLUMN public.outbox.tenant_id IS 'Whose it is, where that matters.';
+COMMENT ON COLUMN public.outbox.schema_version IS 'The version of the content''s schema.';
+COMMENT ON COLUMN public.outbox.created_at IS 'When the transaction began.';
+COMMENT ON COLUMN public.outbox.seq IS 'The order of insertion, which is not the order of commit.';
+COMMENT ON COLUMN public.outbox.xid IS 'The transaction that wrote it.';
+$sql$; END IF;
+END $outbox$;
+
+DO $inbox$
+#variable_conflict use_column
+DECLARE part_state text; installed integer; is_owner boolean;
+path constant text := current_setting('search_path'); BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{first_time}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{1,9}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = 'inbox_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
+installed := split_part(part_state, ' ', 1);
+is_owner := split_part(part_state, ' ', 3) = 'true';
+IF installed >= 3 THEN RETURN; END IF;
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+
+-- Part inbox: makes the effect of an event happen once, for a service that reads the stream by itself.
+--
+-- The service calls waljet.first_time_exact in the transaction that has the effect, and acknowledges the message after
+-- the commit. The database is the consumer's own, which need not be that of the outbox.
+
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Tables ====
+
+-- The ids of the events that each consumer has processed. They are compared byte by byte, so that a new version of the
+-- system's language rules cannot break the unique index.
+CREATE TABLE waljet.inbox (
+    consumer text COLLATE "C" NOT NULL,
+    event_id text COLLATE "C" NOT NULL,
+    at       timestamptz      NOT NULL DEFAULT now(),
+    PRIMARY KEY (consumer, event_id)
+);
+-- For clean-up, which otherwise reads the whole table for each batch.
+CREATE INDEX inbox_at ON waljet.inbox (consumer, at);
+COMMENT ON TABLE waljet.inbox IS 'The events that each consumer has processed.';
+COMMENT ON COLUMN waljet.inbox.consumer IS 'The service that processed the event.';
+COMMENT ON COLUMN waljet.inbox.event_id IS 'The id of the event: the header Nats-Msg-Id, without what waljet replay adds to it.';
+COMMENT ON COLUMN waljet.inbox.at IS 'When the transaction began that processed it.';
+
+-- The consumers of which waljet.forget has removed ids. It has no unique index: two transactions that clean up at once
+-- would wait for each other.
+CREATE TABLE waljet.inbox_forgotten (
+    consumer text COLLATE "C" NOT NULL,
+    since    timestamptz      NOT NULL DEFAULT now()
+);
+COMMENT ON TABLE waljet.inbox_forgotten IS 'The consumers of which waljet.forget has removed ids.';
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
+ALTER TABLE waljet.inbox DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.inbox_forgotten DISABLE ROW LEVEL SECURITY;
+$sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Functions ====
+
+-- Like waljet.first_time_exact, but a copy that `waljet replay` has made counts as its original, unless it is from the
+-- run that `replay` names. For this the id is cut at ":replay:". If the ids of events can contain that text, use
+-- waljet.first_time_exact. The texts that come in may have any collation, and some collations cannot be searched.
+CREATE OR REPLACE FUNCTION waljet.first_time(consumer text, event_id text, replay text DEFAULT NULL) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- What stands between the id of an event and the run of waljet replay that made a copy of it.
+    mark constant text := ':replay:';
+    id text := event_id;
+BEGIN
+    IF strpos(event_id COLLATE "C", mark COLLATE "C") > 1 THEN
+        id := split_part(event_id COLLATE "C", mark COLLATE "C", 1);
+        IF right(event_id, length(mark || replay)) = mark || replay COLLATE "C" THEN
+            id := id || mark || replay;
+        END IF;
+    END IF;
+    RETURN waljet.first_time_exact($1, id);
+END
+$$;
+COMMENT ON FUNCTION waljet.first_time(text, text, text) IS 'Marks an event as processed in this transaction; false where it already was.';
+
+-- For drivers that send a uuid as such.
+CREATE OR REPLACE FUNCTION waljet.first_time(consumer text, event_id uuid, replay text DEFAULT NULL) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN waljet.first_time($1, $2::text, $3);
+END
+$$;
+COMMENT ON FUNCTION waljet.first_time(text, uuid, text) IS 'Marks an event as processed in this transaction; false where it already was.';
+
+-- Removes one batch of old ids, since a function cannot commit: call it in a transaction of its own, until it returns
+-- less than at_most. The age of an id is counted from the newest one, so a consumer that stood still has forgotten
+-- nothing.
+CREATE OR REPLACE FUNCTION waljet.forget(consumer text, older_than interval, at_most integer DEFAULT 5000)
+    RETURNS integer
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    removed integer;
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.forget: the name of the consumer is empty';
+    ELSIF older_than IS NULL OR older_than < interval '0' THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'waljet.forget: older_than is %s, expected an interval such as 7 days', coalesce(older_than::text, 'NULL'));
+    ELSIF at_most IS NULL OR at_most < 1 THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'waljet.forget: at_most is %s, expected a number from 1', coalesce(at_most::text, 'NULL'));
+    END IF;
+    -- Two that clean up at once take different rows.
+    DELETE FROM waljet.inbox old WHERE old.ctid = ANY (ARRAY(
+        SELECT i.ctid FROM waljet.inbox i
+        WHERE i.consumer = $1 COLLATE "C"
+            AND i.at < (SELECT max(newest.at) FROM waljet.inbox newest WHERE newest.consumer = $1 COLLATE "C") - $2
+        ORDER BY i.at LIMIT $3 FOR UPDATE SKIP LOCKED));
+    GET DIAGNOSTICS removed = ROW_COUNT;
+    INSERT INTO waljet.inbox_forgotten (consumer) SELECT $1
+    WHERE removed > 0 AND NOT EXISTS (SELECT FROM waljet.inbox_forgotten f WHERE f.consumer = $1 COLLATE "C");
+    RETURN removed;
+END
+$$;
+COMMENT ON FUNCTION waljet.forget(text, interval, integer) IS 'Removes one batch of old ids, and returns their number.';
+
+-- Marks an event as processed in this transaction, and returns false if it was processed before. The function must
+-- never be STRICT: a result of NULL would read as "already processed".
+CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    bytes constant integer := octet_length(consumer) + octet_length(event_id);
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the name of the consumer is empty',
+            HINT = 'Each service that has effects of its own needs a name, such as billing.';
+    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the id of the event is empty',
+            HINT = 'It is the header Waljet-Replay-Id if the message has it, and Nats-Msg-Id otherwise.';
+    ELSIF bytes > 2500 THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.first_time: the name of the consumer and '
+            'the id of the event have %s bytes, at most 2500 are possible', bytes);
+    END IF;
+    -- The message is acknowledged after the commit. If a crash then undid the commit, the event would not come again.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        SET LOCAL synchronous_commit = on;
+    END IF;
+    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
+    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END
+$$;
+COMMENT ON FUNCTION waljet.first_time_exact(text, text) IS 'Marks exactly this id as processed; false if it was.';
+
+-- For drivers that send a uuid as such.
+CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id uuid) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN waljet.first_time_exact($1, $2::text);
+END
+$$;
+COMMENT ON FUNCTION waljet.first_time_exact(text, uuid) IS 'Marks exactly this id as processed; false if it was.';
+
+-- The last statement before COMMIT. After an error that the service has caught, the server refuses every statement but
+-- COMMIT, which rolls back and succeeds. After a ROLLBACK of the service, the mark is gone.
+CREATE OR REPLACE FUNCTION waljet.check_marked(consumer text, event_id text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    PERFORM FROM waljet.inbox i WHERE i.consumer = $1 COLLATE "C" AND i.event_id = $2 COLLATE "C";
+    IF NOT FOUND THEN
+        RAISE invalid_transaction_termination USING
+            MESSAGE = format('event "%s" of consumer "%s" is not marked: its transaction was rolled back', $2, $1),
+            HINT = 'Do not acknowledge the message. Let the handler raise its errors, and not end the transaction.';
+    END IF;
+    RETURN true;
+END
+$$;
+COMMENT ON FUNCTION waljet.check_marked(text, text) IS 'Fails if the transaction that marked an event was rolled back.';
+
+-- For a service that is about to read a stream from its beginning. No time tells which of those events are forgotten
+-- ones: a catch-up stores old events with new times. So this names an event after which nothing is forgotten.
+CREATE OR REPLACE FUNCTION waljet.check_start(consumer text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    middle text;
+BEGIN
+    PERFORM FROM waljet.inbox_forgotten f WHERE f.consumer = $1 COLLATE "C";
+    IF NOT FOUND THEN
+        RETURN true;
+    END IF;
+    -- Partitions and a catch-up change the order a little. That is harmless far from the oldest id and from the newest.
+    SELECT i.event_id INTO middle FROM waljet.inbox i
+    WHERE i.consumer = $1 COLLATE "C" AND i.at <= (
+        SELECT min(a.at) + (max(a.at) - min(a.at)) / 2 FROM waljet.inbox a WHERE a.consumer = $1 COLLATE "C")
+    ORDER BY i.at DESC LIMIT 1;
+    -- Somebody has removed all ids, in order to process everything again. waljet.forget always leaves one.
+    IF NOT FOUND THEN
+        RETURN true;
+    END IF;
+    -- Some drivers show only the message.
+    RAISE object_not_in_prerequisite_state USING MESSAGE = format('consumer "%s" has forgotten old events, which would '
+        'take effect again from the beginning of the stream; let it begin at one that it knows: '
+        'waljet seek --event %L --consumer %1$L', $1, middle);
+END
+$$;
+COMMENT ON FUNCTION waljet.check_start(text) IS 'Fails if waljet.forget has removed ids of the consumer.';
+
+CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Privileges ====
+
+-- Whoever may call these functions decides which events a service takes for processed. A service needs no privilege on
+-- the tables, but USAGE on the schema and EXECUTE on the functions: `waljet init --consumer --grant-to ROLE` grants
+-- both.
+
+REVOKE EXECUTE ON FUNCTION waljet.first_time(text, text, text), waljet.first_time(text, uuid, text),
+    waljet.forget(text, interval, integer) FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) FROM PUBLIC;
+$sql$; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{check_marked, check_start, first_time, first_time_exact,
+        forget, inbox, inbox_forgotten, inbox_version}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed > 0 THEN
+-- ==== Only for an older database ====
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+-- Whoever may call waljet.first_time may call these.
+REVOKE EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) FROM PUBLIC;
+DO $$
+DECLARE
+    caller text;
+BEGIN
+    FOR caller IN
+        SELECT CASE WHEN a.grantee = 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.pronamespace = 'waljet'::regnamespace AND p.proname = 'first_time'
+    LOOP
+        EXECUTE 'GRANT EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) TO '
+            || caller;
+    END LOOP;
+END
+$$;
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(inbox|inbox_version|first_time|first_time_exact|forget)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 3 THEN EXECUTE $sql$
+-- No unique index: two transactions that clean up at once would wait for each other.
+CREATE TABLE IF NOT EXISTS waljet.inbox_forgotten (
+    consumer text COLLATE "C" NOT NULL,
+    since    timestamptz      NOT NULL DEFAULT now()
+);
+ALTER TABLE waljet.inbox_forgotten DISABLE ROW LEVEL SECURITY;
+COMMENT ON TABLE waljet.inbox_forgotten IS 'The consumers of which waljet.forget has removed ids.';
+-- Whoever may call waljet.first_time may call these. They belong to the owner of the table, who could otherwise replace
+-- it, and so choose the code that they run with the privileges of another role.
+REVOKE EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) FROM PUBLIC;
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.inbox'::regclass);
+    caller text;
+BEGIN
+    FOR caller IN
+        SELECT CASE WHEN a.grantee = 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.pronamespace = 'waljet'::regnamespace AND p.proname = 'first_time'
+    LOOP
+        EXECUTE 'GRANT EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) TO ' || caller;
+    END LOOP;
+    EXECUTE 'ALTER TABLE waljet.inbox_forgotten OWNER TO ' || owner;
+    EXECUTE 'ALTER FUNCTION waljet.check_marked(text, text) OWNER TO ' || owner;
+    EXECUTE 'ALTER FUNCTION waljet.check_start(text) OWNER TO ' || owner;
+END
+$$;
+$sql$; END IF;
+END IF;
+
+PERFORM set_config('search_path', path, true);
+END $inbox$;
+
+DO $consumers$
+#variable_conflict use_column
+DECLARE part_state text; installed integer; is_owner boolean;
+path constant text := current_setting('search_path'); BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{begin_event}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{1,9}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = 'consumers_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
+installed := split_part(part_state, ' ', 1);
+is_owner := split_part(part_state, ' ', 3) = 'true';
+IF installed >= 6 THEN RETURN; END IF;
+IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+
+-- Part consumers: where each consumer is in the stream, which of its events have failed, and what its workers have
+-- declared.
+--
+-- One process at a time owns a consumer: a service with the crate waljet-consumer, or `waljet dispatch`. The crate
+-- claims an event with waljet.begin_event, and the workers of a dispatcher with waljet.claim. Times of type bigint are
+-- microseconds since 2000-01-01 00:00 UTC, by the clock of the NATS server.
+
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+
+EXECUTE $sql$
+-- ==== Functions for defaults ====
+
+-- Returns up to where the relays of this database have filled their streams. With this, the first dispatcher of a
+-- consumer finds out whether the stream has lost events since the declaration. A consumer's database need not have a
+-- relay.
+CREATE OR REPLACE FUNCTION waljet.stream_marks() RETURNS jsonb
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The owner of a table chooses the code that reading it runs, so it must have the caller's privileges already.
+    IF EXISTS (
+        SELECT FROM pg_class WHERE oid = to_regclass('waljet.checkpoint')
+            AND pg_has_role(relowner, current_user, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+    ) THEN
+        RETURN (
+            SELECT jsonb_agg(jsonb_build_object('stream', stream, 'created', stream_created, 'sequence', stream_sequence))
+            FROM waljet.checkpoint WHERE (stream, stream_created, stream_sequence) IS NOT NULL
+        );
+    END IF;
+    RETURN NULL;
+END
+$$;
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Tables ====
+
+-- Written only when another process becomes the owner. Names are compared byte by byte, so that a new version of the system's language rules
+-- cannot break the index.
+CREATE TABLE waljet.consumer (
+    id             integer          GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    name           text COLLATE "C" NOT NULL UNIQUE,
+    stream         text             NOT NULL,
+    stream_created bigint           NOT NULL,
+    epoch          bigint           NOT NULL DEFAULT 0,
+    owner          text,
+    subjects       bytea            NOT NULL DEFAULT '>'  -- UTF-8, separated by blanks
+);
+COMMENT ON TABLE waljet.consumer IS 'The consumers of the crate waljet-consumer, with the process that owns each.';
+
+-- Written every few seconds, through a connection that its owner keeps. Another process can take over when that has ended.
+CREATE TABLE waljet.consumer_position (
+    consumer  integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    done_to   bigint      NOT NULL,
+    stored_at bigint      NOT NULL,
+    seen_at   timestamptz NOT NULL,
+    backend   integer
+) WITH (fillfactor = 10);
+COMMENT ON TABLE waljet.consumer_position IS 'Up to where in the stream each consumer has finished all events.';
+
+-- A row for each event that is finished while an earlier one is not. No foreign key: it would lock the consumer's row for each event.
+CREATE TABLE waljet.consumer_done (
+    consumer  integer NOT NULL,
+    sequence  bigint  NOT NULL,
+    stored_at bigint  NOT NULL,
+    PRIMARY KEY (consumer, sequence, stored_at)
+);
+COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
+
+-- The events that wait in the database: those that have failed, those that were moved here so that they hold back no
+-- others, and the later ones of their aggregates. A row without a reason only waits for its turn.
+CREATE TABLE waljet.consumer_event (
+    number                 bigint           GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    consumer               integer          NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    sequence               bigint,  -- NULL if the stream has given it to another message
+    key                    text COLLATE "C" NOT NULL,
+    event_id               text             NOT NULL,
+    head                   bytea            NOT NULL,  -- id, subject and headers, as JSON in UTF-8
+    payload                bytea            NOT NULL,
+    attempts               integer          NOT NULL DEFAULT 0,
+    due                    timestamptz,
+    dead                   boolean          NOT NULL DEFAULT false,
+    reason                 text,
+    history                bytea            NOT NULL DEFAULT '',  -- what operators did, a line of JSON for each
+    stored_at              timestamptz      NOT NULL DEFAULT now(),
+    changed_at             timestamptz      NOT NULL DEFAULT now(),
+
+    event_type             bytea,
+    published_at           timestamptz,
+    retried_for            float8           NOT NULL DEFAULT 0,
+    is_postponed           boolean          NOT NULL DEFAULT false,
+    is_early               boolean          NOT NULL DEFAULT false,
+    was_early_after_outage boolean          NOT NULL DEFAULT false
+);
+CREATE INDEX consumer_event_key ON waljet.consumer_event (consumer, key, number);
+CREATE INDEX consumer_event_due ON waljet.consumer_event (consumer, due) WHERE due IS NOT NULL;
+-- Monitoring reads the number and the age of the waiting events from this index, since there can be a million.
+CREATE INDEX consumer_event_age ON waljet.consumer_event (consumer, coalesce(published_at, stored_at))
+    WHERE NOT dead;
+-- Finds the few events that have failed among the many that only wait for their turn.
+CREATE INDEX consumer_event_failed ON waljet.consumer_event (consumer, key)
+    WHERE dead OR attempts > 0 OR is_postponed OR reason IS NOT NULL;
+COMMENT ON TABLE waljet.consumer_event IS 'Events that failed: tried again when they are due, or dead letters. Later ones of their aggregates wait behind them.';
+COMMENT ON COLUMN waljet.consumer_event.event_type IS 'Such as order.created, in UTF-8. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.published_at IS 'When the stream stored the event. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.retried_for IS 'How many seconds of retry_for the event has used.';
+COMMENT ON COLUMN waljet.consumer_event.is_postponed IS 'The handler has chosen the time in due, with RetryLater.';
+COMMENT ON COLUMN waljet.consumer_event.is_early IS 'The next try was brought forward, so it is no attempt.';
+COMMENT ON COLUMN waljet.consumer_event.was_early_after_outage IS 'The end of an outage has brought a try forward, which it does only once.';
+
+-- What `waljet dead-letters discard` has removed from waljet.consumer_event, without the payloads.
+CREATE TABLE waljet.consumer_discarded (
+    LIKE waljet.consumer_event,
+    PRIMARY KEY (number),
+    FOREIGN KEY (consumer) REFERENCES waljet.consumer ON DELETE CASCADE
+);
+CREATE INDEX consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
+-- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
+-- The constraints have the names that LIKE gives them in PostgreSQL 18. Older programs add rows without these columns.
+ALTER TABLE waljet.consumer_discarded
+    ALTER COLUMN retried_for SET DEFAULT 0,
+    ALTER COLUMN is_postponed SET DEFAULT false,
+    ALTER COLUMN is_early SET DEFAULT false,
+    ALTER COLUMN was_early_after_outage SET DEFAULT false;
+COMMENT ON TABLE waljet.consumer_discarded IS 'Events that an operator has discarded: who did it, and why.';
+COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
+
+-- What workers have declared with waljet.add_consumer. A dispatcher adds the row of waljet.consumer, because only it
+-- knows the stream.
+CREATE TABLE waljet.consumer_declaration (
+    name              text COLLATE "C" PRIMARY KEY,
+    identity          uuid             NOT NULL DEFAULT gen_random_uuid(),
+    consumer          integer          UNIQUE REFERENCES waljet.consumer ON DELETE CASCADE,
+    attempts          integer          NOT NULL,
+    declared_at       timestamptz      NOT NULL,  -- the last time; workers repeat it while no dispatcher answers
+    accepted_gaps     text[]           NOT NULL DEFAULT '{}',
+    replays           text[]           NOT NULL DEFAULT '{}',
+
+    first_declared_at timestamptz      NOT NULL DEFAULT statement_timestamp(),
+    stream_marks      jsonb            DEFAULT waljet.stream_marks(),
+
+    paused_types      text[]           NOT NULL DEFAULT '{}',
+    resumes           integer          NOT NULL DEFAULT 0,
+    resumed_type      text             NOT NULL DEFAULT '*'
+);
+COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
+COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
+COMMENT ON COLUMN waljet.consumer_declaration.paused_types IS 'The types and patterns of waljet consumers pause. * is the whole consumer.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumes IS 'How often waljet consumers resume was run. The dispatcher acts when this changes.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumed_type IS 'The type or pattern of the last of those commands.';
+
+CREATE TABLE waljet.consumer_type (
+    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
+    pattern text COLLATE "C" NOT NULL,
+    since   timestamptz,  -- NULL: from the first event of the stream
+    PRIMARY KEY (name, pattern)
+);
+COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
+
+-- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
+CREATE TABLE waljet.consumer_dispatch (
+    consumer    integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers     integer     NOT NULL DEFAULT 0,
+    unserved    text[]      NOT NULL DEFAULT '{}',  -- declared types for which no worker has a handler
+    gap         text,  -- the id of the gap at which the consumer has stopped
+
+    report      jsonb,
+    handover    jsonb,
+    handover_at timestamptz
+);
+COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
+COMMENT ON COLUMN waljet.consumer_dispatch.report IS 'The limits of the handlers, and why events wait, for waljet status.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover IS 'The pauses and outages of the handlers, for the next dispatcher.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover_at IS 'The time from which the pauses in handover count.';
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
+ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_position DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_done DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_event DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_discarded DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
+$sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Functions ====
+
+-- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
+-- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
+-- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+CREATE OR REPLACE FUNCTION waljet.begin_event(consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer) RETURNS integer
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    setting text;
+BEGIN
+    IF $5 IS NOT NULL THEN
+        FOREACH setting IN ARRAY ARRAY['statement_timeout', 'idle_in_transaction_session_timeout'] LOOP
+            -- A shorter limit stays.
+            IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND $5 * interval '1 ms' THEN
+                setting := set_config(setting, $5::text, true);
+            END IF;
+        END LOOP;
+    END IF;
+    -- A new owner waits for this lock, and with it for the end of this transaction. 1463897418 is WALJ in ASCII.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
+    END IF;
+    -- At other levels the snapshot may be older than the lock. This fails if the epoch has changed since.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        PERFORM FROM waljet.consumer c WHERE c.id = $1 FOR SHARE;
+    END IF;
+    IF $4 IS NULL THEN
+        DELETE FROM waljet.consumer_event e USING waljet.consumer c
+        WHERE e.number = $3 AND e.consumer = $1 AND c.id = $1 AND c.epoch = $2;
+    ELSE
+        INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+        SELECT $1, $3, $4 FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2
+        ON CONFLICT DO NOTHING;
+    END IF;
+    IF FOUND THEN
+        RETURN 1;
+    END IF;
+    PERFORM FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2;
+    RETURN FOUND::integer - 1;
+END
+$$;
+
+-- Returns the subject at which the workers of a consumer ask for tasks. A copy of the database on the same server has
+-- the same identities, but gets other subjects.
+CREATE OR REPLACE FUNCTION waljet.work_subject(identity uuid) RETURNS text
+    LANGUAGE sql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+    SELECT format('_WALJET_WORK.%s.%s', replace($1::text, '-', ''), oid)
+    FROM pg_database WHERE datname = current_database()
+$$;
+
+-- A worker calls this at its start. It declares a consumer or adds types to it, and returns the consumer's subject.
+CREATE OR REPLACE FUNCTION waljet.add_consumer(
+    name text, types text[], start text DEFAULT 'first', attempts integer DEFAULT 15
+) RETURNS text
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    wrong constant text := CASE
+        WHEN coalesce(octet_length($1), 0) NOT BETWEEN 1 AND 200 THEN
+            format('the name has %s bytes, expected 1 to 200', coalesce(octet_length($1), 0))
+        WHEN coalesce(cardinality($2), 0) NOT BETWEEN 1 AND 1000 THEN
+            format('there are %s types, expected 1 to 1000, such as order.created', coalesce(cardinality($2), 0))
+        WHEN EXISTS (SELECT FROM unnest($2) t WHERE coalesce(octet_length(t), 0) NOT BETWEEN 1 AND 255) THEN
+            'a type is empty or too long, expected 1 to 255 bytes'
+        WHEN coalesce($3, '') NOT IN ('first', 'new') THEN format('start is %L, expected first or new', $3)
+        WHEN coalesce($4, 0) < 1 THEN format('attempts is %L, expected at least 1', $4)
+    END;
+    counts_from timestamptz := clock_timestamp();
+    declared uuid;
+BEGIN
+    IF wrong IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
+    END IF;
+    -- If a crash lost the declaration, events of its types would be skipped.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    INSERT INTO waljet.consumer_declaration (name, attempts, declared_at) VALUES ($1, $4, counts_from)
+    ON CONFLICT DO NOTHING RETURNING identity INTO declared;
+    IF NOT FOUND THEN
+        UPDATE waljet.consumer_declaration SET attempts = $4, declared_at = counts_from WHERE name = $1
+        RETURNING identity INTO STRICT declared;
+    -- A consumer of the crate that becomes one of workers continues at its position.
+    ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
+        counts_from := NULL;
+    END IF;
+    INSERT INTO waljet.consumer_type (name, pattern, since) SELECT $1, t, counts_from FROM unnest($2) t
+    ON CONFLICT DO NOTHING;
+    IF (SELECT count(*) FROM waljet.consumer_type WHERE name = $1) > 1000 THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('waljet.add_consumer: consumer %s would have more than 1000 types', $1),
+            HINT = 'Use patterns such as order.*, and remove old types with: waljet consumers drop-type NAME TYPE';
+    END IF;
+    RETURN waljet.work_subject(declared);
+END
+$$;
+COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer) IS
+    'Declares a consumer, or adds types to it. Returns the subject at which its workers ask for events.';
+
+-- COMMIT reads each open cursor WITH HOLD to its end. That of waljet.claim calls this.
+CREATE OR REPLACE FUNCTION waljet.refuse_commit() RETURNS boolean
+    LANGUAGE plpgsql VOLATILE
+AS $$
+BEGIN
+    RAISE SQLSTATE 'WJ003' USING MESSAGE = 'the handler has committed its transaction, so it was rolled back',
+        HINT = 'Remove the commit from the handler: the worker commits when the handler returns.';
+END
+$$;
+
+-- Makes the effect of an event happen once, however many workers get the event.
+--
+-- One dispatcher at a time owns a consumer. It gives workers tasks, each with one or more events and a ticket. A worker
+-- calls this function with the ticket, runs its handler in the same transaction, and commits. The function marks the
+-- events as done, so the mark and the handler's effect are committed together or not at all.
+--
+-- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,1,77,851040000000000':
+--
+--   1                consumer_id     the consumer's row in waljet.consumer
+--   4                owner_epoch     the epoch of that row; each new owner raises it by one
+--   8231907          owner_lock      a random number, on which the owner's connection holds an exclusive advisory lock
+--   19               task            the number of the task
+--   31000            time_limit_ms   for each later statement, and for the idle time between statements
+--   1                stream_count    how many of the events come straight from the stream
+--   77               sequences       for each of those, its sequence in the stream
+--   851040000000000  stored_at       for each of those, when the stream stored it, which tells two events apart if a
+--                                    stream that lost messages has used a sequence again
+--   (none here)      row_numbers     the rest: for each event that waits in waljet.consumer_event, such as a retry,
+--                                    the number of its row
+--
+-- THE MARK. An event can have several tickets: if a worker seems dead, another one gets the event, and the first may
+-- still wake up. For an event from the stream, the mark is a new row in waljet.consumer_done. The owner keeps that row
+-- as long as one of its tickets for the event may still be claimed. For an event that waits, the mark is that its row
+-- is deleted. Only one transaction can insert or delete the same row. A second one waits for the end of the first, and
+-- gets the event only if the first was rolled back.
+--
+-- THE FENCE refuses the tickets of a former owner. That is needed because a new owner deletes old marks, and goes on to
+-- later events of the same aggregate. The fence has three parts, which are numbered below.
+--
+-- THE OUTCOMES. After an error, the transaction can only roll back, which also undoes the marks of this call.
+--
+--   true    All events of the ticket belong to this transaction. The result is never false.
+--   WJ001   Another transaction has committed at least one of the events, or an operator has removed its row.
+--   WJ002   The ticket's owner is replaced or disconnected, or the ticket is for another database. The next owner hands
+--           the events out again, unless they are done.
+--   22023   The text is no ticket. A malformed or very large number in it gives 22P02 or 22003 instead.
+--
+-- Above READ COMMITTED, PostgreSQL may report a serialization failure (40001) instead of WJ001 or WJ002.
+--
+-- With guard => true, COMMIT fails with WJ003 unless the worker has run CLOSE waljet_guard. So a handler that commits
+-- by itself, in the middle of its work, gets an error, and its work so far is rolled back.
+--
+-- The function runs for every task. Its settings make a session plan each statement once, and use the indexes even if
+-- the tables were almost empty at that time.
+CREATE OR REPLACE FUNCTION waljet.claim(ticket text, guard boolean DEFAULT false) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+    SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off
+    SET jit = off
+AS $$
+DECLARE
+    -- If the text has other characters, this and all values below are NULL.
+    numbers constant bigint[] :=
+        CASE WHEN translate(ticket, '0123456789,-', '') = '' THEN string_to_array(ticket, ',') END;
+    consumer_id   constant integer  := numbers[1];
+    owner_epoch   constant bigint   := numbers[2];
+    owner_lock    constant bigint   := numbers[3];
+    task          constant bigint   := numbers[4];
+    time_limit_ms constant bigint   := numbers[5];
+    stream_count  constant integer  := numbers[6];
+    waiting_count constant integer  := cardinality(numbers) - 6 - 2 * stream_count;
+    sequences     constant bigint[] := numbers[7 : 6 + stream_count];
+    stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
+    row_numbers bigint[];
+    inserted integer := 0;
+    deleted integer := 0;
+    setting text;
+BEGIN
+    IF (stream_count >= 0 AND waiting_count >= 0 AND stream_count + waiting_count > 0) IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
+    END IF;
+
+    -- The server ends a transaction that its worker has given up. If the session has a shorter limit, that one stays.
+    FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
+        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND time_limit_ms * interval '1 ms' THEN
+            -- An assignment costs less than PERFORM.
+            setting := set_config(setting, time_limit_ms::text, true);
+        END IF;
+    END LOOP;
+
+    -- Fence 1: the owner cannot change before this transaction ends. A new owner needs this lock exclusively to raise
+    -- the epoch. 1463897418 is WALJ in ASCII. The attempt without waiting comes first only because it costs less.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, consumer_id) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, consumer_id);
+    END IF;
+
+    -- Fence 2: the ticket's owner is still connected to this database. Its connection holds owner_lock, so the attempt
+    -- to get that lock has to FAIL. The epoch alone would not prove this: epochs repeat after a restore and in a copy.
+    IF NOT pg_try_advisory_xact_lock_shared(owner_lock)
+        -- This lock is only a label in pg_locks. By it, the owner finds the transaction of a task that it has to end.
+        -- Nobody takes it exclusively, so this attempt succeeds.
+        AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
+    THEN
+        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Fence 2 is
+        -- not enough, because the connection of a replaced owner may still be open. Above READ COMMITTED, the snapshot
+        -- may be older than the lock of fence 1, and show an old epoch. Then locking the row fails.
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
+        END IF;
+
+        -- The two branches do the same. The first is faster, and most tickets have one event.
+        IF stream_count = 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, sequences[1], stored_at[1] FROM waljet.consumer c
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            inserted := FOUND::integer;
+        ELSIF stream_count > 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, sequences[i], stored_at[i] FROM waljet.consumer c, generate_series(1, stream_count) i
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
+        END IF;
+        IF waiting_count > 0 THEN
+            row_numbers := numbers[7 + 2 * stream_count :];
+            -- "+ 0" keeps the planner from using an index on the consumer, so it uses the primary key.
+            DELETE FROM waljet.consumer_event e
+            WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id
+                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch);
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+        END IF;
+
+        IF inserted = stream_count AND deleted = waiting_count THEN
+            IF guard THEN
+                -- COMMIT reads a cursor WITH HOLD that is still open, and so calls the function that raises WJ003.
+                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+            END IF;
+            RETURN true;
+        END IF;
+        -- An event was not marked. If the epoch is right, another transaction was first.
+        IF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch) THEN
+            RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
+        END IF;
+    END IF;
+    -- Fence 2 or fence 3 has refused the ticket.
+    RAISE SQLSTATE 'WJ002' USING
+        MESSAGE = 'waljet.claim: the ticket is from a former dispatcher, or for another database';
+END
+$$;
+COMMENT ON FUNCTION waljet.claim(text, boolean) IS
+    'Claims the events of a ticket for this transaction, or raises an error.';
+
+CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.1.0' $$;
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Privileges ====
+
+-- The role of a worker needs:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) TO billing;
+-- The role of a service with the crate needs, if it does not own the tables:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE
+--       ON waljet.consumer, waljet.consumer_position, waljet.consumer_done, waljet.consumer_event TO billing;
+--   GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer) TO billing;
+
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.refuse_commit(), waljet.work_subject(uuid) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.stream_marks() TO PUBLIC;
+$sql$; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{add_consumer, begin_event, claim, consumer,
+        consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
+        consumer_event, consumer_position, consumer_type, consumers_version,
+        refuse_commit, stream_marks, work_subject}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed > 0 THEN
+-- ==== Only for an older database ====
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+CREATE INDEX IF NOT EXISTS consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
+COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
+-- The roles of today's consumers get this privilege.
+DO $$
+DECLARE
+    service regrole;
+BEGIN
+    FOR service IN
+        SELECT a.grantee FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.consumer_event'::regclass AND a.privilege_type = 'DELETE'
+            AND a.grantee NOT IN (0, c.relowner)
+    LOOP
+        EXECUTE format('GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO %s', service);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 3 THEN EXECUTE $sql$
+-- A dispatcher adds the row of waljet.consumer, because only it knows the stream.
+CREATE TABLE IF NOT EXISTS waljet.consumer_declaration (
+    name          text COLLATE "C" PRIMARY KEY,
+    identity      uuid             NOT NULL DEFAULT gen_random_uuid(),
+    consumer      integer          UNIQUE REFERENCES waljet.consumer ON DELETE CASCADE,
+    attempts      integer          NOT NULL,
+    declared_at   timestamptz      NOT NULL, -- the last time; workers repeat it while no dispatcher answers
+    accepted_gaps text[]           NOT NULL DEFAULT '{}',
+    replays       text[]           NOT NULL DEFAULT '{}'
+);
+CREATE TABLE IF NOT EXISTS waljet.consumer_type (
+    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
+    pattern text COLLATE "C" NOT NULL,
+    since   timestamptz, -- NULL: from the first event of the stream
+    PRIMARY KEY (name, pattern)
+);
+-- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
+CREATE TABLE IF NOT EXISTS waljet.consumer_dispatch (
+    consumer integer PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers  integer NOT NULL DEFAULT 0,
+    unserved text[]  NOT NULL DEFAULT '{}', -- declared types for which no worker has a handler
+    gap      text                           -- the id of the gap at which the consumer has stopped
+);
+ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
+COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
+COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
+COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.refuse_commit(), waljet.work_subject(uuid) TO PUBLIC;
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(consumer(_[a-z]+)?|consumers_version|begin_event|add_consumer|claim|refuse_commit|'
+        'work_subject)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind = 'r'
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 4 THEN EXECUTE $sql$
+GRANT EXECUTE ON FUNCTION waljet.stream_marks() TO PUBLIC;
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS first_declared_at timestamptz NOT NULL DEFAULT statement_timestamp(),
+    ADD COLUMN IF NOT EXISTS stream_marks jsonb DEFAULT waljet.stream_marks();
+COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
+-- All objects of this part have one owner, also if a role with more privileges runs this.
+DO $$
+BEGIN
+    EXECUTE format('ALTER FUNCTION waljet.stream_marks() OWNER TO %s',
+        (SELECT relowner::regrole FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass));
+END
+$$;
+$sql$; END IF;
+
+IF installed < 6 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_event
+    ADD COLUMN IF NOT EXISTS event_type bytea,
+    ADD COLUMN IF NOT EXISTS published_at timestamptz,
+    ADD COLUMN IF NOT EXISTS retried_for float8 NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS is_postponed boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS is_early boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS was_early_after_outage boolean NOT NULL DEFAULT false;
+-- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
+-- The constraints have the names that LIKE gives them in PostgreSQL 18. Older programs add rows without these columns.
+ALTER TABLE waljet.consumer_discarded
+    ADD COLUMN IF NOT EXISTS event_type bytea,
+    ADD COLUMN IF NOT EXISTS published_at timestamptz,
+    ADD COLUMN IF NOT EXISTS retried_for float8
+        CONSTRAINT consumer_event_retried_for_not_null NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS is_postponed boolean
+        CONSTRAINT consumer_event_is_postponed_not_null NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS is_early boolean
+        CONSTRAINT consumer_event_is_early_not_null NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS was_early_after_outage boolean
+        CONSTRAINT consumer_event_was_early_after_outage_not_null NOT NULL DEFAULT false;
+COMMENT ON COLUMN waljet.consumer_event.event_type IS 'Such as order.created, in UTF-8. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.published_at IS 'When the stream stored the event. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.retried_for IS 'How many seconds of retry_for the event has used.';
+COMMENT ON COLUMN waljet.consumer_event.is_postponed IS 'The handler has chosen the time in due, with RetryLater.';
+COMMENT ON COLUMN waljet.consumer_event.is_early IS 'The next try was brought forward, so it is no attempt.';
+COMMENT ON COLUMN waljet.consumer_event.was_early_after_outage IS 'The end of an outage has brought a try forward, which it does only once.';
+-- Monitoring reads the number and the age of the waiting events from this index, since there can be a million.
+CREATE INDEX IF NOT EXISTS consumer_event_age ON waljet.consumer_event (consumer, coalesce(published_at, stored_at))
+    WHERE NOT dead;
+-- Finds the few events that have failed among the many that only wait for their turn.
+CREATE INDEX IF NOT EXISTS consumer_event_failed ON waljet.consumer_event (consumer, key)
+    WHERE dead OR attempts > 0 OR is_postponed OR reason IS NOT NULL;
+-- The roles that watch consumers may read some columns. They get those from which the lag follows.
+DO $$
+DECLARE
+    watcher text;
+BEGIN
+    FOR watcher IN
+        SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_attribute c, aclexplode(c.attacl) a
+        WHERE c.attrelid = 'waljet.consumer_event'::regclass AND c.attname IN ('dead', 'attempts')
+            AND a.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE format('GRANT SELECT (attempts, stored_at, published_at, is_postponed) ON waljet.consumer_event TO %s',
+            watcher);
+    END LOOP;
+END
+$$;
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS paused_types text[] NOT NULL DEFAULT '{}',
+    ADD COLUMN IF NOT EXISTS resumes integer NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS resumed_type text NOT NULL DEFAULT '*';
+COMMENT ON COLUMN waljet.consumer_declaration.paused_types IS 'The types and patterns of waljet consumers pause. * is the whole consumer.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumes IS 'How often waljet consumers resume was run. The dispatcher acts when this changes.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumed_type IS 'The type or pattern of the last of those commands.';
+ALTER TABLE waljet.consumer_dispatch
+    ADD COLUMN IF NOT EXISTS report jsonb,
+    ADD COLUMN IF NOT EXISTS handover jsonb,
+    ADD COLUMN IF NOT EXISTS handover_at timestamptz;
+COMMENT ON COLUMN waljet.consumer_dispatch.report IS 'The limits of the handlers, and why events wait, for waljet status.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover IS 'The pauses and outages of the handlers, for the next dispatcher.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover_at IS 'The time from which the pauses in handover count.';
+$sql$; END IF;
+END IF;
+
+PERFORM set_config('search_path', path, true);
+END $consumers$;
+
+DO $webhooks$
+#variable_conflict use_column
+DECLARE part_state text; installed integer; is_owner boolean;
+path constant text := current_setting('search_path'); BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{complete_target}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{1,9}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = 'webhooks_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
+installed := split_part(part_state, ' ', 1);
+is_owner := split_part(part_state, ' ', 3) = 'true';
+IF installed >= 4 THEN RETURN; END IF;
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+
+-- Part webhooks: the targets, and what the deliverer knows about each.
+--
+-- A service writes waljet.target, and reads the views waljet.target_status and waljet.target_delivery. All other tables
+-- belong to `waljet deliver`. They have no foreign keys: a long transaction of the service must not block the
+-- deliverer.
+
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Tables ====
+
+-- Not owned by the table, so that not even TRUNCATE ... RESTART IDENTITY gives a new target the events of an old one.
+CREATE SEQUENCE waljet.target_id;
+
+-- A row for each endpoint that gets webhooks.
+CREATE TABLE waljet.target (
+    name             text        PRIMARY KEY
+        CONSTRAINT name_has_1_to_200_printable_characters CHECK (name COLLATE "C" ~ '^[^[:cntrl:]]{1,200}$'),
+    url              text
+        CONSTRAINT url_is_http_and_has_at_most_2048_characters CHECK (url COLLATE "C" ~* '^[[:space:]]*https?://' AND length(url) <= 2048),
+    events           text[]      NOT NULL DEFAULT '{*}'
+        CONSTRAINT events_is_a_list_of_at_most_10000_characters CHECK (array_position(events, NULL) IS NULL AND length(events::text) <= 10000),
+    tenant_id        text,  -- NULL: the events of all tenants
+    "order"          text        NOT NULL DEFAULT 'aggregate' CONSTRAINT order_is_aggregate_or_none CHECK ("order" IN ('aggregate', 'none')),
+    rate             text
+        CONSTRAINT rate_is_a_number_per_s_m_or_h CHECK (rate COLLATE "C" ~ '^[1-9][0-9]{0,8}(/(s|m|min|h))?$'),
+    concurrency      integer     NOT NULL DEFAULT 10 CONSTRAINT concurrency_is_at_least_1 CHECK (concurrency >= 1),
+    body             text        NOT NULL DEFAULT 'envelope' CONSTRAINT body_is_envelope_or_raw CHECK (body IN ('envelope', 'raw')),
+    signature        text        NOT NULL DEFAULT 'hmac' CONSTRAINT signature_is_hmac_or_ed25519 CHECK (signature IN ('hmac', 'ed25519')),
+    paused           boolean     NOT NULL DEFAULT false,
+    secret_version   integer     NOT NULL DEFAULT 1,
+    -- A target of the configuration file. Only `paused` and `secret_version` of its row are used.
+    configured       boolean     NOT NULL DEFAULT false,
+    CONSTRAINT url_is_required CHECK (configured = (url IS NULL)),
+
+    -- A trigger sets these.
+    id               bigint      NOT NULL UNIQUE CHECK (id > 0),
+    created_at       timestamptz NOT NULL CHECK (created_at BETWEEN '1900-01-01' AND '9000-01-01'),
+    created_lsn      pg_lsn      NOT NULL,
+    start_after      bigint      NOT NULL,  -- none of its events is at or before this sequence of the stream
+    previous_version integer,  -- signs, too, for 24 hours after rotated_at
+    rotated_at       timestamptz CHECK (rotated_at BETWEEN '1900-01-01' AND '9000-01-01'),
+
+    final_statuses   integer[]
+        CONSTRAINT final_statuses_are_from_400_to_599_without_410_and_429 CHECK (
+            array_position(final_statuses, NULL) IS NULL AND cardinality(final_statuses) <= 200
+            AND 400 <= ALL (final_statuses) AND 599 >= ALL (final_statuses) AND NOT final_statuses && '{410,429}'),
+    schema_versions  integer[]   -- NULL: all versions
+        CONSTRAINT schema_versions_is_a_list_of_at_most_100_numbers CHECK (
+            array_position(schema_versions, NULL) IS NULL AND cardinality(schema_versions) <= 100),
+    -- A trigger sets it. All transactions with a lower id had ended when the row was inserted.
+    created_xmin     bigint,
+
+    -- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
+    credentials      text
+);
+
+-- Who delivers, and up to where the stream was read. One row.
+CREATE TABLE waljet.delivery (
+    installation   uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
+    owner          text,
+    token          uuid,  -- new at each takeover
+    saves          bigint      NOT NULL DEFAULT 0,  -- shows the owner whether the database has lost one
+    lease_until    timestamptz NOT NULL DEFAULT '-infinity',
+    stream_created timestamptz,
+    began_after    bigint      NOT NULL DEFAULT 0,
+    head           bigint      NOT NULL DEFAULT 0,
+    head_stored_at timestamptz,
+
+    -- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
+    applied        bigint      NOT NULL DEFAULT 0
+) WITH (fillfactor = 10);
+CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
+
+CREATE TABLE waljet.target_state (
+    target            bigint      PRIMARY KEY,
+    behind            jsonb,  -- its own position, if it has events at or before the head that have no row
+    filter            bigint      NOT NULL,
+    blocked           boolean     NOT NULL,
+    expired           bigint      NOT NULL,
+    delivered         bigint      NOT NULL,
+    failed            bigint      NOT NULL,
+    failures_in_a_row bigint      NOT NULL,
+    probes            bigint      NOT NULL,
+    failing_since     timestamptz,
+    not_before        timestamptz NOT NULL,
+    last_success_at   timestamptz,
+    last_failure_at   timestamptz,
+    last_reason       text,
+    last_status       integer,
+    pause_cause       text
+) WITH (fillfactor = 50);
+
+-- Events that are being sent, have failed, or wait for an earlier one of their aggregate. Texts are ASCII, as in the message's headers.
+CREATE TABLE waljet.target_event (
+    number         bigint      GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    target         bigint      NOT NULL,
+    sequence       bigint      NOT NULL,
+    stored_at      timestamptz NOT NULL,
+    key            text        NOT NULL,
+    event_id       text        NOT NULL,
+    event_type     text        NOT NULL,
+    state          text        NOT NULL CHECK (state IN ('waiting', 'sending', 'retry', 'dead', 'discarded')),
+    due            timestamptz,
+    attempts       bigint      NOT NULL,
+    counted        bigint      NOT NULL,
+    delivered_then bigint,
+    crashes        smallint    NOT NULL,
+    reason         text,
+    status         integer,
+    was_dead       boolean     NOT NULL,
+    changed_at     timestamptz NOT NULL DEFAULT now(),
+    -- A dead letter gets a copy of its message, which does not expire and can be edited.
+    head           bytea,
+    payload        bytea,
+    history        bytea       NOT NULL DEFAULT '',
+
+    failing_ms     bigint      NOT NULL DEFAULT 0,  -- without the time in which its target was paused or down
+    suspect        boolean     NOT NULL DEFAULT false,  -- it was being sent at a crash
+    bytes          bigint  -- the memory that a request needs for it
+);
+CREATE UNIQUE INDEX target_event_open ON waljet.target_event (target, sequence) WHERE state <> 'discarded';
+CREATE INDEX target_event_to_copy ON waljet.target_event (number) WHERE state = 'dead' AND head IS NULL;
+CREATE INDEX target_event_discarded ON waljet.target_event (changed_at) WHERE state = 'discarded';
+CREATE INDEX target_event_failed ON waljet.target_event (number)
+    WHERE reason IS NOT NULL AND head IS NULL AND state <> 'discarded';
+
+-- The last deliveries of each target. A new one replaces the oldest.
+CREATE TABLE waljet.target_recent (
+    target     bigint,
+    place      integer,
+    event_id   text        NOT NULL,
+    event_type text        NOT NULL,
+    at         timestamptz NOT NULL,
+    attempts   bigint      NOT NULL,
+    status     integer,
+    PRIMARY KEY (target, place)
+) WITH (fillfactor = 70);
+
+-- What the deliverer has not seen yet. It deletes a row in the transaction that stores the row's effect.
+CREATE TABLE waljet.target_change (
+    number   bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    target   bigint NOT NULL,
+    kind     text   NOT NULL,
+    sequence bigint NOT NULL DEFAULT 0,
+
+    event    jsonb,
+    CONSTRAINT target_change_kind_check CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard', 'event'))
+);
+
+-- The targets that were deleted. A secret is derived from name and version, so the version has to outlive the row.
+CREATE TABLE waljet.target_removed (
+    name           text    PRIMARY KEY,
+    secret_version integer NOT NULL,
+    configured     boolean NOT NULL
+);
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
+ALTER TABLE waljet.target DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.delivery DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_state DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_event DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_recent DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_change DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
+$sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Functions ====
+
+-- Sets the columns of a target that no service may choose, and notes when its secret is replaced.
+CREATE OR REPLACE FUNCTION waljet.complete_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The publisher has completed the row.
+    IF waljet.is_subscribed(TG_RELID) THEN
+        RETURN NEW;
+    END IF;
+    -- This fails for bytes that the deliverer could not read, which some encodings allow.
+    PERFORM convert_to(NEW::text, 'UTF8');
+    IF TG_OP = 'INSERT' THEN
+        -- A row with an id comes from a backup.
+        IF NEW.id IS NULL THEN
+            NEW.id := nextval('waljet.target_id');
+            NEW.created_at := clock_timestamp();
+            NEW.start_after := coalesce((SELECT head FROM waljet.delivery), 0);
+            NEW.previous_version := NULL;
+            NEW.rotated_at := NULL;
+            BEGIN
+                NEW.created_lsn := pg_current_wal_insert_lsn();
+            EXCEPTION WHEN OTHERS THEN
+                -- Some servers refuse this function. No event reaches the last position, so created_at alone decides.
+                NEW.created_lsn := 'FFFFFFFF/FFFFFFFF';
+            END;
+        END IF;
+        RETURN NEW;
+    END IF;
+    IF NEW.name <> OLD.name THEN
+        RAISE check_violation USING
+            MESSAGE = format('target "%s" cannot be renamed: its secret is derived from its name', OLD.name),
+            HINT = 'Insert a new target, and delete this one when no events wait for it.';
+    END IF;
+    NEW.id := OLD.id;
+    NEW.created_at := OLD.created_at;
+    NEW.created_lsn := OLD.created_lsn;
+    NEW.start_after := OLD.start_after;
+    IF NEW.secret_version = OLD.secret_version THEN
+        NEW.previous_version := OLD.previous_version;
+        NEW.rotated_at := OLD.rotated_at;
+    ELSE
+        NEW.previous_version := OLD.secret_version;
+        NEW.rotated_at := clock_timestamp();
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- Tells the deliverer of each change of a target, with a row in waljet.target_change.
+CREATE OR REPLACE FUNCTION waljet.announce_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The publisher's announcement arrives, too. One of our own would take its number, and stop the subscription.
+    IF waljet.is_subscribed('waljet.target_change') THEN
+        RETURN NULL;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        INSERT INTO waljet.target_change (target, kind) SELECT id, 'row' FROM waljet.target;
+    ELSE
+        INSERT INTO waljet.target_change (target, kind) VALUES (coalesce(NEW.id, OLD.id),
+            CASE WHEN NOT NEW.paused AND (OLD.paused OR NEW.url <> OLD.url) THEN 'resume' ELSE 'row' END);
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Whether this process applies a logical subscription that includes the table.
+CREATE OR REPLACE FUNCTION waljet.is_subscribed(relation regclass) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF current_setting('session_replication_role') <> 'replica' THEN
+        RETURN false;
+    END IF;
+    RETURN EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid())
+        AND EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = relation);
+END $$;
+
+-- Runs as the caller, and before the trigger "complete", since triggers run in the order of their names. A role that
+-- may write the deliverer's tables is the operator's. Any other is a service's.
+CREATE OR REPLACE FUNCTION waljet.authorize_target() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    hint constant text := 'The operator changes it, in the configuration or with waljet targets.';
+BEGIN
+    IF has_table_privilege('waljet.delivery', 'UPDATE') THEN
+        RETURN CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        IF row_security_active(TG_RELID) OR EXISTS (SELECT FROM waljet.target WHERE configured) THEN
+            RAISE insufficient_privilege USING HINT = 'Use DELETE.',
+                MESSAGE = format('role "%s" may not remove the targets of the configuration', current_user);
+        END IF;
+        RETURN NULL;
+    ELSIF OLD.configured THEN
+        -- No error: a statement for all of the service's targets still has to work.
+        RAISE WARNING 'target "%" belongs to the configuration, and was not changed', OLD.name USING HINT = hint;
+        RETURN NULL;
+    ELSIF TG_OP = 'DELETE' THEN
+        RETURN OLD;
+    ELSIF NEW.configured THEN
+        RAISE insufficient_privilege USING HINT = 'Give the target a url, and leave this column out.',
+            MESSAGE = format('role "%s" may not set column configured of target "%s"', current_user, NEW.name);
+    ELSIF TG_OP = 'INSERT' THEN
+        -- Only the operator restores a backup. With the id of a deleted target, a new one would get its events.
+        NEW.id := NULL;
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- A view reads its tables as its owner, but runs its functions as the caller. This one keeps the caller's search_path,
+-- on which a policy may rely.
+CREATE OR REPLACE FUNCTION waljet.target_is_visible(target text) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+    RETURN EXISTS (SELECT FROM waljet.target t WHERE t.name OPERATOR(pg_catalog.=) $1);
+END $$;
+
+-- Keeps the secret version of a deleted target, so that a new target with its name gets another secret.
+CREATE OR REPLACE FUNCTION waljet.remember_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF NOT waljet.is_subscribed('waljet.target_removed') THEN
+        INSERT INTO waljet.target_removed AS r
+        SELECT OLD.name, greatest(OLD.secret_version, OLD.previous_version), OLD.configured WHERE TG_OP = 'DELETE'
+        UNION ALL
+        SELECT name, greatest(secret_version, previous_version), configured FROM waljet.target WHERE TG_OP = 'TRUNCATE'
+        ON CONFLICT (name) DO UPDATE
+        SET secret_version = greatest(r.secret_version, excluded.secret_version), configured = excluded.configured;
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Runs after the trigger "authorize" and before "complete". So only a row from a backup has an id here.
+CREATE OR REPLACE FUNCTION waljet.carry_over_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF waljet.is_subscribed(TG_RELID) THEN
+        RETURN NEW;
+    ELSIF TG_OP = 'UPDATE' THEN
+        NEW.created_xmin := OLD.created_xmin;
+        -- The deliverer has paused it because of the earlier URL.
+        IF NEW.url <> OLD.url AND OLD.paused
+            AND EXISTS (SELECT FROM waljet.target_state WHERE target = OLD.id AND pause_cause IS NOT NULL) THEN
+            NEW.paused := false;
+        END IF;
+    ELSIF NEW.id IS NULL THEN
+        NEW.created_xmin := pg_snapshot_xmin(pg_current_snapshot())::text;
+        -- Waits for a transaction that is deleting this name.
+        PERFORM FROM waljet.target WHERE name = NEW.name FOR KEY SHARE;
+        -- A target that is still in the configuration gets a new row by itself, and its receiver would not know.
+        NEW.secret_version := greatest(NEW.secret_version, (
+            SELECT secret_version + CASE WHEN configured AND NEW.configured THEN 0 ELSE 1 END
+            FROM waljet.target_removed WHERE name = NEW.name));
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- Setting paused to false means "try now", also if it was false.
+CREATE OR REPLACE FUNCTION waljet.resume_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    INSERT INTO waljet.target_change (target, kind) VALUES (NEW.id, 'resume');
+    RETURN NULL;
+END $$;
+
+-- A commit is in the WAL before others can see it, so its events can reach the deliverer before its change of a
+-- target. This lock is held from the start of the commit until it is visible. The deliverer tests it, and never waits.
+CREATE OR REPLACE FUNCTION waljet.mark_target_commit() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock_shared(6075997274842942538);
+    RETURN NULL;
+END $$;
+
+-- A trigger and not constraints, so that a row from before these checks can still be paused, and restored. It runs
+-- after "authorize" and before "complete", since triggers run in the order of their names.
+CREATE OR REPLACE FUNCTION waljet.check_target() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- What people copy together with a URL: spaces of all widths, soft hyphens, marks of direction and byte order.
+    -- In UTF-8 as hexadecimal digits, since the database's encoding may lack these characters.
+    blanks constant text := '(?:0[9a-d]|20|c2(?:85|a0|ad)|e280(?:8[0-9a-f]|a[89a-f])|e281(?:9f|a0)|e38080|efbbbf)*';
+    digits text COLLATE "C";
+    parts text[];
+    host text COLLATE "C";
+    port text COLLATE "C";
+    number integer;
+    expected text;
+BEGIN
+    IF TG_OP = 'INSERT' THEN
+        -- A row with an id comes from a backup. Any other may be a copy of a row, whose credentials stay there.
+        IF NEW.id IS NOT NULL THEN
+            RETURN NEW;
+        END IF;
+        NEW.credentials := NULL;
+    END IF;
+    IF length(NEW.tenant_id) > 1000 AND NEW.tenant_id IS DISTINCT FROM OLD.tenant_id THEN
+        RAISE check_violation USING COLUMN = 'tenant_id', CONSTRAINT = 'tenant_id_has_at_most_1000_characters',
+            MESSAGE = format('tenant_id of target "%s": expected at most 1000 characters', left(NEW.name, 200));
+    ELSIF length(NEW.credentials) > 32768 THEN
+        RAISE check_violation USING COLUMN = 'credentials', CONSTRAINT = 'credentials_have_at_most_32_kib',
+            MESSAGE = format('credentials of target "%s": expected at most 32 KiB', left(NEW.name, 200));
+    ELSIF NEW.url IS NULL OR NEW.url = OLD.url OR length(NEW.url) > 2048 THEN
+        -- The constraints of the table refuse a URL that is missing or too long.
+        RETURN NEW;
+    END IF;
+
+    digits := encode(convert_to(NEW.url, 'UTF8'), 'hex');
+    digits := substring(regexp_replace(digits, '^' || blanks, '') FROM '^((?:..)*?)' || blanks || '$');
+    NEW.url := convert_from(decode(digits, 'hex'), 'UTF8');
+
+    -- Only what no setting of the deliverer can allow is refused here. A constraint refuses other schemes.
+    parts := regexp_match(NEW.url COLLATE "C", '^https?://([^/\\?#]*@)?(\[[^]/]*\]|[^:/\\?#]*)([^/\\?#]*)', 'i');
+    host := parts[2];
+    port := parts[3];
+    IF parts[1] IS NOT NULL THEN
+        expected := 'a URL without user and password';
+    ELSIF host LIKE '[%]' THEN
+        BEGIN
+            IF family(btrim(host, '[]')::inet) = 4 THEN
+                RAISE invalid_text_representation;
+            END IF;
+        EXCEPTION WHEN invalid_text_representation THEN
+            expected := 'an IPv6 address between the brackets';
+        END;
+    ELSIF host ~ '^$|^\.|\.\.|[][\x01-\x20\x7f"<>^`{|}]|%(?![2-9a-fA-F][0-9a-fA-F])|%20|[[:alnum:]-]{64}'
+        OR encode(convert_to(host, 'UTF8'), 'hex') ~ '^(..)*(c2a0|e2808[0-9a]|e280af|e38080)'
+    THEN
+        expected := 'the name or the address of a host, without blanks';
+    ELSIF host ~ '^([0-9]+\.){3,}[0-9]+\.?$' AND host !~ '^((0[0-7]*|1?[0-9]?[0-9]|2[0-4][0-9]|25[0-5])(\.|$)){4}$' THEN
+        expected := 'an IPv4 address of four numbers up to 255';
+    END IF;
+    IF expected IS NULL AND port NOT IN ('', ':') THEN
+        number := coalesce(substring(port FROM '^:0*([0-9]{1,5})$')::integer, 0);
+        IF number NOT IN (80, 443) AND number NOT BETWEEN 1024 AND 65535 THEN
+            expected := 'port 443, 80, or one from 1024 to 65535';
+        END IF;
+    END IF;
+    -- The message does not repeat the URL: for many services, its path is the password.
+    IF expected IS NOT NULL THEN
+        RAISE check_violation USING COLUMN = 'url', CONSTRAINT = 'url_can_be_requested',
+            MESSAGE = format('url of target "%s": expected %s', left(NEW.name, 200), expected);
+    END IF;
+    RETURN NEW;
+END $$;
+
+CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Triggers ====
+
+-- Triggers run in the order of their names. So before a row of waljet.target is written, "authorize" runs first, then
+-- "carry_over", "check_values" and "complete".
+
+CREATE TRIGGER announce AFTER INSERT OR UPDATE OR DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.announce_target();
+CREATE TRIGGER announce_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.announce_target();
+CREATE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
+CREATE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
+CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.carry_over_target();
+CREATE TRIGGER check_values BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.check_target();
+CREATE TRIGGER complete BEFORE INSERT OR UPDATE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.complete_target();
+CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
+    FOR EACH ROW WHEN (NOT OLD.paused AND NOT NEW.paused) EXECUTE FUNCTION waljet.resume_target();
+-- Also with session_replication_role = replica, which tools for imports set.
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete, ENABLE ALWAYS TRIGGER announce, ENABLE ALWAYS TRIGGER announce_all;
+ALTER TABLE waljet.target
+    ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+$sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Views ====
+
+-- The state of each target. A failing event has a copy of its message, as a dead letter has, but it still waits.
+--
+-- Both views obey the row-level security of waljet.target. Without that, their reader needs no privilege on the table.
+-- The barrier keeps a condition of the caller from seeing hidden rows.
+CREATE OR REPLACE VIEW waljet.target_status WITH (security_barrier) AS
+SELECT t.name, t.tenant_id,
+    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
+        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
+    s.pause_cause,
+    coalesce(s.delivered, 0) AS delivered,
+    coalesce(s.failed, 0) AS failed_attempts,
+    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
+    e.dead_letters,
+    coalesce(s.expired, 0) AS expired,
+    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since)
+        AS waiting_since,
+    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
+    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
+FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
+    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting,
+            count(*) FILTER (WHERE state = 'dead') AS dead_letters,
+            min(stored_at) FILTER (WHERE head IS NULL OR NOT was_dead) AS since
+        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e
+WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
+
+-- The open events and the last deliveries of each target.
+CREATE OR REPLACE VIEW waljet.target_delivery WITH (security_barrier) AS
+SELECT t.name AS target, t.tenant_id, d.*
+FROM waljet.target t, LATERAL (
+    SELECT event_id, event_type, state, changed_at AS at, attempts, status, reason, due AS next_try_at
+    FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'
+    UNION ALL
+    SELECT event_id, event_type, 'delivered', at, attempts, status, NULL, NULL
+    FROM waljet.target_recent WHERE target = t.id) d
+WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Privileges ====
+
+-- Only the triggers call their functions. Every role may call the other two, which some databases do not grant by
+-- default.
+
+REVOKE ALL ON FUNCTION waljet.complete_target(), waljet.announce_target() FROM PUBLIC;
+REVOKE ALL ON FUNCTION waljet.authorize_target() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(regclass) TO PUBLIC;
+REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
+    waljet.mark_target_commit() FROM PUBLIC;
+REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
+$sql$; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{announce_target, authorize_target, carry_over_target, check_target,
+        complete_target, delivery, is_subscribed, mark_target_commit,
+        remember_target, resume_target, target, target_change,
+        target_delivery, target_event, target_id, target_is_visible,
+        target_recent, target_removed, target_state, target_status,
+        webhooks_version}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed > 0 THEN
+-- ==== Only for an older database ====
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+REVOKE ALL ON FUNCTION waljet.authorize_target() FROM PUBLIC;
+-- Some databases do not grant this by default.
+GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(regclass) TO PUBLIC;
+CREATE OR REPLACE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
+CREATE OR REPLACE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(delivery|webhooks_version|is_subscribed|(authorize|complete|announce)_target|'
+        'target(_(id|state|event|recent|change|status|delivery|is_visible))?)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 3 THEN EXECUTE $sql$
+ALTER TABLE waljet.target
+    ADD COLUMN final_statuses integer[]
+        CONSTRAINT final_statuses_are_from_400_to_599_without_410_and_429 CHECK (
+            array_position(final_statuses, NULL) IS NULL AND cardinality(final_statuses) <= 200
+            AND 400 <= ALL (final_statuses) AND 599 >= ALL (final_statuses) AND NOT final_statuses && '{410,429}'),
+    ADD COLUMN schema_versions integer[]                 -- NULL: all versions
+        CONSTRAINT schema_versions_is_a_list_of_at_most_100_numbers CHECK (
+            array_position(schema_versions, NULL) IS NULL AND cardinality(schema_versions) <= 100),
+    -- A trigger sets it. All transactions with a lower id had ended when the row was inserted.
+    ADD COLUMN created_xmin bigint;
+-- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
+ALTER TABLE waljet.delivery ADD COLUMN applied bigint NOT NULL DEFAULT 0;
+ALTER TABLE waljet.target_event
+    ADD COLUMN failing_ms bigint NOT NULL DEFAULT 0,     -- without the time in which its target was paused or down
+    ADD COLUMN suspect boolean NOT NULL DEFAULT false,   -- it was being sent at a crash
+    ADD COLUMN bytes bigint;
+CREATE INDEX target_event_failed ON waljet.target_event (number)
+    WHERE reason IS NOT NULL AND head IS NULL AND state <> 'discarded';
+-- A secret is derived from name and version, so the version has to outlive the row.
+CREATE TABLE waljet.target_removed (
+    name           text    PRIMARY KEY,
+    secret_version integer NOT NULL,
+    configured     boolean NOT NULL
+);
+ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
+REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
+    waljet.mark_target_commit() FROM PUBLIC;
+CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.carry_over_target();
+CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
+    FOR EACH ROW WHEN (NOT OLD.paused AND NOT NEW.paused) EXECUTE FUNCTION waljet.resume_target();
+ALTER TABLE waljet.target
+    ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+-- The new objects go to the owner of the others, so that no function runs with more privileges than that role has.
+DO $$
+DECLARE
+    heir constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target'::regclass);
+    object text;
+BEGIN
+    FOREACH object IN ARRAY ARRAY['TABLE waljet.target_removed', 'FUNCTION waljet.remember_target',
+        'FUNCTION waljet.carry_over_target', 'FUNCTION waljet.resume_target', 'FUNCTION waljet.mark_target_commit']
+    LOOP
+        EXECUTE format('ALTER %s OWNER TO %s', object, heir);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 4 THEN EXECUTE $sql$
+-- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
+ALTER TABLE waljet.target ADD COLUMN IF NOT EXISTS credentials text;
+ALTER TABLE waljet.target_change ADD COLUMN IF NOT EXISTS event jsonb,
+    DROP CONSTRAINT IF EXISTS target_change_kind_check,
+    ADD CONSTRAINT target_change_kind_check CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard', 'event'));
+REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
+CREATE OR REPLACE TRIGGER check_values BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.check_target();
+-- The role of a deliverer may update single columns only. Whoever may replace a secret may import one, too.
+DO $$
+DECLARE
+    role text;
+BEGIN
+    FOR role IN
+        SELECT DISTINCT acl.grantee::regrole::text FROM pg_attribute, aclexplode(attacl) acl
+        WHERE attrelid = 'waljet.target'::regclass AND attname = 'secret_version' AND acl.privilege_type = 'UPDATE'
+            AND acl.grantee <> 0
+    LOOP
+        EXECUTE format('GRANT UPDATE (credentials) ON waljet.target TO %s', role);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+END IF;
+
+PERFORM set_config('search_path', path, true);
+END $webhooks$;
+
+DO $timers$
+#variable_conflict use_column
+DECLARE part_state text; installed integer; is_owner boolean;
+path constant text := current_setting('search_path'); BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{timer}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{1,9}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = 'timers_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
+installed := split_part(part_state, ' ', 1);
+is_owner := split_part(part_state, ' ', 3) = 'true';
+IF installed >= 1 THEN RETURN; END IF;
+IF installed = 0 AND NOT coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE')) THEN RAISE WARNING 'part timers of schema waljet is left out; to add it, run waljet init as the owner of the schema'; RETURN; END IF;
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+
+-- Part timers: events for later, which a transaction can replace or cancel.
+--
+-- All functions run with the privileges of their caller, so the grants on the table alone decide who may use them:
+--   GRANT USAGE ON SCHEMA waljet TO shop;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.timer TO shop;
+
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Tables ====
+
+-- The relay deletes a due row and inserts its event into the outbox, in one transaction. So the lock of the row decides
+-- between the relay and a cancellation: only one of them can delete it. The relay skips rows that are locked.
+--
+-- The relay often reads the beginning of an index, where the entries of deleted rows collect. So vacuum comes early.
+CREATE TABLE waljet.timer (
+    id             uuid             NOT NULL UNIQUE,
+    aggregate_type text COLLATE "C" NOT NULL,
+    aggregate_id   text COLLATE "C" NOT NULL,
+    event_type     text COLLATE "C" NOT NULL,
+    key            text COLLATE "C" NOT NULL DEFAULT '',
+    due_at         timestamptz      NOT NULL CHECK (isfinite(due_at)),
+    payload        jsonb,
+    tenant_id      text,
+    schema_version integer,
+    headers        jsonb,
+    set_at         timestamptz      NOT NULL DEFAULT clock_timestamp(),
+    refusal        text,
+    retry_at       timestamptz      CHECK (isfinite(retry_at)),
+    PRIMARY KEY (aggregate_type, aggregate_id, event_type, key)
+) WITH (autovacuum_vacuum_scale_factor = 0.02, vacuum_truncate = false);
+CREATE INDEX timer_due ON waljet.timer (due_at, set_at) WHERE retry_at IS NULL;
+CREATE INDEX timer_refused ON waljet.timer (retry_at) WHERE retry_at IS NOT NULL;
+COMMENT ON TABLE waljet.timer IS 'Events that wait for their time. The relay then moves them into the outbox.';
+COMMENT ON COLUMN waljet.timer.id IS 'The id that the event will have.';
+COMMENT ON COLUMN waljet.timer.key IS 'Tells apart several timers of one type and aggregate. It is no part of the event.';
+COMMENT ON COLUMN waljet.timer.set_at IS 'Timers with the same due_at fire in this order.';
+COMMENT ON COLUMN waljet.timer.refusal IS 'The error with which the outbox has refused the event; NULL if it has not.';
+COMMENT ON COLUMN waljet.timer.retry_at IS 'When the relay tries a refused timer again.';
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
+ALTER TABLE waljet.timer DISABLE ROW LEVEL SECURITY;
+$sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Functions ====
+
+-- Checks what waljet.schedule and waljet.cancel have in common, and splits the type at its first dot.
+CREATE OR REPLACE FUNCTION waljet.check_timer(type text, aggregate_id text, OUT aggregate_type text, OUT event_type text)
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- Some drivers show only the message, so the command is not in the hint.
+    IF NOT has_table_privilege('waljet.timer', 'DELETE') THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'role %I may not use timers; let the owner of schema waljet run: waljet init --producer %1$I', current_user);
+    END IF;
+    aggregate_type := split_part(type COLLATE "C", '.', 1);
+    event_type := substr(type, length(aggregate_type) + 2);
+    IF (btrim(aggregate_type) <> '' AND btrim(event_type) <> '') IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'the type of the timer is %L, expected two parts with a dot, such as order.overdue', left(type, 100));
+    ELSIF (btrim(aggregate_id) <> '') IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'the aggregate id of timer %s is %L, expected a text such as 42', left(type, 100), left(aggregate_id, 100));
+    END IF;
+END
+$$;
+
+-- Returns why the relay could not publish an event, or NULL. These are the rules of waljet.emit, which a database need
+-- not have, and the limits of sizes. Texts are measured in UTF-8, in which they are sent.
+CREATE OR REPLACE FUNCTION waljet.timer_fault(timer waljet.timer) RETURNS text
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- Finds a control character in the hexadecimal digits of UTF-8: below 20, 7f, or c2 before 80 to 9f.
+    control constant text := '^(..)*([01].|7f|c2[89])';
+    field record;
+    bytes bigint := 0;
+BEGIN
+    IF isfinite(timer.due_at) IS NOT TRUE THEN
+        RETURN format('due_at is %L, expected a time such as now() + interval ''1 day''', timer.due_at);
+    ELSIF timer.schema_version < 1 THEN
+        RETURN format('schema_version is %s, expected a number from 1', timer.schema_version);
+    ELSIF jsonb_typeof(timer.headers) <> 'object' THEN
+        RETURN 'the headers are not a JSON object';
+    END IF;
+    FOR field IN
+        SELECT * FROM (VALUES ('the aggregate type', timer.aggregate_type), ('the aggregate id', timer.aggregate_id),
+            ('the event type', timer.event_type), ('the key', timer.key), ('the tenant', timer.tenant_id)
+        ) AS given (name, value) WHERE value <> ''
+    LOOP
+        bytes := bytes + octet_length(convert_to(field.value, 'UTF8'));
+        -- Most are short and printable ASCII, which is always good.
+        CONTINUE WHEN octet_length(field.value) <= 100 AND field.value ~ '^[ -~]*$';
+        IF octet_length(convert_to(regexp_replace(left(field.value, 401), '[[:space:].*>%]', '%00', 'g'), 'UTF8')) > 400 THEN
+            RETURN field.name || ' is too long, expected at most 400 bytes, of which a dot, a blank, *, > and % take three';
+        ELSIF encode(convert_to(field.value, 'UTF8'), 'hex') COLLATE "C" ~ control THEN
+            RETURN field.name || ' has a line break or another control character';
+        END IF;
+    END LOOP;
+    FOR field IN
+        SELECT key COLLATE "C" AS name, jsonb_typeof(value) AS type, convert_to(value #>> '{}', 'UTF8') AS value
+        FROM jsonb_each(timer.headers)
+    LOOP
+        bytes := bytes + octet_length(field.name) + coalesce(octet_length(field.value), 0);
+        IF bytes > 65535 THEN
+            RETURN 'the headers, types and ids are too long, expected at most 65535 bytes';
+        ELSIF field.name !~ '^[!-9;-~]+$' THEN
+            RETURN format('a header is named %s, expected visible ASCII without a colon', to_json(left(field.name, 100)));
+        ELSIF lower(field.name) ~ '^(nats-|waljet-|(status|description|kv-operation)$)' THEN
+            RETURN format('header %s is reserved by NATS or waljet', field.name);
+        ELSIF field.type IN ('object', 'array') THEN
+            RETURN format('header %s is an %s, expected a string', field.name, field.type);
+        ELSIF encode(field.value, 'hex') COLLATE "C" ~ control THEN
+            RETURN format('header %s has a line break or another control character', field.name);
+        END IF;
+    END LOOP;
+    bytes := octet_length(concat(timer.aggregate_type, timer.aggregate_id, timer.event_type, timer.tenant_id))::bigint
+        + octet_length(coalesce(timer.headers::text, '{}')) + coalesce(octet_length(timer.payload::text), 0);
+    RETURN CASE WHEN bytes > 67108864 THEN format('the event has %s bytes, expected at most 64 MiB', bytes) END;
+END
+$$;
+
+-- Sets a timer, and returns the id of its event. There is one timer for each type, aggregate and key. If it exists, it
+-- is replaced; with replace => false it stays, and its id is returned. In each case the caller holds the timer, so it
+-- cannot fire before the caller's transaction has ended.
+CREATE OR REPLACE FUNCTION waljet.schedule(
+    type text, aggregate_id text, due_at timestamptz, payload jsonb DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
+) RETURNS uuid
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    parts constant record := waljet.check_timer(type, aggregate_id);
+    wanted constant waljet.timer := ROW(coalesce(id, gen_random_uuid()), parts.aggregate_type, aggregate_id,
+        parts.event_type, coalesce(key, ''), due_at, payload, tenant_id, schema_version, headers, clock_timestamp(),
+        NULL, NULL);
+    fault constant text := waljet.timer_fault(wanted);
+BEGIN
+    IF fault IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('timer %s cannot be set: %s', left(type, 100), fault);
+    END IF;
+    -- DO UPDATE locks the existing row also if its condition is false.
+    INSERT INTO waljet.timer SELECT wanted.* ON CONFLICT ON CONSTRAINT timer_pkey DO UPDATE
+    SET id = excluded.id, due_at = excluded.due_at, payload = excluded.payload, tenant_id = excluded.tenant_id,
+        schema_version = excluded.schema_version, headers = excluded.headers, set_at = excluded.set_at,
+        refusal = NULL, retry_at = NULL
+    WHERE schedule.replace IS NOT FALSE;
+    IF FOUND THEN
+        RETURN wanted.id;
+    END IF;
+    RETURN (SELECT t.id FROM waljet.timer t WHERE (t.aggregate_type, t.aggregate_id, t.event_type, t.key)
+        = (wanted.aggregate_type, wanted.aggregate_id, wanted.event_type, wanted.key));
+END
+$$;
+COMMENT ON FUNCTION waljet.schedule IS 'Sets or replaces a timer in this transaction. Returns the id of its event.';
+
+-- Removes a waiting timer. True means that its event is never published, if the caller commits. False means that there
+-- was none, or that it has fired.
+--
+-- Call it before publishing other events of the aggregate. A polling relay orders events by their insertion, so a timer
+-- that fires between such an event and this call would come after that event.
+CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id text, key text DEFAULT '') RETURNS boolean
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    parts constant record := waljet.check_timer(type, aggregate_id);
+BEGIN
+    DELETE FROM waljet.timer t
+    WHERE t.aggregate_type = parts.aggregate_type COLLATE "C" AND t.aggregate_id = cancel.aggregate_id COLLATE "C"
+        AND t.event_type = parts.event_type COLLATE "C" AND t.key = coalesce(cancel.key, '') COLLATE "C";
+    RETURN FOUND;
+END
+$$;
+COMMENT ON FUNCTION waljet.cancel IS
+    'Removes a waiting timer in this transaction. False if there is none, or it has fired. Call it before you publish.';
+
+-- Lets time pass in a test: moves the timers that are due by then into the default outbox, and returns their ids in
+-- order. The relay has a statement of its own, for the table and columns of its configuration. This function keeps the
+-- caller's search path, which triggers of the outbox may need.
+CREATE OR REPLACE FUNCTION waljet.fire_timers(until timestamptz) RETURNS SETOF uuid
+    LANGUAGE plpgsql VOLATILE
+AS $$
+BEGIN
+    RETURN QUERY
+    WITH due AS (
+        DELETE FROM waljet.timer
+        WHERE id = ANY (ARRAY(SELECT id FROM waljet.timer WHERE due_at <= until FOR UPDATE SKIP LOCKED))
+        RETURNING *
+    ), moved AS (
+        INSERT INTO public.outbox (id, aggregate_type, aggregate_id, event_type, payload, tenant_id, schema_version, headers)
+        SELECT id, aggregate_type, aggregate_id, event_type, payload, tenant_id, coalesce(schema_version, 1),
+            coalesce(headers, '{}')
+        FROM due ORDER BY due_at, set_at
+    )
+    SELECT id FROM due ORDER BY due_at, set_at;
+END
+$$;
+COMMENT ON FUNCTION waljet.fire_timers IS 'For tests: moves the timers that are due by then into the outbox.';
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Privileges ====
+
+GRANT EXECUTE ON FUNCTION waljet.schedule, waljet.cancel, waljet.check_timer, waljet.timer_fault, waljet.fire_timers
+    TO PUBLIC;
+-- Whoever may write the table can publish events. So default privileges, such as those of anon on Supabase, must not
+-- apply to it.
+DO $$
+DECLARE
+    grantee text;
+BEGIN
+    FOR grantee IN
+        SELECT DISTINCT CASE WHEN a.grantee = 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_class c, aclexplode(c.relacl) a WHERE c.oid = 'waljet.timer'::regclass AND a.grantee <> c.relowner
+    LOOP
+        EXECUTE 'REVOKE ALL ON waljet.timer FROM ' || grantee;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed > 0 THEN
+-- ==== Only for an older database ====
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+END IF;
+
+PERFORM set_config('search_path', path, true);
+END $timers$;

@@ -1,0 +1,52 @@
+package waljettest
+
+import (
+	"cmp"
+	"strings"
+	"time"
+
+	"example.com/waljet"
+)
+
+// Each query returns one text of JSON, so that it works with every adapter.
+const (
+	selectStart = `SELECT json_build_object('Seq', coalesce(max(seq), 0)::text,
+		'Time', extract(epoch FROM clock_timestamp())::text)::text FROM %s`
+
+	fields = `'ID', id, 'AggregateType', aggregate_type, 'AggregateID', aggregate_id, 'EventType', event_type,
+		'TenantID', tenant_id, 'SchemaVersion', schema_version, 'Payload', payload::text, 'Headers', headers`
+
+	selectEvents = `SELECT coalesce(json_agg(json_build_object(` + fields + `, 'CreatedAt', created_at) ORDER BY seq), '[]')::text
+		FROM %s WHERE seq > $1::text::bigint`
+
+	selectTimers = `SELECT coalesce(json_agg(json_build_object(` + fields + `, 'Key', key, 'DueAt', due_at, 'SetAt', set_at)
+		ORDER BY set_at), '[]')::text FROM waljet.timer WHERE extract(epoch FROM set_at) >= $1::text::numeric`
+
+	fireTimer = `WITH due AS (DELETE FROM waljet.timer WHERE id = $1::text::uuid RETURNING *)
+		INSERT INTO %s (id, aggregate_type, aggregate_id, event_type, payload, tenant_id, schema_version, headers)
+		SELECT id, aggregate_type, aggregate_id, event_type, payload, tenant_id, coalesce(schema_version, 1),
+			coalesce(headers, '{}')
+		FROM due`
+)
+
+// A row is an event or a timer.
+type row struct {
+	ID, AggregateType, AggregateID, EventType, TenantID, Payload, Key string
+
+	SchemaVersion           int
+	Headers                 map[string]string
+	CreatedAt, DueAt, SetAt time.Time
+}
+
+func (r row) envelope() waljet.Envelope {
+	// The dispatcher has the same rule.
+	eventType := r.EventType
+	if !strings.HasPrefix(strings.ToLower(eventType), strings.ToLower(r.AggregateType)+".") {
+		eventType = r.AggregateType + "." + eventType
+	}
+	return waljet.Envelope{
+		ID: r.ID, Type: eventType, AggregateType: r.AggregateType, AggregateID: r.AggregateID, TenantID: r.TenantID,
+		SchemaVersion: cmp.Or(r.SchemaVersion, 1), Payload: []byte(r.Payload), Headers: r.Headers,
+		CommittedAt: r.CreatedAt, Attempt: 1,
+	}
+}
