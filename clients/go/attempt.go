@@ -20,17 +20,6 @@ const (
 		FROM json_array_elements_text($2::text::json) WITH ORDINALITY AS event (id, n)`
 )
 
-// Values of SQLSTATE.
-const (
-	alreadyClaimed    = "WJ001"
-	foreignTicket     = "WJ002"
-	commitRefused     = "WJ003"
-	guardIsMissing    = "34000"
-	failedTransaction = "25P02"
-	readOnly          = "25006"
-	statementCanceled = "57014"
-)
-
 // The causes for which an attempt is given up.
 var (
 	errHandlerIsLate       = errors.New("the handler's time is over")

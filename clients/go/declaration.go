@@ -34,7 +34,7 @@ func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) 
 
 	// After a failover, all idle connections of the pool may lead to the former primary. Each try discards one.
 	for range mostTriesOnStandbys {
-		if subject, err = c.queryAlone(ctx, sql, args); adapter.SQLState(err) != readOnly {
+		if subject, err = c.queryAlone(ctx, sql, args); !mayBeStandby(adapter.SQLState(err)) {
 			break
 		}
 	}

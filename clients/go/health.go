@@ -45,7 +45,7 @@ func (h *health) claimFailed(reason, code string) {
 		h.log.Info("could not claim an event, which will come again", "reason", reason)
 	} else if length := h.failedAt.Sub(h.failingSince); length > warnAboutClaimsAfter && !h.hasWarned {
 		h.hasWarned = true
-		if code == foreignTicket {
+		if mayBeStandby(code) {
 			reason += "; the worker's connections may lead to a standby, or to another database than the dispatcher's"
 		}
 		h.log.Warn("could claim no event for some time, and keeps trying", "length", length.Round(time.Second), "reason", reason)

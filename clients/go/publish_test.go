@@ -50,9 +50,9 @@ func eventsKeepTheirFieldsAndTheirOrder[Tx any](s shop[Tx]) {
 
 func TestAnotherTableGetsItsOwnEvents(t *testing.T) {
 	s := pgxShop(t)
-	wantEqual(t, s.exec(s.tx, `CREATE TABLE "Other-box" (LIKE outbox INCLUDING ALL)`), nil)
-	other := waljettest.NewOutboxOfTable(t, s.database, s.tx, "public.Other-box")
-	message := waljet.Message{Type: "order.created", AggregateID: "1", Table: "public.Other-box"}
+	wantEqual(t, s.exec(s.tx, `CREATE TEMP TABLE "Other-box" (LIKE outbox INCLUDING ALL)`), nil)
+	other := waljettest.NewOutboxOfTable(t, s.database, s.tx, "pg_temp.Other-box")
+	message := waljet.Message{Type: "order.created", AggregateID: "1", Table: "pg_temp.Other-box"}
 	must(s.publishMany(t.Context(), s.tx, []waljet.Message{message}))
 	wantEqual(t, []int{len(other.Events()), len(s.outbox.Events())}, []int{1, 0})
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -14,10 +13,7 @@ import (
 )
 
 const (
-	tickEvery    = 200 * time.Millisecond
-	declareEvery = 2 * time.Second
-	// After so long without a reply, the subject may be outdated.
-	longestSilence = 5 * time.Second
+	tickEvery = 200 * time.Millisecond
 	// A task that has not started after so long goes back to the dispatcher.
 	longestWait = time.Second
 	// While more tasks wait than are answered, answers are collected for so long, and share a request.
@@ -66,11 +62,6 @@ type session struct {
 	// state is what was logged last. It is empty while the dispatcher answers.
 	state                                 string
 	tickedAt, sentAt, heardAt, declaredAt time.Time
-}
-
-type declaration struct {
-	subject string
-	err     error
 }
 
 func newSession[Tx any](c *consumer[Tx]) *session {
@@ -190,60 +181,7 @@ func (s *session) tick(ctx context.Context) {
 	canWork := s.concurrency() > 0 && s.health.timeWithoutClaims() <= stuckAfter
 	s.isStuck.Store(!s.isStopping && !canWork && s.health.hanging.Load() > 0)
 
-	// The database may be dropped, restored or restarted while the worker runs, and then the subject changes.
-	if (s.mustDeclare || s.isUnanswered()) && !s.isDeclaring && !s.isStopping && now.Sub(s.declaredAt) >= declareEvery {
-		s.declare(ctx)
-	}
-}
-
-func (s *session) isUnanswered() bool {
-	return len(s.queue.running) < s.concurrency() && time.Since(s.heardAt) > longestSilence
-}
-
-// declare does not wait for the database, because the requests have to go on.
-func (s *session) declare(ctx context.Context) {
-	s.isDeclaring = true
-	s.goroutines.Go(func() {
-		ctx, cancel := context.WithTimeout(ctx, databasePatience)
-		defer cancel()
-		// Some drivers go on waiting for a connection that hangs.
-		isInTime := context.AfterFunc(ctx, func() { s.declared <- declaration{err: ctx.Err()} })
-		subject, err := s.consumer.declare(ctx)
-		if isInTime() {
-			s.declared <- declaration{subject, err}
-		}
-	})
-}
-
-func (s *session) noteDeclaration(ctx context.Context, result declaration) {
-	s.isDeclaring, s.declaredAt = false, time.Now()
-	if ctx.Err() != nil {
-		return
-	}
-	if result.err != nil {
-		if isMistake, err := explainDeclaration(result.err, s.settings.stream); isMistake && s.subject == "" {
-			s.stop(err)
-		} else {
-			s.change(slog.LevelWarn, oneLine(err)+"; trying again")
-		}
-		return
-	}
-	// A new subject has had no time for a reply.
-	if result.subject != s.subject {
-		s.heardAt = time.Now()
-	}
-	s.subject, s.mustDeclare, s.isRequestDue = result.subject, false, true
-	if s.isUnanswered() && s.broker.isConnected() {
-		s.change(slog.LevelWarn, withoutDispatcher(s.settings.stream))
-	}
-}
-
-func withoutDispatcher(stream string) string {
-	if stream == "" {
-		return "no dispatcher answers; is `waljet dispatch` running?"
-	}
-	return fmt.Sprintf("no dispatcher answers for stream %q; the stream has to exist, and to be in nats.stream or "+
-		"dispatch.streams of a running dispatcher", stream)
+	s.declareIfDue(ctx)
 }
 
 func (s *session) receive(body []byte) {

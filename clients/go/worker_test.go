@@ -15,6 +15,10 @@ import (
 	"example.com/waljet/internal/protocol"
 )
 
+type unprintable struct{}
+
+func (unprintable) Error() string { panic("told to be unprintable") }
+
 func succeed(context.Context) error { return nil }
 
 // gated returns a handler that ignores its context until the gate is closed.
@@ -96,7 +100,8 @@ func TestEachWayInWhichAHandlerEndsHasItsAnswer(t *testing.T) {
 		{succeed, "done"},
 		{func(context.Context) error { panic("oops") }, "failed panic: oops"},
 		{func(context.Context) error { runtime.Goexit(); return nil }, "failed the handler has ended its goroutine"},
-		{returning((*pgconn.PgError)(nil)), "failed an error of type *pgconn.PgError"},
+		{returning((*pgconn.PgError)(nil)), "failed panic: runtime error"},
+		{returning(unprintable{}), "failed an error of type waljet_test.unprintable"},
 		{returning(errors.New("a\x00\nb" + strings.Repeat("ü", 5000))), "failed a bü"},
 		{returning(fmt.Errorf("billing: %w", waljet.Reject(errors.New("no")))), "rejected billing: rejected: no"},
 		{returning(errors.Join(waljet.RetryLater(time.Second), waljet.RetryLater(time.Minute+1))), "retry_later 60001"},
@@ -128,7 +133,7 @@ func TestEachWayInWhichAHandlerEndsHasItsAnswer(t *testing.T) {
 			t.Errorf("got %.1100q; want %q", got, want)
 		}
 	}
-	wantEqual(t, s.log.count("stack="), 1)
+	wantEqual(t, s.log.count("stack="), 2)
 }
 
 func TestAPauseReturnsTheWaitingTasksOfItsHandler(t *testing.T) {

@@ -1,0 +1,75 @@
+package waljet
+
+// A session keeps its subject up to date. The subject changes when the database is restarted, restored or replaced.
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"time"
+)
+
+const (
+	declareEvery = 2 * time.Second
+	// After so long without a reply, the subject may be outdated.
+	longestSilence = 5 * time.Second
+)
+
+type declaration struct {
+	subject string
+	err     error
+}
+
+func (s *session) isUnanswered() bool {
+	return len(s.queue.running) < s.concurrency() && time.Since(s.heardAt) > longestSilence
+}
+
+// declareIfDue does not wait for the database, because the requests have to go on.
+func (s *session) declareIfDue(ctx context.Context) {
+	isNeeded := (s.mustDeclare || s.isUnanswered()) && !s.isStopping
+	if !isNeeded || s.isDeclaring || time.Since(s.declaredAt) < declareEvery {
+		return
+	}
+	s.isDeclaring = true
+	s.goroutines.Go(func() {
+		ctx, cancel := context.WithTimeout(ctx, databasePatience)
+		defer cancel()
+		// Some drivers go on waiting for a connection that hangs.
+		isInTime := context.AfterFunc(ctx, func() { s.declared <- declaration{err: ctx.Err()} })
+		subject, err := s.consumer.declare(ctx)
+		if isInTime() {
+			s.declared <- declaration{subject, err}
+		}
+	})
+}
+
+func (s *session) noteDeclaration(ctx context.Context, result declaration) {
+	s.isDeclaring, s.declaredAt = false, time.Now()
+	if ctx.Err() != nil {
+		return
+	}
+	if result.err != nil {
+		if isMistake, err := explainDeclaration(result.err, s.settings.stream); isMistake && s.subject == "" {
+			s.stop(err)
+		} else {
+			s.change(slog.LevelWarn, oneLine(err)+"; trying again")
+		}
+		return
+	}
+	// A new subject has had no time for a reply.
+	if result.subject != s.subject {
+		s.heardAt = time.Now()
+	}
+	s.subject, s.mustDeclare, s.isRequestDue = result.subject, false, true
+	if s.isUnanswered() && s.broker.isConnected() {
+		s.change(slog.LevelWarn, withoutDispatcher(s.settings.stream))
+	}
+}
+
+func withoutDispatcher(stream string) string {
+	if stream == "" {
+		return "no dispatcher answers; is `waljet dispatch` running?"
+	}
+	return fmt.Sprintf("no dispatcher answers for stream %q; the stream has to exist, and to be in nats.stream or "+
+		"dispatch.streams of a running dispatcher", stream)
+}
