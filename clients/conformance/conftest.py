@@ -1,4 +1,3 @@
-import os
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -28,8 +27,6 @@ def program(request: pytest.FixtureRequest) -> Program:
 @pytest.fixture(scope="session")
 def programs(request: pytest.FixtureRequest) -> list[Program]:
     """For tests that wait for seconds, and so run all programs at once. WALJET_ADAPTERS=pg,django chooses some."""
-    if names := os.environ.get("WALJET_ADAPTERS"):
-        return [registered()[name] for name in names.split(",") if not registered()[name].obstacle()]
     return available(long=request.config.getoption("--long"))
 
 

@@ -1,15 +1,17 @@
-"""Installs program, Python library and crate from the git URL of this clone, and runs a worker with each library.
+"""Installs the program and the libraries for Python, Go and Rust from the git URL of this clone, and runs workers.
 
 It compiles everything again, so it runs only if it is named: ./test --clients conformance/from_git.py
 It tests the last commit, not the files of the working tree.
 """
 
 import contextlib
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import psycopg
+from rig.go import Module
 from rig.process import Process, environment, free_port
 from rig.programs import CLIENTS
 from rig.servers import Postgres, program, temporary_folder
@@ -90,3 +92,42 @@ def test_workers_run_with_what_pip_and_cargo_install_from_git() -> None:
 
         bills("python", folder / "venv/bin/python", "billing.py")
         bills("rust", folder / "target/debug/billing")
+
+
+def test_a_module_gets_the_library_for_go_from_git_and_runs_the_tutorial() -> None:
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=CLIENTS, text=True).strip()
+    with temporary_folder() as folder, contextlib.ExitStack() as cleanup:
+        postgres = Postgres(folder, program("WALJET_PG_BIN"))
+        cleanup.callback(postgres.crash)
+        # Go takes no URL of a file, so git gets this name in its place, and may use no other protocol.
+        repository = "git.invalid/waljet.git"
+        variables = {
+            "GOPRIVATE": "git.invalid",
+            "GOMODCACHE": str(folder / "modules"),
+            "GOFLAGS": "-modcacherw",
+            "GIT_ALLOW_PROTOCOL": "file",
+            "GIT_CONFIG_COUNT": "1",
+            "GIT_CONFIG_KEY_0": f"url.{CLIENTS.parent.as_uri()}.insteadOf",
+            "GIT_CONFIG_VALUE_0": "https://git.invalid/waljet",
+            "DATABASE_URL": postgres.url(),
+            "NATS_URL": f"nats://127.0.0.1:{free_port()}",
+            "WALJET_ADMIN__LISTEN": "off",
+        }
+        programs = [program("WALJET_PROGRAM").parent, program("WALJET_NATS_SERVER").parent]
+        shop = Module(folder / "shop", variables, programs)
+        page = (CLIENTS.parent / "docs/tutorial.md").read_text().replace("8099", str(free_port()))
+        shop.write_files_of(page)
+        shop.run(f"go mod edit -replace example.com/waljet={repository}/clients/go@{commit}")
+
+        running = [cleanup.enter_context(shop.started("waljet dev"))]
+        running[0].wait_until("to be ready", lambda: "NATS_URL=" in running[0].out.read_text())
+        [commands] = re.findall(r"```sh\n(go mod tidy\n.*?)```", page, re.DOTALL)
+        for command in commands.splitlines():
+            if command.endswith(" &"):
+                running.append(cleanup.enter_context(shop.started(command.removesuffix(" &"))))
+            else:
+                shop.run(command)
+        _, billing, customer = running
+        billing.wait_until("to bill", lambda: "invoice for order 1" in billing.out.read_text())
+        customer.wait_until("to verify", lambda: "verified order.created 99" in customer.out.read_text())
+        assert repository in (shop.folder / "go.sum").read_text()

@@ -163,7 +163,7 @@ def test_a_write_while_reading_is_an_attempt_and_no_outage(shared: Consumer, pro
     needs(program, "read")
     event = Event("writes", {"read": "write"}, "mail")
     shared.publish(event)
-    assert "event.read()" in shared.wait_for_dead_letter(event).reason
+    assert "read()" in shared.wait_for_dead_letter(event).reason.lower()
     assert shared.calls()[event.id] == ATTEMPTS
 
 

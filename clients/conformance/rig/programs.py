@@ -1,4 +1,4 @@
-"""The worker programs that the files `conformance/workers.toml` of clients, crates and examples register."""
+"""The worker programs that the files `conformance/workers.toml` of clients and crates register."""
 
 import functools
 import os
@@ -37,14 +37,16 @@ def registered() -> dict[str, Program]:
             frozenset(entry.get("lacks", ())),
             entry.get("long", False),
         )
-        for folder in (CLIENTS, CLIENTS.with_name("crates"), CLIENTS.with_name("examples"))
+        for folder in (CLIENTS, CLIENTS.with_name("crates"))
         for file in sorted(folder.glob("*/conformance/workers.toml"))
         for name, entry in tomllib.loads(file.read_text()).items()
     }
 
 
 def available(*, long: bool) -> list[Program]:
-    """Returns those of this form of the suite that can run on this machine."""
+    """Returns those of this form of the suite, or those in WALJET_ADAPTERS, that can run on this machine."""
+    if names := os.environ.get("WALJET_ADAPTERS"):
+        return [registered()[name] for name in names.split(",") if not registered()[name].obstacle()]
     return [program for program in registered().values() if (long or not program.is_long) and not program.obstacle()]
 
 

@@ -10,6 +10,7 @@ use super::terminal::{Terminal, interrupt, prints, run_sql};
 /// Pages that have a test of their own, and its file.
 const OWN_TEST: &[(&str, &str)] = &[
     ("docs/access.md", "integration/tests/privileges.rs"),
+    ("docs/go.md", "clients/conformance/test_go.py"),
     ("docs/install.md", "integration/tests/pages/install.rs"),
     ("docs/tutorial.md", "integration/tests/pages/tutorial.rs"),
     ("docs/webhooks.md", "integration/tests/webhooks/examples.rs"),
