@@ -27,6 +27,12 @@ async fn typescript_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
     follow("TypeScript").await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Go"]
+async fn go_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
+    follow("Go").await
+}
+
 async fn follow(language: &str) -> Result<()> {
     let rig = rig(|options| {
         options.postgres.auth = Auth::Scram("PASSWORD".to_owned());
@@ -42,6 +48,10 @@ async fn follow(language: &str) -> Result<()> {
     let (database, nats) = (format!("127.0.0.1:{}", rig.postgres.port()), format!("127.0.0.1:{}", nats.port()));
     let servers = Pair::newest()?.nats.with_file_name("");
     terminal.keep(&format!("export PATH=\"$PATH:{}\" NATS_URL=nats://{nats}", servers.display()));
+    if language == "Go" {
+        // On a machine without Go, that script has fetched one.
+        terminal.keep(&format!("export PATH=\"$('{}' path):$PATH\"", root().join("clients/go/run").display()));
+    }
     let mut running = Vec::<Program>::new();
     for heading in ["Start waljet", language, "The result"] {
         let text = section(PAGE, heading)?
@@ -53,7 +63,7 @@ async fn follow(language: &str) -> Result<()> {
             only_test_servers(code)?;
             match kind {
                 "sh" => commands(code).iter().try_for_each(|command| enter(&mut terminal, command, &mut running))?,
-                "python" | "ts" => {
+                "python" | "ts" | "go" => {
                     let name = code.split_whitespace().nth(1).context("the name of the file")?;
                     std::fs::write(rig.config().with_file_name("shop").join(name), code)?;
                 }
