@@ -13,7 +13,11 @@ from rig.service import Service, Setup, running
 from rig.usage import cpu_seconds
 
 HERE = Path(__file__).resolve().parent
-COMMANDS = {"Node": ["node", "contestant.ts"], "Python": [sys.executable, "-B", "contestant.py"]}
+COMMANDS = {
+    "Node": ["node", "contestant.ts"],
+    "Python": [sys.executable, "-B", "contestant.py"],
+    "Go": ["go/contestant"],
+}
 
 # Seconds. A new process needs the first ones for its connections and its compiler.
 WARM_UP = 1.5
@@ -88,7 +92,7 @@ class Stage:
                 worker.kill()
         self.service.sql(
             "DELETE FROM waljet.consumer_declaration; TRUNCATE effect, waljet.consumer_done RESTART IDENTITY;"
-            "DROP SCHEMA IF EXISTS graphile_worker, pgboss, pgqueuer CASCADE"
+            "DROP SCHEMA IF EXISTS graphile_worker, pgboss, pgqueuer, river CASCADE"
         )
 
     def measure(self, workers: list[Process], *, limit: int | None) -> Sample:

@@ -34,7 +34,7 @@ def produce(stages: Sequence[Stage], seconds: float, together: int = 1) -> None:
 
 
 def latency(options: argparse.Namespace) -> None:
-    rounds: dict[str, list[list[float]]] = {"Node": [], "Python": []}
+    rounds: dict[str, list[list[float]]] = {"Node": [], "Python": [], "Go": []}
     with stage(0, settings=("track_commit_timestamp=on",)) as quiet:
         for number in range(1, options.rounds + 1):
             for language, percentiles in rounds.items():

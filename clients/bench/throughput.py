@@ -46,6 +46,11 @@ QUEUES = [
     Entry("Python", "single-async", "waljet, async def", is_ordered=True),
     Entry("Python", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
     Entry("Python", "pgqueuer", "PgQueuer"),
+    Entry("Go", "alone", "the effect alone"),
+    Entry("Go", "single", "waljet", is_ordered=True),
+    Entry("Go", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
+    Entry("Go", "river-once", "River, once"),
+    Entry("Go", "river", "River, at least once"),
 ]
 GROWTH = [
     Entry("Node", "single", "waljet, ten times the backlog", is_ordered=True, backlog=10),

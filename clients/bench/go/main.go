@@ -1,0 +1,103 @@
+// Bench has the contestants in Go. Each works off the events of the table outbox until it is killed.
+package main
+
+import (
+	"context"
+	"log"
+	"os"
+	"sync/atomic"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"example.com/waljet"
+	"example.com/waljet/waljetpgx"
+)
+
+const handlers = 16
+
+type order struct {
+	Aggregate string `json:"aggregate"`
+	Number    int32  `json:"number"`
+}
+
+var contestants = map[string]func(context.Context, *pgxpool.Pool) error{
+	"alone":      alone,
+	"single":     single,
+	"batch":      batch,
+	"river-once": riverOnce,
+	"river":      riverAtLeastOnce,
+}
+
+func main() {
+	run, isKnown := contestants[os.Args[1]]
+	if !isKnown {
+		log.Fatalf("there is no contestant %q", os.Args[1])
+	}
+	ctx := context.Background()
+	pool, err := openPool(ctx, handlers)
+	if err == nil {
+		err = run(ctx, pool)
+	}
+	log.Fatal(err)
+}
+
+func openPool(ctx context.Context, size int32) (*pgxpool.Pool, error) {
+	config, err := pgxpool.ParseConfig(os.Getenv("DATABASE_URL"))
+	if err != nil {
+		return nil, err
+	}
+	config.MaxConns = size
+	return pgxpool.NewWithConfig(ctx, config)
+}
+
+type executor interface {
+	Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error)
+}
+
+func insert(ctx context.Context, db executor, order order) error {
+	_, err := db.Exec(ctx, "INSERT INTO effect (aggregate, number) VALUES ($1, $2)", order.Aggregate, order.Number)
+	return err
+}
+
+func alone(ctx context.Context, pool *pgxpool.Pool) error {
+	var number atomic.Int32
+	failure := make(chan error)
+	for range handlers {
+		go func() {
+			var err error
+			for err == nil {
+				err = pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error { return insert(ctx, tx, order{"none", number.Add(1)}) })
+			}
+			failure <- err
+		}()
+	}
+	return <-failure
+}
+
+func newWorker(pool *pgxpool.Pool) *waljet.Worker[pgx.Tx] {
+	return waljet.NewWorker(os.Args[2], waljetpgx.Database(pool), waljet.Concurrency(handlers))
+}
+
+func single(ctx context.Context, pool *pgxpool.Pool) error {
+	worker := newWorker(pool)
+	waljet.On(worker, "order.created", func(ctx context.Context, event waljet.Event[order], tx pgx.Tx) error {
+		return insert(ctx, tx, event.Data)
+	})
+	return worker.Run(ctx)
+}
+
+func batch(ctx context.Context, pool *pgxpool.Pool) error {
+	worker := newWorker(pool)
+	waljet.OnBatch(worker, "order.created", 100, func(ctx context.Context, events []waljet.Event[order], tx pgx.Tx) error {
+		aggregates, numbers := make([]string, len(events)), make([]int32, len(events))
+		for n, event := range events {
+			aggregates[n], numbers[n] = event.Data.Aggregate, event.Data.Number
+		}
+		const insertMany = "INSERT INTO effect (aggregate, number) SELECT * FROM unnest($1::text[], $2::integer[])"
+		_, err := tx.Exec(ctx, insertMany, aggregates, numbers)
+		return err
+	})
+	return worker.Run(ctx)
+}
