@@ -103,8 +103,6 @@ def test_a_module_gets_the_library_for_go_from_git_and_runs_the_tutorial() -> No
         repository = "git.invalid/waljet.git"
         variables = {
             "GOPRIVATE": "git.invalid",
-            "GOMODCACHE": str(folder / "modules"),
-            "GOFLAGS": "-modcacherw",
             "GIT_ALLOW_PROTOCOL": "file",
             "GIT_CONFIG_COUNT": "1",
             "GIT_CONFIG_KEY_0": f"url.{CLIENTS.parent.as_uri()}.insteadOf",
