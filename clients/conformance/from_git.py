@@ -40,6 +40,17 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 """
 
+# Go takes no URL of a file. So git replaces another name with it, and may use no other protocol.
+GIT_SETTINGS = """
+[url "{url}"]
+    insteadOf = https://git.invalid/waljet
+    insteadOf = https://git.invalid/waljet.git
+[protocol]
+    allow = never
+[protocol "file"]
+    allow = always
+"""
+
 
 def install(folder: Path) -> None:
     def run(*command: str | Path, cwd: Path = folder) -> None:
@@ -99,14 +110,11 @@ def test_a_module_gets_the_library_for_go_from_git_and_runs_the_tutorial() -> No
     with temporary_folder() as folder, contextlib.ExitStack() as cleanup:
         postgres = Postgres(folder, program("WALJET_PG_BIN"))
         cleanup.callback(postgres.crash)
-        # Go takes no URL of a file, so git gets this name in its place, and may use no other protocol.
         repository = "git.invalid/waljet.git"
+        (folder / "gitconfig").write_text(GIT_SETTINGS.format(url=CLIENTS.parent.as_uri()))
         variables = {
             "GOPRIVATE": "git.invalid",
-            "GIT_ALLOW_PROTOCOL": "file",
-            "GIT_CONFIG_COUNT": "1",
-            "GIT_CONFIG_KEY_0": f"url.{CLIENTS.parent.as_uri()}.insteadOf",
-            "GIT_CONFIG_VALUE_0": "https://git.invalid/waljet",
+            "GIT_CONFIG_GLOBAL": str(folder / "gitconfig"),
             "DATABASE_URL": postgres.url(),
             "NATS_URL": f"nats://127.0.0.1:{free_port()}",
             "WALJET_ADMIN__LISTEN": "off",
@@ -115,7 +123,8 @@ def test_a_module_gets_the_library_for_go_from_git_and_runs_the_tutorial() -> No
         shop = Module(folder / "shop", variables, programs)
         page = (CLIENTS.parent / "docs/tutorial.md").read_text().replace("8099", str(free_port()))
         shop.write_files_of(page)
-        shop.run(f"go mod edit -replace example.com/waljet={repository}/clients/go@{commit}")
+        source = f"{repository}/clients/go@{commit}"
+        shop.run(f"go mod edit -require example.com/waljet@v0.0.0 -replace example.com/waljet={source}")
 
         running = [cleanup.enter_context(shop.started("waljet dev"))]
         running[0].wait_until("to be ready", lambda: "NATS_URL=" in running[0].out.read_text())
