@@ -124,6 +124,15 @@ def test_the_programs_of_the_page_pass_their_test_and_bill_an_order(service: Ser
 
 
 @pytest.mark.long
+def test_they_also_pass_with_the_newest_pgx(service: Service, tmp_path: Path) -> None:
+    """It adds methods to its interfaces, and waljetpgx implements some of those."""
+    url = new_database(service, "with_newest_pgx")
+    with psycopg.connect(url) as connection:
+        connection.execute(waljet.schema() + TABLES)
+    module_for(tmp_path, service, url).run("go get github.com/jackc/pgx/v5@latest; go mod tidy; go test .")
+
+
+@pytest.mark.long
 def test_goose_creates_the_tables(service: Service, tmp_path: Path) -> None:
     shop = module_for(tmp_path, service, new_database(service, "with_goose"))
     shop.write("migrations/00001_shop.sql", f"-- +goose Up\n{TABLES}\n")

@@ -5,6 +5,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgtype"
 )
 
 // A result keeps its loan busy until it is read.
@@ -69,11 +70,17 @@ func (refusedRows) Close()                                       {}
 func (refusedRows) CommandTag() pgconn.CommandTag                { return pgconn.CommandTag{} }
 func (refusedRows) FieldDescriptions() []pgconn.FieldDescription { return nil }
 func (refusedRows) RawValues() [][]byte                          { return nil }
+func (refusedRows) TypeMap() *pgtype.Map                         { return pgtype.NewMap() }
 func (refusedRows) Conn() *pgx.Conn                              { return nil }
 
-type refusedBatch struct{ err error }
+// refusedBatch is the same for a batch.
+type refusedBatch struct {
+	pgx.BatchResults
+	err error
+}
 
 func (b refusedBatch) Exec() (pgconn.CommandTag, error) { return pgconn.CommandTag{}, b.err }
 func (b refusedBatch) Query() (pgx.Rows, error)         { return refusedRows{err: b.err}, b.err }
 func (b refusedBatch) QueryRow() pgx.Row                { return refusedRows{err: b.err} }
 func (b refusedBatch) Close() error                     { return b.err }
+func (refusedBatch) Tx() pgx.Tx                         { return nil }
