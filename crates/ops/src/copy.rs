@@ -47,6 +47,7 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
         let starts_relay = contents.has_relay && matches!(scope, Scope::Configured);
         if matches!(scope, Scope::Configured | Scope::Dev { starts_nats: false }) {
             stream::check(&relay, &contents.streams, starts_relay).await?;
+            stream::check_others(&relay.nats, &config.dispatch.options.streams, &contents.streams).await?;
         }
         if starts_relay {
             Box::pin(relay_alone::check(&relay)).await?;

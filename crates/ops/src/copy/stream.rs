@@ -2,8 +2,8 @@
 
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, shell_operand};
-use waljet_jetstream::StreamTimes;
 use waljet_jetstream::error::{STREAM_MISSING, STREAM_OVERLAP};
+use waljet_jetstream::{NatsOptions, StreamTimes};
 use waljet_job::halt;
 use waljet_postgres::SharedControl;
 use waljet_relay::RelayOptions;
@@ -13,24 +13,45 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 use crate::error::COPY_STREAM;
 
 const OWN_STREAM: &str = "give the copy its own NATS account, or its own nats.stream and beginning of route.subject";
+const USED: &str = "is the one that this database, or its original, has used";
 
 /// Refuses a stream that the database has `used`. If a relay is to begin with the stream, it also has to be new.
 pub(super) async fn check(relay: &RelayOptions, used: &[Timestamp], must_be_new: bool) -> Result<(), Fault> {
-    let (client, name) = (waljet_jetstream::connect(&relay.nats).await?, &relay.stream.stream);
-    let stream = match StreamTimes::read(&client, &relay.nats, name).await {
-        Err(fault) if fault.code == STREAM_MISSING => return Ok(()),
-        stream => stream?,
-    };
-    let refused = |why: &str| halt(COPY_STREAM, format!("nothing was changed: stream {name:?} {why}"));
+    let name = &relay.stream.stream;
+    let Some(stream) = read(&relay.nats, name).await? else { return Ok(()) };
     if stream.created.is_some_and(|created| used.contains(&created)) {
-        return Err(refused("is the one that this database, or its original, has used").hint(OWN_STREAM));
+        return Err(refused(name, USED).hint(OWN_STREAM));
     }
     if must_be_new && stream.last > 0 {
         let remove = format!("nats stream rm {}", shell_operand(name));
         let hint = format!("{OWN_STREAM}; only if the stream is left from an earlier copy, remove it: {remove}");
-        return Err(refused(&format!("has stored {} messages, expected a new stream", stream.last)).hint(hint));
+        return Err(refused(name, &format!("has stored {} messages, expected a new stream", stream.last)).hint(hint));
     }
     Ok(())
+}
+
+/// Refuses a stream of another service that the database has `used`: the copy would react to events of production.
+pub(super) async fn check_others(nats: &NatsOptions, names: &[String], used: &[Timestamp]) -> Result<(), Fault> {
+    for name in names {
+        let created = read(nats, name).await?.and_then(|stream| stream.created);
+        if created.is_some_and(|created| used.contains(&created)) {
+            let hint =
+                "give the copy its own NATS account, or name the streams of the other copies in dispatch.streams";
+            return Err(refused(name, USED).hint(hint));
+        }
+    }
+    Ok(())
+}
+
+async fn read(nats: &NatsOptions, name: &str) -> Result<Option<StreamTimes>, Fault> {
+    match StreamTimes::read(&waljet_jetstream::connect(nats).await?, nats, name).await {
+        Err(fault) if fault.code == STREAM_MISSING => Ok(None),
+        stream => stream.map(Some),
+    }
+}
+
+fn refused(name: &str, why: &str) -> Fault {
+    halt(COPY_STREAM, format!("nothing was changed: stream {name:?} {why}"))
 }
 
 /// Creates the stream unless it exists.

@@ -174,7 +174,7 @@ pub fn watcher_grants() -> Vec<Grant> {
         all.table(own(table), &["SELECT"]);
     }
     let of_events = ["consumer", "dead", "attempts", "stored_at", "published_at", "is_postponed"];
-    let of_declarations = ["name", "declared_at", "accepted_gaps", "paused_types", "resumes"];
+    let of_declarations = ["name", "declared_at", "accepted_gaps", "paused_types", "resumes", "stream", "bound_role"];
     for (table, columns) in [("_event", &of_events[..]), ("_declaration", &of_declarations)] {
         columns.iter().for_each(|name| all.add(Object::Column(own(table), (*name).to_owned()), &["SELECT"]));
     }
