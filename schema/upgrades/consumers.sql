@@ -157,3 +157,53 @@ COMMENT ON COLUMN waljet.consumer_dispatch.report IS 'The limits of the handlers
 COMMENT ON COLUMN waljet.consumer_dispatch.handover IS 'The pauses and outages of the handlers, for the next dispatcher.';
 COMMENT ON COLUMN waljet.consumer_dispatch.handover_at IS 'The time from which the pauses in handover count.';
 $sql$; END IF;
+
+IF installed < 7 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS stream text,
+    ADD COLUMN IF NOT EXISTS bound_role text;
+COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its workers have named. NULL: nats.stream of the dispatcher.';
+COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
+ALTER TABLE waljet.consumer_type
+    ADD COLUMN IF NOT EXISTS counts_after bigint,
+    ADD COLUMN IF NOT EXISTS unsure_until timestamptz;
+COMMENT ON COLUMN waljet.consumer_type.counts_after IS 'All events after this sequence count, whenever they were committed. A restore or a rewind sets it.';
+COMMENT ON COLUMN waljet.consumer_type.unsure_until IS 'While this equals since, the type may be older, because the database may have been restored.';
+ALTER TABLE waljet.consumer_dispatch
+    ADD COLUMN IF NOT EXISTS database_history text,
+    ADD COLUMN IF NOT EXISTS server_started_at timestamptz,
+    ADD COLUMN IF NOT EXISTS rival_stream text,
+    ADD COLUMN IF NOT EXISTS rival_seen_at timestamptz;
+COMMENT ON COLUMN waljet.consumer_dispatch.database_history IS 'What waljet.database_history returned when the consumer last had workers.';
+COMMENT ON COLUMN waljet.consumer_dispatch.server_started_at IS 'When the server of that time had started.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_stream IS 'The stream that another dispatcher would have given the consumer, since its workers name none.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_seen_at IS 'When that dispatcher last said so.';
+CREATE OR REPLACE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
+CREATE OR REPLACE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
+    FOR EACH ROW WHEN (NEW.workers > 0) EXECUTE FUNCTION waljet.note_database_history();
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text), waljet.add_types,
+    waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
+-- The roles of today's workers may name a stream, and the roles that watch consumers may see it.
+DO $$
+DECLARE
+    grantee text;
+BEGIN
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.oid = 'waljet.add_consumer(text, text[], text, integer)'::regprocedure AND a.grantee <> p.proowner
+    LOOP
+        EXECUTE format('GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) TO %s', grantee);
+    END LOOP;
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_attribute c, aclexplode(c.attacl) a
+        WHERE c.attrelid = 'waljet.consumer_declaration'::regclass AND c.attname = 'declared_at'
+            AND a.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE format('GRANT SELECT (stream, bound_role) ON waljet.consumer_declaration TO %s', grantee);
+    END LOOP;
+END
+$$;
+$sql$; END IF;

@@ -2,6 +2,9 @@
 
 DO $outbox$ BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
+DECLARE existing constant oid[] := ARRAY(SELECT to_regclass('public.outbox')::oid UNION SELECT objid FROM pg_catalog.pg_depend WHERE (classid, refclassid, refobjid) = ('pg_class'::regclass, 'pg_class'::regclass, to_regclass('public.outbox')));
+    revocation text;
+BEGIN
 IF to_regclass('public.outbox') IS NULL THEN EXECUTE $sql$
 -- The outbox table. A row is an event: it is written in the transaction that it describes, and never changed. The relay reads it
 -- from the WAL and does not update it, so rows may be deleted at any time, even in the same transaction.
@@ -40,6 +43,19 @@ COMMENT ON COLUMN public.outbox.created_at IS 'When the transaction began.';
 COMMENT ON COLUMN public.outbox.seq IS 'The order of insertion, which is not the order of commit.';
 COMMENT ON COLUMN public.outbox.xid IS 'The transaction that wrote it.';
 $sql$; END IF;
+-- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
+FOR revocation IN
+    SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', c.oid::regclass,
+        coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+    FROM pg_catalog.pg_class c, pg_catalog.pg_default_acl d, aclexplode(d.defaclacl) a
+    WHERE c.oid IN (SELECT to_regclass('public.outbox')::oid UNION SELECT objid FROM pg_catalog.pg_depend WHERE (classid, refclassid, refobjid) = ('pg_class'::regclass, 'pg_class'::regclass, to_regclass('public.outbox')))
+        AND array_position(existing, c.oid) IS NULL AND c.relacl IS NOT NULL AND a.grantee <> c.relowner
+        AND pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, c.relnamespace)
+        AND d.defaclobjtype IN ('r', 'S')
+LOOP
+    EXECUTE revocation;
+END LOOP;
+END;
 END $outbox$;
 
 DO $inbox$
@@ -68,7 +84,9 @@ installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 3 THEN RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
-
+DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
+    revocation text;
+BEGIN
 -- Part inbox: makes the effect of an event happen once, for a service that reads the stream by itself.
 --
 -- The service calls waljet.first_time_exact in the transaction that has the effect, and acknowledges the message after
@@ -389,7 +407,19 @@ END
 $$;
 $sql$; END IF;
 END IF;
-
+-- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
+FOR revocation IN
+    SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', c.oid::regclass,
+        coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+    FROM pg_catalog.pg_class c, pg_catalog.pg_default_acl d, aclexplode(d.defaclacl) a
+    WHERE c.oid IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'))
+        AND array_position(existing, c.oid) IS NULL AND c.relacl IS NOT NULL AND a.grantee <> c.relowner
+        AND pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, c.relnamespace)
+        AND d.defaclobjtype IN ('r', 'S')
+LOOP
+    EXECUTE revocation;
+END LOOP;
+END;
 PERFORM set_config('search_path', path, true);
 END $inbox$;
 
@@ -417,10 +447,12 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 6 THEN RETURN; END IF;
+IF installed >= 7 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
-
+DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
+    revocation text;
+BEGIN
 -- Part consumers: where each consumer is in the stream, which of its events have failed, and what its workers have
 -- declared.
 --
@@ -565,37 +597,56 @@ CREATE TABLE waljet.consumer_declaration (
 
     paused_types      text[]           NOT NULL DEFAULT '{}',
     resumes           integer          NOT NULL DEFAULT 0,
-    resumed_type      text             NOT NULL DEFAULT '*'
+    resumed_type      text             NOT NULL DEFAULT '*',
+
+    stream            text,
+    bound_role        text
 );
 COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
 COMMENT ON COLUMN waljet.consumer_declaration.paused_types IS 'The types and patterns of waljet consumers pause. * is the whole consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.resumes IS 'How often waljet consumers resume was run. The dispatcher acts when this changes.';
 COMMENT ON COLUMN waljet.consumer_declaration.resumed_type IS 'The type or pattern of the last of those commands.';
+COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its workers have named. NULL: nats.stream of the dispatcher.';
+COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
 
 CREATE TABLE waljet.consumer_type (
-    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
-    pattern text COLLATE "C" NOT NULL,
-    since   timestamptz,  -- NULL: from the first event of the stream
-    PRIMARY KEY (name, pattern)
+    name         text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
+    pattern      text COLLATE "C" NOT NULL,
+    since        timestamptz,  -- NULL: from the first event of the stream
+    PRIMARY KEY (name, pattern),
+
+    counts_after bigint,
+    unsure_until timestamptz
 );
 COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
+COMMENT ON COLUMN waljet.consumer_type.counts_after IS 'All events after this sequence count, whenever they were committed. A restore or a rewind sets it.';
+COMMENT ON COLUMN waljet.consumer_type.unsure_until IS 'While this equals since, the type may be older, because the database may have been restored.';
 
 -- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
 CREATE TABLE waljet.consumer_dispatch (
-    consumer    integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
-    workers     integer     NOT NULL DEFAULT 0,
-    unserved    text[]      NOT NULL DEFAULT '{}',  -- declared types for which no worker has a handler
-    gap         text,  -- the id of the gap at which the consumer has stopped
+    consumer          integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers           integer     NOT NULL DEFAULT 0,
+    unserved          text[]      NOT NULL DEFAULT '{}',  -- declared types for which no worker has a handler
+    gap               text,  -- the id of the gap at which the consumer has stopped
 
-    report      jsonb,
-    handover    jsonb,
-    handover_at timestamptz
+    report            jsonb,
+    handover          jsonb,
+    handover_at       timestamptz,
+
+    database_history  text,
+    server_started_at timestamptz,
+    rival_stream      text,
+    rival_seen_at     timestamptz
 );
 COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
 COMMENT ON COLUMN waljet.consumer_dispatch.report IS 'The limits of the handlers, and why events wait, for waljet status.';
 COMMENT ON COLUMN waljet.consumer_dispatch.handover IS 'The pauses and outages of the handlers, for the next dispatcher.';
 COMMENT ON COLUMN waljet.consumer_dispatch.handover_at IS 'The time from which the pauses in handover count.';
+COMMENT ON COLUMN waljet.consumer_dispatch.database_history IS 'What waljet.database_history returned when the consumer last had workers.';
+COMMENT ON COLUMN waljet.consumer_dispatch.server_started_at IS 'When the server of that time had started.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_stream IS 'The stream that another dispatcher would have given the consumer, since its workers name none.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_seen_at IS 'When that dispatcher last said so.';
 
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
@@ -661,7 +712,8 @@ CREATE OR REPLACE FUNCTION waljet.work_subject(identity uuid) RETURNS text
     LANGUAGE sql STABLE
     SET search_path = pg_catalog, pg_temp
 AS $$
-    SELECT format('_WALJET_WORK.%s.%s', replace($1::text, '-', ''), oid)
+    SELECT format('_WALJET_WORK.%s.%s-%s-%s', replace($1::text, '-', ''), oid,
+        to_regclass('waljet.consumer_type')::oid, (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint)
     FROM pg_database WHERE datname = current_database()
 $$;
 
@@ -672,45 +724,8 @@ CREATE OR REPLACE FUNCTION waljet.add_consumer(
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
 AS $$
-#variable_conflict use_column
-DECLARE
-    wrong constant text := CASE
-        WHEN coalesce(octet_length($1), 0) NOT BETWEEN 1 AND 200 THEN
-            format('the name has %s bytes, expected 1 to 200', coalesce(octet_length($1), 0))
-        WHEN coalesce(cardinality($2), 0) NOT BETWEEN 1 AND 1000 THEN
-            format('there are %s types, expected 1 to 1000, such as order.created', coalesce(cardinality($2), 0))
-        WHEN EXISTS (SELECT FROM unnest($2) t WHERE coalesce(octet_length(t), 0) NOT BETWEEN 1 AND 255) THEN
-            'a type is empty or too long, expected 1 to 255 bytes'
-        WHEN coalesce($3, '') NOT IN ('first', 'new') THEN format('start is %L, expected first or new', $3)
-        WHEN coalesce($4, 0) < 1 THEN format('attempts is %L, expected at least 1', $4)
-    END;
-    counts_from timestamptz := clock_timestamp();
-    declared uuid;
 BEGIN
-    IF wrong IS NOT NULL THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
-    END IF;
-    -- If a crash lost the declaration, events of its types would be skipped.
-    IF current_setting('synchronous_commit') = 'off' THEN
-        PERFORM set_config('synchronous_commit', 'on', true);
-    END IF;
-    INSERT INTO waljet.consumer_declaration (name, attempts, declared_at) VALUES ($1, $4, counts_from)
-    ON CONFLICT DO NOTHING RETURNING identity INTO declared;
-    IF NOT FOUND THEN
-        UPDATE waljet.consumer_declaration SET attempts = $4, declared_at = counts_from WHERE name = $1
-        RETURNING identity INTO STRICT declared;
-    -- A consumer of the crate that becomes one of workers continues at its position.
-    ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
-        counts_from := NULL;
-    END IF;
-    INSERT INTO waljet.consumer_type (name, pattern, since) SELECT $1, t, counts_from FROM unnest($2) t
-    ON CONFLICT DO NOTHING;
-    IF (SELECT count(*) FROM waljet.consumer_type WHERE name = $1) > 1000 THEN
-        RAISE invalid_parameter_value USING
-            MESSAGE = format('waljet.add_consumer: consumer %s would have more than 1000 types', $1),
-            HINT = 'Use patterns such as order.*, and remove old types with: waljet consumers drop-type NAME TYPE';
-    END IF;
-    RETURN waljet.work_subject(declared);
+    RETURN waljet.add_consumer($1, $2, $3, $4, NULL);
 END
 $$;
 COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer) IS
@@ -761,6 +776,7 @@ $$;
 --   WJ001   Another transaction has committed at least one of the events, or an operator has removed its row.
 --   WJ002   The ticket's owner is replaced or disconnected, or the ticket is for another database. The next owner hands
 --           the events out again, unless they are done.
+--   WJ005   The consumer is bound to a role, and the session's login is no member of it.
 --   22023   The text is no ticket. A malformed or very large number in it gives 22P02 or 22003 instead.
 --
 -- Above READ COMMITTED, PostgreSQL may report a serialization failure (40001) instead of WJ001 or WJ002.
@@ -798,6 +814,11 @@ BEGIN
     IF (stream_count >= 0 AND waiting_count >= 0 AND stream_count + waiting_count > 0) IS NOT TRUE THEN
         RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
     END IF;
+
+    -- Every role can read the numbers of a ticket in pg_locks, so a ticket does not prove who may use it.
+    PERFORM waljet.check_bound_role(d.name, d.bound_role)
+    FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
+    WHERE c.id = consumer_id AND d.bound_role IS NOT NULL;
 
     -- The server ends a transaction that its worker has given up. If the session has a shorter limit, that one stays.
     FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
@@ -870,16 +891,221 @@ $$;
 COMMENT ON FUNCTION waljet.claim(text, boolean) IS
     'Claims the events of a ticket for this transaction, or raises an error.';
 
+-- Returns a text that changes if a dump is restored, if a backup is recovered to a point in time, or if a standby is
+-- promoted. A restart does not change it, and neither does a snapshot of the disk that is put back.
+CREATE OR REPLACE FUNCTION waljet.database_history() RETURNS text
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    objects constant text := (SELECT format('%s %s', oid, to_regclass('waljet.consumer_type')::oid)
+        FROM pg_database WHERE datname = current_database());
+BEGIN
+    -- The name of a WAL file begins with its timeline.
+    RETURN format('%s %s %s', objects, (pg_control_system()).system_identifier,
+        left(pg_walfile_name(pg_current_wal_insert_lsn()), 8));
+EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
+    -- Some managed services do not offer these functions.
+    RETURN objects;
+END
+$$;
+
+-- Returns whether a dump is being restored. A dump creates empty tables first, then their rows, and then their keys.
+-- A row that somebody adds meanwhile would come twice, and the key could not be created.
+CREATE OR REPLACE FUNCTION waljet.is_being_restored() RETURNS boolean
+    LANGUAGE sql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+    SELECT count(*) < 7 FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
+    WHERE k.contype = 'p' AND c.relnamespace = to_regnamespace('waljet') AND c.relname IN ('consumer',
+        'consumer_position', 'consumer_done', 'consumer_event', 'consumer_declaration', 'consumer_type',
+        'consumer_dispatch')
+$$;
+
+-- Raises WJ005 unless the session's login is the role to which a consumer is bound, or a member of it.
+CREATE OR REPLACE FUNCTION waljet.check_bound_role(consumer text, bound_role text) RETURNS void
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    hint constant text := 'to change that: waljet consumers bind NAME ROLE';
+BEGIN
+    IF pg_has_role(session_user, to_regrole(quote_ident(bound_role))::oid, 'MEMBER') IS NOT TRUE THEN
+        RAISE SQLSTATE 'WJ005' USING HINT = hint, MESSAGE = format(
+            'consumer "%s" is bound to role "%s", and role "%s" is no member of it; %s',
+            consumer, bound_role, session_user, hint);
+    END IF;
+END
+$$;
+
+-- Adds types to a declaration. A new type counts from now on, unless the database may have lost an earlier declaration
+-- of it. That is possible as long as no worker has been served since the database came back.
+CREATE OR REPLACE FUNCTION waljet.add_types(consumer text, types text[], since timestamptz) RETURNS void
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    served record;
+    counts_from timestamptz := $3;
+    counts_after bigint;
+    unsure_until timestamptz;
+BEGIN
+    SELECT s.database_history, s.server_started_at, p.done_to, p.stored_at INTO served
+    FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
+        JOIN waljet.consumer_dispatch s ON s.consumer = c.id
+    WHERE c.name = $1 AND $3 IS NOT NULL;
+    IF served.database_history <> waljet.database_history() THEN
+        -- The database was restored. The effects after its position are lost, so the type counts from there.
+        counts_after := served.done_to;
+        counts_from := least($3, timestamptz '2000-01-01 00:00+00' + served.stored_at * interval '1 microsecond');
+    ELSIF served.server_started_at <> pg_postmaster_start_time() THEN
+        -- A restart looks like a snapshot that was put back. If it matters which one it was, the dispatcher stops.
+        unsure_until := $3;
+    END IF;
+    INSERT INTO waljet.consumer_type (name, pattern, since, counts_after, unsure_until)
+    SELECT $1, t, counts_from, counts_after, unsure_until FROM unnest($2) t ON CONFLICT DO NOTHING;
+    IF (SELECT count(*) FROM waljet.consumer_type t WHERE t.name = $1) > 1000 THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('waljet.add_consumer: consumer %s would have more than 1000 types', $1),
+            HINT = 'Use patterns such as order.*, and remove old types with: waljet consumers drop-type NAME TYPE';
+    END IF;
+END
+$$;
+
+-- Raises WJ004 if a consumer has another stream than the one that is wanted.
+CREATE OR REPLACE FUNCTION waljet.check_stream(consumer text, present text, wanted text) RETURNS void
+    LANGUAGE plpgsql IMMUTABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- A name that a shell would change is left for the reader to fill in.
+    plain constant text := '^[A-Za-z0-9_][A-Za-z0-9_.-]*$';
+    hint constant text := format('to move it: waljet consumers move %s --stream %s',
+        CASE WHEN consumer COLLATE "C" ~ plain THEN consumer ELSE 'NAME' END,
+        CASE WHEN wanted COLLATE "C" ~ plain THEN wanted ELSE 'STREAM' END);
+BEGIN
+    IF present COLLATE "C" <> wanted THEN
+        RAISE SQLSTATE 'WJ004' USING HINT = hint,
+            MESSAGE = format('consumer "%s" has the stream "%s", not "%s"; %s', consumer, present, wanted, hint);
+    END IF;
+END
+$$;
+
+-- A worker calls this at its start. It declares a consumer or adds types to it, and returns the consumer's subject.
+-- With NULL as stream, the consumer keeps its stream, and a new one gets nats.stream of the dispatcher.
+--
+--   WJ004   The consumer has another stream.
+--   WJ005   The consumer is bound to a role, and the session's login is no member of it.
+--   WJ006   The consumer is new, and the database has as many as it may have.
+--   55000   A dump is being restored. The worker tries again.
+--   22023   An argument is wrong.
+CREATE OR REPLACE FUNCTION waljet.add_consumer(name text, types text[], start text, attempts integer, stream text)
+    RETURNS text
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    wrong constant text := CASE
+        WHEN coalesce(octet_length($1), 0) NOT BETWEEN 1 AND 200 THEN
+            format('the name has %s bytes, expected 1 to 200', coalesce(octet_length($1), 0))
+        WHEN coalesce(cardinality($2), 0) NOT BETWEEN 1 AND 1000 THEN
+            format('there are %s types, expected 1 to 1000, such as order.created', coalesce(cardinality($2), 0))
+        WHEN EXISTS (SELECT FROM unnest($2) t WHERE coalesce(octet_length(t), 0) NOT BETWEEN 1 AND 255) THEN
+            'a type is empty or too long, expected 1 to 255 bytes'
+        WHEN coalesce($3, '') NOT IN ('first', 'new') THEN format('start is %L, expected first or new', $3)
+        WHEN coalesce($4, 0) < 1 THEN format('attempts is %L, expected at least 1', $4)
+        WHEN octet_length($5) NOT BETWEEN 1 AND 255 OR $5 COLLATE "C" ~ E'[[:space:][:cntrl:].*>/\\\\]' THEN
+            format('stream is %L, expected a name of 1 to 255 bytes, such as SHIPPING', left($5, 300))
+    END;
+    counts_from timestamptz := clock_timestamp();
+    declared record;
+BEGIN
+    IF wrong IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
+    END IF;
+    IF waljet.is_being_restored() THEN
+        RAISE object_not_in_prerequisite_state USING
+            MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
+    END IF;
+    -- If a crash lost the declaration, events of its types would be skipped.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    INSERT INTO waljet.consumer_declaration (name, attempts, declared_at, stream) VALUES ($1, $4, counts_from, $5)
+    ON CONFLICT DO NOTHING RETURNING identity, stream, bound_role INTO declared;
+    IF NOT FOUND THEN
+        UPDATE waljet.consumer_declaration SET attempts = $4, declared_at = counts_from, stream = coalesce(stream, $5)
+        WHERE name = $1 RETURNING identity, stream, bound_role INTO STRICT declared;
+    ELSIF (SELECT count(*) FROM waljet.consumer_declaration) > 1000 THEN
+        RAISE SQLSTATE 'WJ006' USING MESSAGE = format(
+            'consumer "%s" is new, but the database has 1000 consumers, which is the most; all replicas of a service '
+            'need the same name; to remove one: waljet consumers remove NAME', $1);
+    -- A consumer of the crate that becomes one of workers continues at its position.
+    ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
+        counts_from := NULL;
+    END IF;
+    IF declared.bound_role IS NOT NULL THEN
+        PERFORM waljet.check_bound_role($1, declared.bound_role);
+    END IF;
+    PERFORM waljet.check_stream($1, coalesce((SELECT stream FROM waljet.consumer WHERE name = $1), declared.stream), $5);
+    PERFORM waljet.add_types($1, $2, counts_from);
+    RETURN waljet.work_subject(declared.identity);
+END
+$$;
+COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) IS
+    'Declares a consumer of a stream, or adds types to it. Returns the subject at which its workers ask for events.';
+
+-- A dispatcher of release 0.2.0 gives every new consumer its own stream. It must not do that if the workers have named
+-- another one. The function has its owner's privileges, because a service with the crate may not read declarations.
+CREATE OR REPLACE FUNCTION waljet.keep_declared_stream() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    named constant text := (SELECT stream FROM waljet.consumer_declaration WHERE name = NEW.name);
+BEGIN
+    IF named <> NEW.stream THEN
+        RAISE SQLSTATE 'WJ004' USING MESSAGE = format(
+            'consumer "%s" names the stream "%s", not "%s"; it needs a dispatcher of waljet 0.3.0 or later',
+            NEW.name, named, NEW.stream);
+    END IF;
+    RETURN NEW;
+END
+$$;
+
+-- Workers have declared their types to this database as it is now. So a type that comes later is really new.
+CREATE OR REPLACE FUNCTION waljet.note_database_history() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.database_history := waljet.database_history();
+    NEW.server_started_at := pg_postmaster_start_time();
+    RETURN NEW;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
 $sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Triggers ====
+
+CREATE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
+CREATE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
+    FOR EACH ROW WHEN (NEW.workers > 0) EXECUTE FUNCTION waljet.note_database_history();
+$sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
 -- ==== Privileges ====
 
 -- The role of a worker needs:
 --   GRANT USAGE ON SCHEMA waljet TO billing;
---   GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean),
+--       waljet.add_consumer(text, text[], text, integer, text) TO billing;
 -- The role of a service with the crate needs, if it does not own the tables:
 --   GRANT USAGE ON SCHEMA waljet TO billing;
 --   GRANT SELECT, INSERT, UPDATE, DELETE
@@ -890,6 +1116,8 @@ IF installed = 0 THEN EXECUTE $sql$
 REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.refuse_commit(), waljet.work_subject(uuid) TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.stream_marks() TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text), waljet.add_types,
+    waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -899,10 +1127,12 @@ IF installed = 0 THEN EXECUTE $sql$
 -- with more privileges has created these objects, they go to the owner of the schema.
 DO $$
 DECLARE
-    names constant name[] := '{add_consumer, begin_event, claim, consumer,
-        consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
-        consumer_event, consumer_position, consumer_type, consumers_version,
-        refuse_commit, stream_marks, work_subject}';
+    names constant name[] := '{add_consumer, add_types, begin_event, check_bound_role,
+        check_stream, claim, consumer, consumer_declaration,
+        consumer_discarded, consumer_dispatch, consumer_done, consumer_event,
+        consumer_position, consumer_type, consumers_version, database_history,
+        is_being_restored, keep_declared_stream, note_database_history, refuse_commit,
+        stream_marks, work_subject}';
     statement text;
 BEGIN
     FOR statement IN
@@ -1082,8 +1312,70 @@ COMMENT ON COLUMN waljet.consumer_dispatch.report IS 'The limits of the handlers
 COMMENT ON COLUMN waljet.consumer_dispatch.handover IS 'The pauses and outages of the handlers, for the next dispatcher.';
 COMMENT ON COLUMN waljet.consumer_dispatch.handover_at IS 'The time from which the pauses in handover count.';
 $sql$; END IF;
-END IF;
 
+IF installed < 7 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS stream text,
+    ADD COLUMN IF NOT EXISTS bound_role text;
+COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its workers have named. NULL: nats.stream of the dispatcher.';
+COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
+ALTER TABLE waljet.consumer_type
+    ADD COLUMN IF NOT EXISTS counts_after bigint,
+    ADD COLUMN IF NOT EXISTS unsure_until timestamptz;
+COMMENT ON COLUMN waljet.consumer_type.counts_after IS 'All events after this sequence count, whenever they were committed. A restore or a rewind sets it.';
+COMMENT ON COLUMN waljet.consumer_type.unsure_until IS 'While this equals since, the type may be older, because the database may have been restored.';
+ALTER TABLE waljet.consumer_dispatch
+    ADD COLUMN IF NOT EXISTS database_history text,
+    ADD COLUMN IF NOT EXISTS server_started_at timestamptz,
+    ADD COLUMN IF NOT EXISTS rival_stream text,
+    ADD COLUMN IF NOT EXISTS rival_seen_at timestamptz;
+COMMENT ON COLUMN waljet.consumer_dispatch.database_history IS 'What waljet.database_history returned when the consumer last had workers.';
+COMMENT ON COLUMN waljet.consumer_dispatch.server_started_at IS 'When the server of that time had started.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_stream IS 'The stream that another dispatcher would have given the consumer, since its workers name none.';
+COMMENT ON COLUMN waljet.consumer_dispatch.rival_seen_at IS 'When that dispatcher last said so.';
+CREATE OR REPLACE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
+CREATE OR REPLACE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
+    FOR EACH ROW WHEN (NEW.workers > 0) EXECUTE FUNCTION waljet.note_database_history();
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text), waljet.add_types,
+    waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
+-- The roles of today's workers may name a stream, and the roles that watch consumers may see it.
+DO $$
+DECLARE
+    grantee text;
+BEGIN
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.oid = 'waljet.add_consumer(text, text[], text, integer)'::regprocedure AND a.grantee <> p.proowner
+    LOOP
+        EXECUTE format('GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) TO %s', grantee);
+    END LOOP;
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_attribute c, aclexplode(c.attacl) a
+        WHERE c.attrelid = 'waljet.consumer_declaration'::regclass AND c.attname = 'declared_at'
+            AND a.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE format('GRANT SELECT (stream, bound_role) ON waljet.consumer_declaration TO %s', grantee);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+END IF;
+-- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
+FOR revocation IN
+    SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', c.oid::regclass,
+        coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+    FROM pg_catalog.pg_class c, pg_catalog.pg_default_acl d, aclexplode(d.defaclacl) a
+    WHERE c.oid IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'))
+        AND array_position(existing, c.oid) IS NULL AND c.relacl IS NOT NULL AND a.grantee <> c.relowner
+        AND pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, c.relnamespace)
+        AND d.defaclobjtype IN ('r', 'S')
+LOOP
+    EXECUTE revocation;
+END LOOP;
+END;
 PERFORM set_config('search_path', path, true);
 END $consumers$;
 
@@ -1113,7 +1405,9 @@ installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 4 THEN RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
-
+DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
+    revocation text;
+BEGIN
 -- Part webhooks: the targets, and what the deliverer knows about each.
 --
 -- A service writes waljet.target, and reads the views waljet.target_status and waljet.target_delivery. All other tables
@@ -1778,7 +2072,19 @@ END
 $$;
 $sql$; END IF;
 END IF;
-
+-- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
+FOR revocation IN
+    SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', c.oid::regclass,
+        coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+    FROM pg_catalog.pg_class c, pg_catalog.pg_default_acl d, aclexplode(d.defaclacl) a
+    WHERE c.oid IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'))
+        AND array_position(existing, c.oid) IS NULL AND c.relacl IS NOT NULL AND a.grantee <> c.relowner
+        AND pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, c.relnamespace)
+        AND d.defaclobjtype IN ('r', 'S')
+LOOP
+    EXECUTE revocation;
+END LOOP;
+END;
 PERFORM set_config('search_path', path, true);
 END $webhooks$;
 
@@ -1809,7 +2115,9 @@ is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 1 THEN RETURN; END IF;
 IF installed = 0 AND NOT coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE')) THEN RAISE WARNING 'part timers of schema waljet is left out; to add it, run waljet init as the owner of the schema'; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
-
+DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
+    revocation text;
+BEGIN
 -- Part timers: events for later, which a transaction can replace or cancel.
 --
 -- All functions run with the privileges of their caller, so the grants on the table alone decide who may use them:
@@ -2044,6 +2352,18 @@ IF installed > 0 THEN
 
 -- Each step is a migration without its functions and views, because today's definitions have replaced those already.
 END IF;
-
+-- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
+FOR revocation IN
+    SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', c.oid::regclass,
+        coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+    FROM pg_catalog.pg_class c, pg_catalog.pg_default_acl d, aclexplode(d.defaclacl) a
+    WHERE c.oid IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'))
+        AND array_position(existing, c.oid) IS NULL AND c.relacl IS NOT NULL AND a.grantee <> c.relowner
+        AND pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, c.relnamespace)
+        AND d.defaclobjtype IN ('r', 'S')
+LOOP
+    EXECUTE revocation;
+END LOOP;
+END;
 PERFORM set_config('search_path', path, true);
 END $timers$;
