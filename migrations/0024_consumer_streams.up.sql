@@ -427,3 +427,17 @@ $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
     LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
+
+-- All objects of this part have one owner, also if a role with more privileges runs this.
+DO $$
+DECLARE
+    name text;
+BEGIN
+    FOREACH name IN ARRAY ARRAY['add_consumer(text, text[], text, integer, text)', 'add_types', 'check_bound_role',
+        'check_stream', 'database_history', 'is_being_restored', 'keep_declared_stream', 'note_database_history']
+    LOOP
+        EXECUTE format('ALTER FUNCTION waljet.%s OWNER TO %s', name,
+            (SELECT relowner::regrole FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass));
+    END LOOP;
+END
+$$;

@@ -190,6 +190,12 @@ impl Dispatcher {
             if !types.lacking(&last_read.borrow().types).0.is_empty() {
                 return Ok(End::TakenOver);
             }
+            // Finding the event of an unsure type again would take seconds, in which the consumer would look healthy.
+            let unsure = declaration.types.iter().filter(|declared| declared.is_unsure);
+            let mut halts = unsure.map(|declared| hints::unsure_type(&service.name, declared));
+            if let Some(halt) = halts.find(|halt| halt.gap == declaration.gap) {
+                return Err(halt);
+            }
             let Reply::Handover(handover) = keeper.clone().perform(Job::ReadHandover(owned)).await? else {
                 return Ok(End::TakenOver);
             };

@@ -21,6 +21,7 @@ use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{Backlog, TypesAtRewind};
+use waljet_postgres::error::PRIVILEGE;
 
 pub use self::causes::Cause;
 pub use self::handlers::{Handler, HandlerState};
@@ -32,6 +33,7 @@ use self::reading::{Reader, database_name, gap, stream_of};
 pub use self::settings::{Binding, Move, MoveRequest};
 pub use self::workers::{GapAcceptance, GapDecision, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
+use crate::problem::why_unread;
 use crate::{Effect, Operation, Outcome};
 
 /// The consumers of some databases.
@@ -122,8 +124,12 @@ impl Consumers {
                          database"
                     ));
                 }
+                match fault {
+                    // The grants for watchers of release 0.2.0 show only a part, and scripts rely on the exit code.
+                    Some(fault) if fault.code == PRIVILEGE && !found.is_empty() => remarks.push(why_unread(&fault)),
+                    fault => faults.extend(fault),
+                }
                 all.extend(found);
-                faults.extend(fault);
             }
             remarks.extend(all.iter().flat_map(of_consumer).map(|problem| problem.to_string()));
             Ok(Outcome::of(all).remarks(remarks).missing(faults))

@@ -251,7 +251,7 @@ fn whatever_deploys_the_relay_sets_keys_that_there_are() {
         for name in names {
             let path = name.trim_start_matches("WALJET_").replace("__", ".").to_ascii_lowercase();
             let key = path.strip_suffix("_file").unwrap_or(&path);
-            assert!(keys.get(key).is_some(), "{file} sets {name}");
+            assert!(keys.get(key).or(keys.get(&path)).is_some(), "{file} sets {name}");
             count += 1;
         }
         assert!(count > 0, "{file} sets nothing");

@@ -12,7 +12,7 @@ use waljet_testbed::{Received, Receiver, Reply, Rig};
 use super::{client_program, publish, until};
 use crate::webhooks::is_signed;
 
-const ROLES: &str = "CREATE ROLE waljet LOGIN; CREATE ROLE shop LOGIN";
+const ROLES: &str = "CREATE ROLE waljet LOGIN REPLICATION; CREATE ROLE shop LOGIN";
 const INIT: [&str; 7] = ["init", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
 
 /// A dead letter of the relay, and two timers.

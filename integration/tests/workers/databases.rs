@@ -58,7 +58,11 @@ async fn a_database_that_is_down_keeps_nothing_from_one_with_several_hosts() -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logins_in_files_of_urls_are_read_again_by_every_part() -> Result<()> {
-    let mut shop = Shop::open(newest().await?).await?;
+    // A reload cannot add `no_auth_user`.
+    let logins = |more: &str| {
+        format!("authorization {{ users: [{{ user: test, password: test }} {more}] }}\nno_auth_user: test")
+    };
+    let mut shop = Shop::open(waljet_integration::rig(|options| options.nats.extra = logins("")).await?).await?;
     shop.dispatcher.kill()?;
     shop.rig.relay()?.terminate(LIMIT)?;
     shop.rig.allow_webhooks()?;
@@ -72,8 +76,7 @@ async fn logins_in_files_of_urls_are_read_again_by_every_part() -> Result<()> {
         replace(&file("postgres"), of("relay").as_bytes())?;
         replace(&file("databases"), format!("{}\n", of("dispatcher")).as_bytes())?;
         replace(&file("nats"), shop.rig.nats.url().replace("://", &format!("://relay:{password}@")).as_bytes())?;
-        let users = format!("{{ user: test, password: test }}, {{ user: relay, password: {password} }}");
-        shop.rig.nats.reload(&format!("authorization {{ users: [{users}] }}\nno_auth_user: test")).await
+        shop.rig.nats.reload(&logins(&format!(", {{ user: relay, password: {password} }}"))).await
     };
     rotate("first").await?;
     let env = [

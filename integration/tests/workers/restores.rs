@@ -56,9 +56,10 @@ async fn a_running_dispatcher_puts_back_lost_types_on_the_oldest_servers() -> Re
     a_running_dispatcher_puts_back_the_types_that_a_restore_has_lost(oldest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration() -> Result<()> {
-    let mut shop = before_the_backup(newest().await?).await?;
+async fn after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration(
+    rig: Rig,
+) -> Result<()> {
+    let mut shop = before_the_backup(rig).await?;
     shop.dispatcher.terminate(LIMIT)?;
     sql_on(&shop.rig, AS_A_DUMP).await?;
     publish(&shop, "paid", 2).await?;
@@ -79,8 +80,17 @@ async fn after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new() -> Result<()> {
-    let mut shop = before_the_backup(newest().await?).await?;
+async fn a_missing_type_counts_from_the_restored_position_on_the_newest_servers() -> Result<()> {
+    after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration(newest().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_type_counts_from_the_restored_position_on_the_oldest_servers() -> Result<()> {
+    after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration(oldest().await?).await
+}
+
+async fn after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new(rig: Rig) -> Result<()> {
+    let mut shop = before_the_backup(rig).await?;
     let mut audit = worker(&shop, "audit", "created").await?;
     audit.asking(shop.until("(SELECT count(*) = 2 FROM waljet.consumer_position WHERE done_to = 1)")).await?;
     shop.dispatcher.terminate(LIMIT)?;
@@ -92,6 +102,12 @@ async fn after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_
 
     for (name, worker, choice, first) in [("billing", &mut restored, 0, 2), ("audit", &mut new, 1, 3)] {
         worker.asking(shop.until_status(name, |found| found["problem"]["code"] == "consumer-type-unsure")).await?;
+        // The next owner stops, too, without a worker that leads it to the event.
+        let epoch = format!("(SELECT epoch FROM waljet.consumer WHERE name = '{name}')");
+        sql_on(&shop.rig, &format!("CREATE TABLE stopped_{name} AS SELECT {epoch} AS epoch")).await?;
+        let is_released =
+            "NOT EXISTS (SELECT FROM waljet.consumer_position WHERE backend IS NOT NULL AND consumer = c.id)";
+        shop.until(&format!("(SELECT c.epoch > s.epoch AND {is_released} FROM waljet.consumer c, stopped_{name} s WHERE name = '{name}')")).await?;
         ensure!(shop.run(&["consumers"]).await?.contains("consumer-type-unsure"));
         let advice = run_cli(&shop.rig, &["consumers", "accept-gap", name]).await?.err;
         let command = advice.lines().filter_map(|line| line.strip_prefix("  waljet ")).nth(choice);
@@ -102,8 +118,17 @@ async fn after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_and_dispatcher_wait_while_the_tables_lack_their_keys() -> Result<()> {
-    let shop = Shop::open(newest().await?).await?;
+async fn an_operator_decides_about_an_unsure_type_on_the_newest_servers() -> Result<()> {
+    after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new(newest().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_decides_about_an_unsure_type_on_the_oldest_servers() -> Result<()> {
+    after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new(oldest().await?).await
+}
+
+async fn workers_and_dispatcher_wait_while_the_tables_lack_their_keys(rig: Rig) -> Result<()> {
+    let shop = Shop::open(rig).await?;
     sql_on(&shop.rig, "ALTER TABLE waljet.consumer_type DROP CONSTRAINT consumer_type_pkey").await?;
     let refused = declare(&shop, "billing", "paid", "first").await.err().context("it declared during a restore")?;
     ensure!(format!("{refused:?}").contains("as during a restore"), "{refused:?}");
@@ -113,6 +138,29 @@ async fn workers_and_dispatcher_wait_while_the_tables_lack_their_keys() -> Resul
     sql_on(&shop.rig, "ALTER TABLE waljet.consumer_type ADD PRIMARY KEY (name, pattern)").await?;
     publish(&shop, "paid", 1).await?;
     assert_eq!(worker(&shop, "billing", "paid").await?.work().await?.numbers, [1]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_wait_for_the_end_of_a_restore_on_the_newest_servers() -> Result<()> {
+    workers_and_dispatcher_wait_while_the_tables_lack_their_keys(newest().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_wait_for_the_end_of_a_restore_on_the_oldest_servers() -> Result<()> {
+    workers_and_dispatcher_wait_while_the_tables_lack_their_keys(oldest().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_flag_of_a_relay_lets_an_unsure_type_count_from_the_position() -> Result<()> {
+    let mut shop = before_the_backup(newest().await?).await?;
+    shop.dispatcher.terminate(LIMIT)?;
+    shop.rig.relay()?.terminate(LIMIT)?;
+    shop.rig.postgres.restart().await?;
+    publish(&shop, "paid", 2).await?;
+    let mut billing = worker(&shop, "billing", "paid").await?;
+    shop.rig.start_relay_with(&["run", "--with", "dispatch", "--accept-gap"])?;
+    assert_eq!(billing.work().await?.numbers, [2]);
     Ok(())
 }
 
@@ -131,7 +179,10 @@ async fn a_physical_copy_has_another_subject_and_running_workers_are_led_to_the_
     assert_ne!(subject().await?, original);
     let told = async {
         while billing.reply().await?["declare"] != true {}
-        Ok(())
+        anyhow::Ok(())
     };
-    tokio::time::timeout(LIMIT, told).await.context("the worker was not told to declare again")?
+    tokio::time::timeout(LIMIT, told).await.context("the worker was not told to declare again")??;
+    // As long as it asks at the old subject, it may be the worker of a copy.
+    billing.reply().await?;
+    shop.until("(SELECT workers = 0 FROM waljet.consumer_dispatch)").await
 }

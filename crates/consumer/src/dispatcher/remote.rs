@@ -79,7 +79,11 @@ impl RemoteWorkers {
     fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
         let now = self.ownership.since.elapsed();
         match mail {
-            Mail::Request { address, worker, request, has_former_subject } => {
+            Mail::Request { address, worker, mut request, has_former_subject } => {
+                if has_former_subject {
+                    // It may work for a copy of the database. So it gets no tasks, but its running calls count.
+                    request.concurrency = 0;
+                }
                 request
                     .working
                     .iter()

@@ -15,7 +15,7 @@ use super::keeper::{Job, Reply};
 use super::outlet::{End, Outlet};
 use super::ownership::Ownership;
 use super::rules::gap::{Gap, Seen, can_begin};
-use super::rules::{Flow, Position};
+use super::rules::{Flow, Origin, Position};
 use super::service::{Service, Start};
 use super::session::Session;
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
@@ -99,7 +99,7 @@ impl Service {
             Start::At(time) => self.last_before(time).await?.unwrap_or(beginning),
         };
         let loss = match self.origin {
-            Some(origin) => origin.loss(&seen, self.is_complete_since(origin.time).await?),
+            Some(origin) => origin.loss(&seen, self.is_complete_since(origin).await?),
             None => None,
         };
         // At a position before the loss, each owner finds the gap.
@@ -108,12 +108,18 @@ impl Service {
         self.perform(Job::Add { name, stream, created, position }).await.map(drop)
     }
 
-    /// Returns whether the stream shows that it has lost nothing that it stored since a time.
-    async fn is_complete_since(&self, time: i64) -> Result<bool, Fault> {
+    /// Returns whether the stream shows that it has lost nothing that it stored since a declaration.
+    async fn is_complete_since(&self, Origin { time, mark }: Origin) -> Result<bool, Fault> {
+        if self.last_before(time).await?.is_some() {
+            return Ok(true);
+        }
+        // The stream's `max_age` cannot rule out a purge. A checkpoint can, so it decides if there is one.
+        if mark.is_some() {
+            return Ok(false);
+        }
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = Timestamp::from_unix_micros(since_1970.as_micros() as i64).0;
-        Ok(self.last_before(time).await?.is_some()
-            || self.until_answered(|| self.broker.has_lost_only_older(time, now)).await?)
+        self.until_answered(|| self.broker.has_lost_only_older(time, now)).await
     }
 
     /// Returns the last message that was stored before a time, if the stream still has one.

@@ -89,7 +89,7 @@ impl Database {
     }
 
     pub(super) fn declaration(&self) -> Declaration {
-        Declaration { types: self.types.clone(), attempts: self.attempts, pauses: self.pauses.clone() }
+        Declaration { types: self.types.clone(), attempts: self.attempts, pauses: self.pauses.clone(), gap: None }
     }
 
     pub(super) fn beginning(&self, now: Time) -> Beginning {

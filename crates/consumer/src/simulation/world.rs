@@ -59,7 +59,7 @@ impl World {
     /// Lets workers process the events.
     pub(super) fn with_workers(mut self) -> Self {
         let declared = |pattern: &str| DeclaredType::new(pattern, None);
-        self.database.types = vec![declared("order.*"), declared("user.created")];
+        self.database.types = vec![declared("order.*"), declared("order.paid"), declared("user.created")];
         self.database.max_moved_events = [3, 20, usize::MAX][self.random.usize(..3)];
         self.crew = Some(Crew::new(&mut self.random));
         self
@@ -125,7 +125,7 @@ impl World {
                 let lost = self.stream.recreate();
                 self.lose(lost);
             }
-            529..533 if self.database.types.len() == 2 => {
+            529..533 if self.database.types.len() == 3 => {
                 let (pattern, since) = (KINDS[3].to_owned(), Some(self.stream.clock + 1));
                 self.database.types.push(DeclaredType::new(pattern, since));
             }

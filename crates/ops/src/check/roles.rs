@@ -47,7 +47,11 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
     let what = format!("role {role:?} is that of a dispatcher or a deliverer, so the relay cannot be checked with it");
     let hint = format!("to check the relay, connect with its role {of_relay:?}");
     checks.push(Check::fault("role", Fault::new(PRIVILEGE, what).hint(hint)));
-    checks.extend(later.into_iter().filter(|check| !is_refusal(check) && !ADVICE_FOR_A_RELAY.contains(&&*check.name)));
+    let advises_a_grant =
+        |check: &Check| matches!(&check.finding, Finding::Warning { hint, .. } if hint.starts_with("GRANT "));
+    let is_for_a_relay =
+        |check: &Check| is_refusal(check) || advises_a_grant(check) || ADVICE_FOR_A_RELAY.contains(&&*check.name);
+    checks.extend(later.into_iter().filter(|check| !is_for_a_relay(check)));
 }
 
 /// Returns the role that can run the relay, if the connected one cannot, and is set up for another part.

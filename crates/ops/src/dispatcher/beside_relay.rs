@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
-use waljet_dispatch::{Monitor, Options};
+use waljet_dispatch::{Monitor, Options, UNSURE_TYPE_GAP};
 use waljet_fault::Fault;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
@@ -70,6 +70,10 @@ async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables
     };
     for declaration in tables.declarations().await? {
         let Some(gap) = &declaration.gap else { continue };
+        if gap.starts_with(UNSURE_TYPE_GAP) {
+            // The flag follows a loss of data, and this choice skips no event.
+            tables.decide_unsure_types(&declaration.name, true).await?;
+        }
         tables.accept_gap(&declaration.name, gap, &[]).await?;
         let (consumer, database) = (&declaration.name, database_name(database));
         warn!(

@@ -16,6 +16,8 @@ pub(crate) struct Declaration {
     pub(crate) types: Vec<DeclaredType>,
     pub(crate) attempts: u32,
     pub(crate) pauses: OperatorPauses,
+    /// The id of the gap at which the last owner has stopped.
+    pub(crate) gap: Option<String>,
 }
 
 /// What `waljet consumers pause` and `resume` have written.
@@ -82,7 +84,8 @@ impl Owned {
             "SELECT d.attempts, coalesce(t.pattern, ''),
                 CASE WHEN (to_jsonb(t) ->> 'counts_after')::bigint <= p.done_to THEN ''
                     ELSE coalesce((extract(epoch FROM t.since - '2000-01-01 00:00+00') * 1e6)::bigint::text, '') END,
-                {pauses}::text, coalesce((to_jsonb(t) ->> 'unsure_until')::timestamptz = t.since, false)::text
+                {pauses}::text, coalesce((to_jsonb(t) ->> 'unsure_until')::timestamptz = t.since, false)::text,
+                coalesce((SELECT gap FROM waljet.consumer_dispatch s WHERE s.consumer = c.id), '')
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id LEFT JOIN waljet.consumer_type t USING (name)
             WHERE c.id = {consumer} AND {is_same_version} ORDER BY t.pattern"
@@ -96,7 +99,8 @@ impl Owned {
         }
         types.retain(|declared| !declared.pattern.is_empty());
         let pauses = serde_json::from_str(&first.get::<String>(3)?).unwrap_or_default();
-        Ok(Some(Declaration { types, attempts: first.get(0)?, pauses }))
+        let gap = Some(first.get::<String>(5)?).filter(|gap| !gap.is_empty());
+        Ok(Some(Declaration { types, attempts: first.get(0)?, pauses, gap }))
     }
 
     /// Reads the JSON that the last owner has left for its successor, and how old it is.
