@@ -150,4 +150,7 @@ def test_all_events_of_a_person_are_erased_and_a_new_worker_gets_the_others(dev:
     assert "subjects" not in dev.jetstream("STREAM.INFO.OUTBOX", subjects_filter="outbox.user.7")["state"]
 
     worker = dev.start("worker", sys.executable, "-c", WORKER)
+    has_stopped = "SELECT 1 FROM waljet.consumer_dispatch WHERE gap IS NOT NULL"
+    worker.wait_until("to stop at the removed messages", lambda: dev.tx.execute(has_stopped).fetchall())
+    dev.waljet(find("`waljet (consumers accept-gap .*?)`", PATTERNS).replace("NAME", "newcomer"))
     worker.wait_until("to get the others", lambda: sorted(worker.out.read_text().split()) == [*"8" * 11, "9"])

@@ -157,8 +157,11 @@ def test_a_consumer_is_moved_bound_and_removed(company: Company, shipping: Calla
     database.sql("SET ROLE shipping; SELECT waljet.add_consumer('forgotten', '{order.*}', 'new', 15, 'ORDERS')")
     shipping("consumers move forgotten --stream SHIPPING --yes")
     shipping("consumers bind forgotten shipping")
-    query = "SELECT stream, bound_role FROM waljet.consumer_declaration WHERE name = 'forgotten'"
+    where = "WHERE name = 'forgotten'"
+    query = f"SELECT stream, bound_role FROM waljet.consumer_declaration {where}"
     assert database.sql(query) == [("SHIPPING", "shipping")]
+    # A consumer that was just declared counts as one with workers.
+    database.sql(f"UPDATE waljet.consumer_declaration SET declared_at = now() - interval '1 h' {where} RETURNING name")
     shipping("consumers remove forgotten --yes")
     wait_until_green(company, "shipping")
 

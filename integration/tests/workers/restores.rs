@@ -155,9 +155,9 @@ async fn all_wait_for_the_end_of_a_restore_on_the_oldest_servers() -> Result<()>
 async fn the_flag_of_a_relay_lets_an_unsure_type_count_from_the_position() -> Result<()> {
     let mut shop = before_the_backup(newest().await?).await?;
     shop.dispatcher.terminate(LIMIT)?;
-    shop.rig.relay()?.terminate(LIMIT)?;
     shop.rig.postgres.restart().await?;
     publish(&shop, "paid", 2).await?;
+    shop.rig.relay()?.terminate(LIMIT)?;
     let mut billing = worker(&shop, "billing", "paid").await?;
     shop.rig.start_relay_with(&["run", "--with", "dispatch", "--accept-gap"])?;
     assert_eq!(billing.work().await?.numbers, [2]);

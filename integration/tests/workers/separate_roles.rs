@@ -141,7 +141,8 @@ async fn check_requires_the_grants_of_a_part_only_from_the_role_that_runs_it() -
     ensure!(checked.code == 3 && checked.out.contains("waljet init --deliver --grant-to waljet"), "{}", checked.out);
     rig.relay()?.terminate(LIMIT)?;
     rig.start_relay_with(&["run", "--with", "dispatch"])?;
-    rig.ready().await?;
+    let is_refused = async || anyhow::Ok(rig.get("/readyz").await?.body.contains("--dispatcher waljet"));
+    wait_for("the dispatcher to be refused", LIMIT, is_refused).await?;
     follow(&rig, &found(&rig, "postgres-privilege").await?.says(&["cannot dispatch"]).hint).await?;
     ensure!(good(&rig).await?.contains("role \"waljet\" may dispatch"));
     Ok(())

@@ -160,6 +160,15 @@ impl<O: Outlet> Session<O> {
 
     /// Runs until the service stops, another process takes over, or events may be missing.
     pub(crate) async fn run(mut self, service: &mut Service) -> Result<End, Fault> {
+        let end = Box::pin(self.serve(service)).await?;
+        // A job that is dropped closes the owner's connection, which is still needed to record where it has stopped.
+        if let (End::Removed { .. } | End::UnsureType(_), Some(job)) = (&end, &mut self.job) {
+            let _ = timeout(TICK, &mut job.reply).await;
+        }
+        Ok(end)
+    }
+
+    async fn serve(&mut self, service: &mut Service) -> Result<End, Fault> {
         let mut tick = ticks(TICK);
         loop {
             if self.stopping && self.flow.running() == 0 && self.job.is_none() && !self.has_writes() {
@@ -209,7 +218,7 @@ impl<O: Outlet> Session<O> {
     }
 
     /// Moves the position on once more, so that the next start has less to read.
-    async fn finish(mut self, service: &Service) -> End {
+    async fn finish(&mut self, service: &Service) -> End {
         let progress = self.progress();
         let answer = Box::pin(service.broker.inspect_ahead(progress.finished, self.reading.checked(), progress.read));
         let Ok(seen) = timeout(TICK, answer).await else { return End::Stopped };

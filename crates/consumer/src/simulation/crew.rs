@@ -78,10 +78,11 @@ impl Crew {
     }
 
     /// The faults end, and each type has a handler.
-    pub(super) fn calm_down(&mut self) {
+    pub(super) fn calm_down(&mut self, database: &Database) {
         self.is_calm = true;
         self.workers.iter_mut().for_each(|worker| worker.is_frozen = false);
-        let handlers = vec![Handler::new(vec!["*".to_owned()], Duration::from_secs(30), 1)];
+        let patterns = database.types.iter().map(|declared| vec![declared.pattern.clone()]);
+        let handlers = patterns.map(|types| Handler::new(types, Duration::from_secs(30), 1)).collect();
         self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
     }
 

@@ -77,7 +77,7 @@ impl World {
             self.processes.clear();
         }
         if let Some(crew) = &mut self.crew {
-            crew.calm_down();
+            crew.calm_down(&self.database);
             self.database.resume("*");
         }
         for _ in 0..STEPS_TO_THE_END {
