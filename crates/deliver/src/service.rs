@@ -180,7 +180,7 @@ impl Deliverer {
         let session = async {
             let (mut marks, saved) = (Marks::new(&self.source, &lease), lease.progress());
             let known = memory.restore.filter(|(_, then)| *then == saved).map(|(restore, _)| restore);
-            let found = Restore::find(marks.take_over(saved).await, saved, &stream, database).await?.or(known);
+            let found = Restore::find(marks.take_over(saved).await, &lease, &stream, database).await?.or(known);
             memory.restore = found.filter(|found| matches!(found, Restore::Event(_))).map(|lost| (lost, saved));
             if let Some(restore) = found {
                 // A catch-up cannot repeat a change of a target.

@@ -66,6 +66,13 @@ async fn lost_saves_are_a_gap_only_if_events_are_lost_too_and_a_catch_up_goes_on
     }
     world.logs("has lost the last saves, but no event").await?;
 
+    // What the server has replayed proves nothing about another database in it, such as a restored dump.
+    take_database_back(&world.rig, &kept).await?;
+    let url = |database| format!("postgres://postgres@127.0.0.1:{}/{database}", world.rig.postgres.port());
+    connect(&url("template1")).await?.batch_execute("CREATE DATABASE restored TEMPLATE postgres").await?;
+    let mut restored = world.rig.deliverer(&[("WALJET_POSTGRES__URL", &url("restored"))], &[])?;
+    assert_eq!(restored.wait(LIMIT)?.code(), Some(4));
+
     world.deliverer.start_again()?;
     world.rig.start_relay()?;
     world.commit("a", 3..=3, "1").await?;

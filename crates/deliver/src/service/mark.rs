@@ -28,12 +28,16 @@ pub(super) struct Mark {
     /// The newest change of a target that the owner had read.
     #[serde(default)]
     pub(super) last_change: Option<ChangeId>,
+    /// Those of the owner's [`Lease`].
+    #[serde(default)]
+    pub(super) object_ids: Option<(u32, u32)>,
 }
 
 /// Reads and writes the mark of one installation.
 pub(super) struct Marks {
     context: Context,
     subject: String,
+    object_ids: (u32, u32),
     last_change: Option<ChangeId>,
     /// The last mark, and when it was written.
     written: Option<(Mark, Instant)>,
@@ -44,7 +48,8 @@ pub(super) struct Marks {
 impl Marks {
     pub(super) fn new(source: &Source, lease: &Lease) -> Self {
         let subject = format!("_{ATTEMPTS_STREAM}.{}.saved", lease.installation);
-        Self { context: source.context.clone(), subject, last_change: None, written: None, next: None }
+        let (context, object_ids) = (source.context.clone(), lease.object_ids);
+        Self { context, subject, object_ids, last_change: None, written: None, next: None }
     }
 
     /// Returns the mark of the last owner, if there is one and it can be read.
@@ -73,15 +78,20 @@ impl Marks {
             (self.written, self.next) = (Some((mark, sent)), None);
         }
         if self.written.is_none_or(|(mark, at)| mark.progress != progress || sent >= at + REPEAT) {
-            self.next.get_or_insert((Mark { progress, last_change: self.last_change }, sent));
+            let mark = self.mark(progress);
+            self.next.get_or_insert((mark, sent));
         }
     }
 
     /// Writes a mark at once: at the start and at the end of an ownership.
     pub(super) async fn write(&self, progress: Progress) {
-        let mark = Mark { progress, last_change: self.last_change };
+        let mark = self.mark(progress);
         let written = async { self.publish(mark).await && self.context.client().flush().await.is_ok() };
         let _ = timeout(PATIENCE, written).await;
+    }
+
+    fn mark(&self, progress: Progress) -> Mark {
+        Mark { progress, last_change: self.last_change, object_ids: Some(self.object_ids) }
     }
 
     async fn publish(&self, mark: Mark) -> bool {

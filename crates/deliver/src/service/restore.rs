@@ -12,7 +12,7 @@ use waljet_stream::reader::Stream;
 
 use super::mark::{Mark, PATIENCE};
 use crate::error::GAP;
-use crate::store::{Database, Progress};
+use crate::store::{Database, Lease, Progress};
 use crate::stream::stream_fault;
 
 /// How many messages are searched for the last event that was read. Messages of other publishers may follow it.
@@ -33,18 +33,20 @@ impl Restore {
     /// Compares what the database has saved with the mark and the stream.
     pub(super) async fn find(
         mark: Option<Mark>,
-        saved: Progress,
+        lease: &Lease,
         stream: &Stream,
         database: &Database,
     ) -> Result<Option<Self>, Fault> {
+        let saved = lease.progress();
         if let Some(mark) = mark
             && lacks_changes(mark, saved, database).await?
         {
             return Ok(Some(Self::Targets));
         }
-        if let Some(Mark { progress, .. }) = mark.filter(|mark| mark.progress.has_more_deliveries_than(&saved)) {
-            let (has, had) = (saved.head, progress.head);
-            if !has_events(has, had, stream, database).await? {
+        if let Some(mark) = mark.filter(|mark| mark.progress.has_more_deliveries_than(&saved)) {
+            let (has, had) = (saved.head, mark.progress.head);
+            // What the server has replayed says nothing about a dump that was restored into it.
+            if mark.object_ids != Some(lease.object_ids) || !has_events(has, had, stream, database).await? {
                 return Ok(Some(Self::Deliveries { has, had }));
             }
             warn!(

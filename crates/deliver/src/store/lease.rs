@@ -44,6 +44,8 @@ impl Progress {
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) installation: String,
+    /// Names the database and its table. A standby has the same ids, and a restored dump has others.
+    pub(crate) object_ids: (u32, u32),
     token: String,
     crashed: bool,
     /// The database's time at the takeover. All owners count by its clock.
@@ -70,7 +72,9 @@ impl Lease {
                 UPDATE waljet.delivery d SET owner = {}, token = gen_random_uuid(), saves = 0, {}
                 WHERE lease_until NOT BETWEEN now() AND now() + interval '1 min'
                 RETURNING d.*, clock_timestamp() AS now, (SELECT owner IS NOT NULL FROM waljet.delivery) AS crashed,
-                    (SELECT min(created_at) FROM waljet.target) AS first_target_at)
+                    (SELECT min(created_at) FROM waljet.target) AS first_target_at,
+                    ARRAY[(SELECT oid FROM pg_database WHERE datname = current_database()), d.tableoid]::bigint[]
+                        AS object_ids)
             SELECT to_json(taken) FROM taken",
             quote_literal(owner),
             renewal()
