@@ -5,13 +5,14 @@ use waljet_event::matches_pattern;
 use waljet_fault::{shell_operand, shell_option, shell_word};
 
 use super::handlers::{Handler, HandlerState};
-use super::reading::TYPE_UNSURE;
 use super::{ConsumerState, WorkersState};
 use crate::problem::Condition::{self, Attention, Stuck};
 use crate::problem::{dead_letters, events};
 
 /// The pattern that stands for the whole consumer.
 pub(super) const ALL_TYPES: &str = "*";
+/// The code of a consumer that has stopped because a restore may have lost the declaration of a type.
+pub(super) const TYPE_UNSURE: &str = "consumer-type-unsure";
 
 /// One reason why events wait. It has no value of an event.
 #[derive(Clone, Debug, Serialize)]

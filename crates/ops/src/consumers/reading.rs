@@ -11,11 +11,10 @@ use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, Crew, DeclarationR
 use waljet_postgres::error::PRIVILEGE;
 use waljet_stream::{Broker, Requests, StreamPosition};
 
-use super::causes::{self, Cause};
+use super::causes::{self, Cause, TYPE_UNSURE};
 use super::handlers::Handler;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
-pub(super) const TYPE_UNSURE: &str = "consumer-type-unsure";
 
 /// The state of a consumer, for `waljet consumers`, the metrics and the status page. Scripts rely on the member names.
 #[derive(Clone, Debug, Default, Serialize)]
