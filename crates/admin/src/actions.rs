@@ -12,7 +12,6 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::time::timeout;
 use tracing::{info, warn};
 use waljet_config::Config;
@@ -21,7 +20,7 @@ use waljet_ops::consumers::{Consumers, PauseRequest};
 use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
 use waljet_ops::process::{self, Process};
 use waljet_ops::targets::Targets;
-use waljet_ops::{Caller, Outcome, trace};
+use waljet_ops::{Caller, ExactJson, Outcome, trace};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
 
@@ -233,5 +232,5 @@ async fn in_time<R: Serialize>(
 }
 
 fn respond(report: &impl Serialize) -> Response {
-    answer(StatusCode::OK, JSON, format!("{}\n", json!(report)))
+    answer(StatusCode::OK, JSON, format!("{}\n", ExactJson::of(report)))
 }

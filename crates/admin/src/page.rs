@@ -21,6 +21,7 @@ const FILES: &[(&str, &str, &str)] = &[
     asset!("consumers.js", SCRIPT),
     asset!("dead-letters.js", SCRIPT),
     asset!("dom.js", SCRIPT),
+    asset!("json.js", SCRIPT),
     asset!("lookup.js", SCRIPT),
     asset!("page.js", SCRIPT),
     asset!("plot.js", SCRIPT),

@@ -4,7 +4,7 @@
 
 mod word;
 
-pub use self::word::{decoded, encoded, is_plain, is_word};
+pub use self::word::{decoded, decoded_start, encoded, is_plain, is_word};
 pub use crate::timestamp::{commit_time, parse_commit_time};
 
 /// The event id, by which the broker detects duplicates.

@@ -22,11 +22,10 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 pub use self::decide::{Decisions, LetterResult, Selection};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
-pub(crate) use self::show::redacted;
 pub use self::show::{Details, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, location};
-use crate::{Caller, Operation, Outcome};
+use crate::{Caller, Operation, Outcome, Redaction};
 
 /// Whose dead letters are meant.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +42,7 @@ pub enum Owner<'a> {
 pub struct DeadLetters<'a> {
     config: &'a Config,
     store: Store,
+    redaction: Redaction,
 }
 
 /// Some dead letters, in the order of their numbers.
@@ -95,7 +95,7 @@ impl<'a> DeadLetters<'a> {
                     Store::Target(targets.clone(), targets.named(name).await?.0)
                 }
             };
-            Ok(Outcome::of(Self { config, store }))
+            Ok(Outcome::of(Self { config, store, redaction: Redaction::of(config) }))
         })
     }
 

@@ -25,6 +25,7 @@ mod outcome;
 pub mod overview;
 mod problem;
 pub mod process;
+mod redaction;
 pub mod replay;
 pub mod retention;
 pub mod route;
@@ -44,8 +45,9 @@ use std::time::Duration;
 
 use waljet_event::Timestamp;
 
-pub use json::json_text;
+pub use json::{ExactJson, json_text};
 pub use outcome::{Caller, Effect, Operation, Outcome};
+pub use redaction::Redaction;
 
 /// The target of the debug lines with which dispatcher and deliverer report each result. [`dev`] shows them.
 pub const RESULTS: &str = "waljet_results";

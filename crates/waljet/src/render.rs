@@ -7,11 +7,10 @@ use std::io::{self, IsTerminal, Write as _};
 use std::process::ExitCode;
 
 use serde::Serialize;
-use serde_json::Value;
 pub(crate) use waljet_fault::plain_text;
 use waljet_fault::{Fault, plain_output};
 use waljet_job::{Exit, Failure, halt};
-use waljet_ops::{Outcome, json_text};
+use waljet_ops::{ExactJson, Outcome, json_text};
 
 use crate::error::OUTPUT;
 use crate::stderr::Stderr;
@@ -170,9 +169,9 @@ pub(crate) fn lines<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> S
 
 /// Writes a value as in JSON, but a text without quotes, and a missing value as `-`.
 pub(crate) fn word(value: &impl Serialize) -> String {
-    match serde_json::to_value(value).unwrap_or_default() {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text,
+    match ExactJson::of(value) {
+        ExactJson::Null => "-".to_owned(),
+        ExactJson::Text(text) => text,
         other => other.to_string(),
     }
 }

@@ -1,6 +1,7 @@
 // Asks a person before something is done, and for the token. The page alone keeps it, and sends it in one header.
 
 import { byId } from './dom.js';
+import { parseAnswer } from './json.js';
 
 let token;
 let wasRight = false;
@@ -19,7 +20,7 @@ async function answer(request, reason) {
   const response = await send(request, reason).catch(() => {
     throw new Error('waljet does not answer.');
   });
-  const reply = await response.json().catch(() => ({}));
+  const reply = await response.text().then(parseAnswer).catch(() => ({}));
   wasRight = response.status !== 401 && (wasRight || response.ok);
   if (response.ok) {
     const refused = reply.letters?.find?.((letter) => letter.done === false);

@@ -81,8 +81,6 @@ function row(owner, letter) {
  */
 async function read(owner, { letter }) {
   const title = `Dead letter ${letter}`;
-  /** @param {unknown} value */
-  const text = (value) => tag('pre', {}, typeof value === 'string' ? value : JSON.stringify(value ?? null, null, 2));
   try {
     /** @type {LetterDetails | undefined} */
     const found = await ask({ ...READ, title, path: `dead-letters/${letter}?${new URLSearchParams(whose(owner))}` });
@@ -94,7 +92,7 @@ async function read(owner, { letter }) {
       Payload: found.payload,
       History: history.join('\n') || '–',
     };
-    const shown = Object.entries(parts).flatMap(([name, value]) => [tag('small', {}, name), text(value)]);
+    const shown = Object.entries(parts).flatMap(([name, value]) => [tag('small', {}, name), tag('pre', {}, value ?? 'null')]);
     fill('letter', tag('h2', {}, `${title}, attempts: ${number(found.attempts)}`), ...shown);
   } catch (error) {
     fill('letter', wrong(messageOf(error)));

@@ -109,8 +109,8 @@ export interface Letter {
 }
 
 export interface LetterDetails extends Letter {
-  headers: unknown;
-  payload?: unknown;
+  headers: string | null;
+  payload?: string | null;
   history: { at: string; by: string; did: string; reason?: string }[];
 }
 

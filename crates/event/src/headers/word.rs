@@ -16,6 +16,8 @@ use std::borrow::Cow;
 
 const BEGIN: &str = "=?UTF-8?Q?";
 const END: &str = "?=";
+/// The most bytes that one character takes in a word.
+const LONGEST_CHARACTER: usize = 12;
 
 /// For each byte, whether a [plain](is_plain) text may contain it.
 static PLAIN: [bool; 256] = {
@@ -65,6 +67,17 @@ pub fn encoded(value: &str) -> Cow<'_, str> {
 #[must_use]
 pub fn decoded(sent: &str) -> Cow<'_, str> {
     if is_word(sent) { decode(sent).map_or(sent.into(), Cow::Owned) } else { sent.into() }
+}
+
+/// Like [`decoded`], for a value that may have been cut off to fit in a table or a log. Of such a value, it returns the
+/// characters that are whole.
+#[must_use]
+pub fn decoded_start(stored: &str) -> Cow<'_, str> {
+    if is_word(stored) || !stored.starts_with(BEGIN) {
+        return decoded(stored);
+    }
+    let whole = |end| decode(&[stored.get(..end)?, END].concat());
+    (BEGIN.len()..=stored.len()).rev().take(LONGEST_CHARACTER).find_map(whole).map_or(stored.into(), Cow::Owned)
 }
 
 /// Returns whether a value is sent as an encoded word.
@@ -170,6 +183,16 @@ mod tests {
         ] {
             assert_eq!(decoded(sent), sent);
         }
+    }
+
+    #[test]
+    fn a_word_that_was_cut_off_gives_its_whole_characters() {
+        let (value, mut starts) = ("a\u{eb} \u{1f600}", Vec::new());
+        let sent = encoded(value);
+        starts.extend((BEGIN.len()..=sent.len()).map(|end| decoded_start(&sent[..end])));
+        starts.dedup();
+        assert_eq!(starts, ["", "a", "a\u{eb}", "a\u{eb} ", value]);
+        assert_eq!(decoded_start("plain=C3"), "plain=C3");
     }
 
     proptest! {

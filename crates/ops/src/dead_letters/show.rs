@@ -4,20 +4,16 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use serde::Serialize;
-use serde_json::{Value, json};
-use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
-use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry};
+use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, HistoryEntry};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
 use super::{DeadLetters, Store, Summary, time_text};
 use crate::error::DEAD_LETTER;
-use crate::{Operation, Outcome};
-
-/// What is shown instead of a value.
-const HIDDEN: &str = "[hidden]";
+use crate::redaction::HIDDEN;
+use crate::{ExactJson, Operation, Outcome};
 
 /// Which dead letter is shown, and how much of it.
 #[derive(Debug)]
@@ -39,10 +35,10 @@ pub struct Details {
     /// The subject that an edit has set.
     pub subject: Option<String>,
     /// The event's own headers.
-    pub headers: Value,
+    pub headers: Option<ExactJson>,
     /// The payload, if it was requested.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub payload: Option<Value>,
+    pub payload: Option<ExactJson>,
     /// The subject that it would be published to now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub would_go_to: Option<String>,
@@ -71,34 +67,33 @@ impl DeadLetters<'_> {
                 (Store::Relay(_), DeadLetterState::Dead) => Some(self.preview(&record).await?),
                 _ => None,
             };
-            let redaction = Redaction { names: &self.config.redact, shows_values: values };
+            let is_binary = values && payload.as_ref().is_some_and(|payload| str::from_utf8(payload).is_err());
+            let remark = saved.or_else(|| is_binary.then(|| "--save FILE writes the payload".to_owned()));
             let details = Details {
                 summary: self.summary(&record),
-                headers: record.letter.event.headers.as_deref().map_or(Value::Null, |text| redaction.headers(text)),
-                payload: payload.filter(|_| values).map(|payload| redaction.payload(&payload)),
+                headers: record.letter.event.headers.as_deref().map(|column| self.headers(column, values)),
+                payload: payload.filter(|_| values).map(|payload| self.redaction.payload(&payload)),
                 would_be_refused: would.as_ref().and_then(|would| would.as_ref().err()).map(ToString::to_string),
                 would_go_to: would.and_then(Result::ok),
                 subject: record.letter.subject,
-                history: redaction.history(record.history),
+                history: self.history(record.history, values),
             };
-            Ok(Outcome::of(details).remarks(saved))
+            Ok(Outcome::of(details).remarks(remark))
         })
     }
 
-    /// Describes a dead letter without the values that must stay hidden. The relay's own errors have no values.
+    /// Describes a dead letter without the values that must stay hidden. Only the error of a handler can have one.
     pub(super) fn summary(&self, record: &DeadLetterRecord) -> Summary {
         let (letter, event) = (&record.letter, &record.letter.event);
-        let redaction = Redaction { names: &self.config.redact, shows_values: true };
         let field = |name, value: &Option<Bytes>| {
-            let text = String::from_utf8_lossy(value.as_ref()?);
-            Some(if redaction.hides(name) { HIDDEN.to_owned() } else { text.into_owned() })
+            value.as_deref().map(|value| self.redaction.column(name, String::from_utf8_lossy(value)))
         };
-        let error = letter.error.clone();
+        let is_of_handler = matches!(self.store, Store::Consumer(..));
         Summary {
             letter: record.number,
             state: letter.state,
             reason: letter.reason.clone(),
-            error: if matches!(self.store, Store::Relay(_)) { error } else { redacted(self.config, error) },
+            error: if is_of_handler { self.redaction.text(&letter.error).into_owned() } else { letter.error.clone() },
             id: field("id", &event.id),
             aggregate_type: field("aggregate_type", &event.aggregate_type),
             aggregate_id: field("aggregate_id", &event.aggregate_id),
@@ -127,114 +122,27 @@ impl DeadLetters<'_> {
         }
         Ok(preview(&relay.message_options(), &letter).map(|subject| subject.to_string()))
     }
-}
 
-/// Returns the error of a handler or the answer of a customer, without the values that `dead_letter.redact` names.
-///
-/// In free text, nothing marks where a value ends. So a text that mentions such a name is hidden as a whole.
-pub(crate) fn redacted(config: &Config, text: String) -> String {
-    let lowercase = text.to_lowercase();
-    let Some(name) = config.redact.iter().find(|name| lowercase.contains(&name.to_lowercase())) else { return text };
-    let redaction = Redaction { names: &config.redact, shows_values: true };
-    match redaction.payload(text.as_bytes()) {
-        json @ (Value::Object(_) | Value::Array(_)) => json.to_string(),
-        _ => format!("{HIDDEN}: it mentions {name}, which dead_letter.redact names"),
-    }
-}
-
-/// Hides values. What cannot be read as members may hold any of them, so it is hidden as a whole.
-struct Redaction<'a> {
-    /// The members that are always hidden.
-    names: &'a [String],
-    shows_values: bool,
-}
-
-impl Redaction<'_> {
-    fn hides(&self, name: &str) -> bool {
-        self.names.iter().any(|hidden| hidden.eq_ignore_ascii_case(name))
-    }
-
-    fn headers(&self, text: &[u8]) -> Value {
-        let Ok(mut headers @ Value::Object(_)) = serde_json::from_slice(text) else { return json!(HIDDEN) };
-        redact(&mut headers, &|name| !self.shows_values || self.hides(name));
-        headers
-    }
-
-    fn payload(&self, payload: &[u8]) -> Value {
-        match (serde_json::from_slice(payload), std::str::from_utf8(payload)) {
-            (Ok(mut value), _) => {
-                redact(&mut value, &|name| self.hides(name));
-                value
-            }
-            (Err(_), Ok(text)) if self.names.is_empty() => json!(text),
-            (Err(_), Ok(_)) => {
-                json!(format!("{HIDDEN}: it is not JSON, and dead_letter.redact names members; --save writes it"))
-            }
-            (Err(_), Err(_)) => {
-                json!(format!("{} that are not text: --save writes them", human_bytes(payload.len() as u64)))
-            }
+    /// Shows the event's own headers. What cannot be read as members may hold any of them, so it is hidden as a whole.
+    fn headers(&self, column: &[u8], shows_values: bool) -> ExactJson {
+        let hidden = || ExactJson::Text(HIDDEN.to_owned());
+        match self.redaction.payload(column) {
+            headers @ ExactJson::Object(_) if shows_values => headers,
+            ExactJson::Object(headers) => ExactJson::Object(headers.into_keys().map(|name| (name, hidden())).collect()),
+            _ => hidden(),
         }
     }
 
-    fn history(&self, mut history: Vec<HistoryEntry>) -> Vec<HistoryEntry> {
-        for change in history.iter_mut().flat_map(|entry| &mut entry.changes) {
-            let whole = !self.shows_values || self.hides(&change.field);
-            for value in [&mut change.before, &mut change.after].into_iter().flatten() {
-                match serde_json::from_str::<Value>(value) {
-                    _ if whole => HIDDEN.clone_into(value),
-                    Ok(mut json) if !json.is_number() => {
-                        redact(&mut json, &|name| self.hides(name));
-                        *value = json.to_string();
-                    }
-                    Err(_) if !self.names.is_empty() && change.field == "headers" => HIDDEN.clone_into(value),
-                    _ => {}
-                }
+    fn history(&self, mut history: Vec<HistoryEntry>, shows_values: bool) -> Vec<HistoryEntry> {
+        for Change { field, before, after } in history.iter_mut().flat_map(|entry| &mut entry.changes) {
+            for value in [before, after].into_iter().flatten() {
+                *value = match field.as_str() {
+                    _ if !shows_values || self.redaction.hides(field) => HIDDEN.to_owned(),
+                    "headers" => self.redaction.payload_text(value).into_owned(),
+                    _ => self.redaction.text(value).into_owned(),
+                };
             }
         }
         history
-    }
-}
-
-/// Hides the members of these names at any depth, and in texts that are JSON themselves.
-fn redact(value: &mut Value, hides: &impl Fn(&str) -> bool) {
-    match value {
-        Value::Object(members) => {
-            for (name, value) in members {
-                if hides(name) { *value = json!(HIDDEN) } else { redact(value, hides) }
-            }
-        }
-        Value::Array(items) => items.iter_mut().for_each(|item| redact(item, hides)),
-        Value::String(text) if text.trim_start().starts_with(['{', '[']) => {
-            if let Ok(mut inner) = serde_json::from_str(text) {
-                redact(&mut inner, hides);
-                *text = inner.to_string();
-            }
-        }
-        _ => {}
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_error_is_hidden_as_far_as_it_may_have_a_redacted_value() {
-        let config =
-            waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"iban\"]\n");
-        let shown = |text: &str| redacted(&config, text.to_owned());
-        assert_eq!(shown("no such order"), "no such order");
-        assert_eq!(shown(r#"{"IBAN": "DE7", "why": "late"}"#), r#"{"IBAN":"[hidden]","why":"late"}"#);
-        assert!(!shown("Key (iban)=(DE7) already exists").contains("DE7"));
-    }
-
-    #[test]
-    fn members_are_hidden_at_any_depth_and_in_any_case() {
-        let mut value = json!({ "a": [{ "Password": { "x": 1 }, "b": 2 }], "token": null });
-        redact(&mut value, &|name| ["password", "token"].iter().any(|hidden| hidden.eq_ignore_ascii_case(name)));
-        assert_eq!(value, json!({ "a": [{ "Password": HIDDEN, "b": 2 }], "token": HIDDEN }));
-        let mut value = json!({ "inner": "{\"token\":1,\"b\":2}", "text": "[no JSON" });
-        redact(&mut value, &|name| name == "token");
-        assert_eq!(value, json!({ "inner": "{\"b\":2,\"token\":\"[hidden]\"}", "text": "[no JSON" }));
     }
 }

@@ -11,8 +11,8 @@ use waljet_jetstream::{DurableConsumer, DurableConsumers};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 
+use crate::Redaction;
 use crate::consumers::reading::{Reader, connect};
-use crate::dead_letters::redacted;
 use crate::overview::{Problem, of_durable, of_target};
 use crate::webhooks::source;
 
@@ -89,7 +89,7 @@ impl Step {
 
     /// `flag` names the owner of the row in a command.
     fn open(name: &str, row: OpenRow, flag: &str, obstacle: Option<Obstacle>, config: &Config) -> Self {
-        let error = row.error.map(|error| redacted(config, error));
+        let error = row.error.map(|error| Redaction::of(config).text(&error).into_owned());
         let command = |verb| Some(format!("waljet dead-letters {verb} {} {}", row.number, shell_option(flag, name)));
         let (state, what, hint) = match (row.behind, error) {
             _ if row.is_discarded => (StepState::Dead, "it was discarded".to_owned(), command("show")),

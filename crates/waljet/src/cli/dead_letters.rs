@@ -4,12 +4,12 @@
 mod arguments;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
 use waljet_ops::dead_letters::{self, Decisions, Details, LetterResult, Owner, ShowRequest, Summary};
 use waljet_ops::error::DEAD_LETTER;
-use waljet_ops::overview;
+use waljet_ops::{ExactJson, overview};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
@@ -153,8 +153,8 @@ fn details(details: &Details) -> String {
     rows.extend(of.sequence.map(|sequence| ("stream", format!("sequence {sequence}"))));
     rows.extend(details.history.iter().map(|entry| ("history", history(entry))));
     let payload = match &details.payload {
-        None | Some(Value::Null) => return lines(rows),
-        Some(Value::String(text)) => text.clone(),
+        None | Some(ExactJson::Null) => return lines(rows),
+        Some(ExactJson::Text(text)) => text.clone(),
         Some(json) => format!("{json:#}"),
     };
     format!("{}\n{}\n", lines(rows), waljet_fault::plain_output(&payload))

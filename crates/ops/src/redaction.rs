@@ -1,0 +1,204 @@
+//! Hides the values that `dead_letter.redact` names, wherever a payload, a header, an error or an answer is shown.
+//!
+//! It replaces values in the text, and changes nothing else. So numbers keep their digits.
+
+mod free_text;
+
+use std::borrow::Cow;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use serde_json::value::RawValue;
+use waljet_config::Config;
+use waljet_event::headers;
+use waljet_job::units::human_bytes;
+
+use crate::ExactJson;
+
+/// What is shown instead of a value.
+pub(crate) const HIDDEN: &str = "[hidden]";
+
+/// How often JSON may be inside a string of other JSON. Each level needs room on the stack.
+const LEVELS: usize = 8;
+
+/// The names whose values are hidden. The default hides nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Redaction {
+    /// In lower case.
+    names: Vec<String>,
+}
+
+impl Redaction {
+    /// Takes the names from the configuration.
+    pub fn of(config: &Config) -> Self {
+        let names = config.redact.iter().filter(|name| !name.is_empty());
+        Self { names: names.map(|name| name.to_ascii_lowercase()).collect() }
+    }
+
+    /// Returns whether the value of a member, header or column with this name is hidden.
+    pub(crate) fn hides(&self, name: &str) -> bool {
+        self.names.iter().any(|hidden| hidden.eq_ignore_ascii_case(name))
+    }
+
+    /// Shows the value of a column.
+    pub(crate) fn column(&self, name: &str, value: impl Into<String>) -> String {
+        if self.hides(name) { HIDDEN.to_owned() } else { value.into() }
+    }
+
+    /// Shows the decoded value of a message's header, which may be that of a column.
+    pub(crate) fn header(&self, name: &str, value: &str) -> String {
+        let column = match name {
+            headers::MSG_ID | headers::REPLAY_ID => "id",
+            headers::AGGREGATE_TYPE => "aggregate_type",
+            headers::AGGREGATE_ID => "aggregate_id",
+            headers::EVENT_TYPE => "event_type",
+            headers::TENANT_ID | headers::OWN_TENANT_ID => "tenant_id",
+            headers::SCHEMA_VERSION => "schema_version",
+            _ => return self.column(name, self.text(value)),
+        };
+        if self.hides(name) { HIDDEN.to_owned() } else { self.column(column, value) }
+    }
+
+    /// Shows an error or an answer, which may be JSON.
+    pub fn text<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        self.within(text, LEVELS)
+    }
+
+    /// Shows any payload as a value of a report: JSON as it is, and anything else as a string.
+    pub(crate) fn payload(&self, payload: &[u8]) -> ExactJson {
+        let Ok(text) = str::from_utf8(payload) else {
+            return ExactJson::Text(format!("{} that are not text", human_bytes(payload.len() as u64)));
+        };
+        let shown = self.payload_text(text);
+        ExactJson::parse(&shown).unwrap_or_else(|| ExactJson::Text(shown.into_owned()))
+    }
+
+    /// Shows a payload that is a text.
+    ///
+    /// A payload is data. If it has a name without a value behind it, as the first line of a table has, the value may
+    /// be anywhere. So such a payload is hidden as a whole.
+    pub(crate) fn payload_text<'a>(&self, payload: &'a str) -> Cow<'a, str> {
+        let shown = self.text(payload);
+        match self.mentioned_in(payload) {
+            Some(name) if shown == payload && !is_json(payload) => {
+                format!("{HIDDEN}: it is not JSON, and has the word {name}, which dead_letter.redact names").into()
+            }
+            _ => shown,
+        }
+    }
+
+    fn mentioned_in(&self, text: &str) -> Option<&String> {
+        let lowercase = text.to_ascii_lowercase();
+        self.names.iter().find(|name| lowercase.contains(name.as_str()))
+    }
+
+    fn within<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
+        // JSON can write any letter of a name as an escape.
+        if self.names.is_empty() || self.mentioned_in(text).is_none() && !text.contains('\\') {
+            return text.into();
+        }
+        match levels {
+            _ if !is_json(text) => free_text::without_values(text, &self.names).into(),
+            0 => HIDDEN.into(),
+            _ => self.in_json(text, levels - 1).into(),
+        }
+    }
+
+    /// Goes from one string to the next, so the JSON may have any depth.
+    fn in_json(&self, json: &str, levels: usize) -> String {
+        let (mut shown, mut rest) = (String::with_capacity(json.len()), json);
+        while let Some(at) = rest.find('"') {
+            shown.push_str(&rest[..at]);
+            let (string, after) = first_value(&rest[at..]);
+            let text: String = serde_json::from_str(string).unwrap_or_else(|_| string.trim_matches('"').to_owned());
+            rest = match after.trim_start().strip_prefix(':').map(str::trim_start) {
+                Some(value) if self.hides(&text) => {
+                    shown.extend([&rest[at..rest.len() - value.len()], "\"", HIDDEN, "\""]);
+                    first_value(value).1
+                }
+                Some(_) => {
+                    shown.push_str(string);
+                    after
+                }
+                None => {
+                    let inner = self.within(&text, levels);
+                    shown.push_str(&if inner == text { string.to_owned() } else { json!(inner).to_string() });
+                    after
+                }
+            };
+        }
+        shown + rest
+    }
+}
+
+fn is_json(text: &str) -> bool {
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
+}
+
+/// Splits a part of valid JSON into the value with which it begins, and the rest.
+fn first_value(json: &str) -> (&str, &str) {
+    let value = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(json));
+    json.split_at(value.map_or(json.len(), |value| value.get().len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn redaction() -> Redaction {
+        let file =
+            "[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"IBAN\", \"token\", \"tenant_id\"]";
+        Redaction::of(&waljet_config::parsed(file))
+    }
+
+    #[test]
+    fn members_are_hidden_at_any_depth_and_in_any_case_and_the_rest_stays_as_it_is() {
+        for (json, expected) in [
+            (
+                r#"{"z": 1.10, "a": [{"Iban" : {"x": "}"}, "b": 2}]}"#,
+                r#"{"z": 1.10, "a": [{"Iban" : "[hidden]", "b": 2}]}"#,
+            ),
+            (
+                r#"{"token":1,"token":null,"t\u006fken":[]}"#,
+                r#"{"token":"[hidden]","token":"[hidden]","t\u006fken":"[hidden]"}"#,
+            ),
+            (r#"["{\"token\":1,\"n\":1e400}"]"#, r#"["{\"token\":\"[hidden]\",\"n\":1e400}"]"#),
+            (
+                r#"{"error": "iban=DE7 is closed", "x": "\u00e4"}"#,
+                r#"{"error": "iban=[hidden] is closed", "x": "\u00e4"}"#,
+            ),
+            (r#"{"token_count": 7, "why": "no token"}"#, r#"{"token_count": 7, "why": "no token"}"#),
+            (r#"["\ud800", {"token": 1}]"#, r#"["\ud800", {"token": "[hidden]"}]"#),
+        ] {
+            assert_eq!(redaction().text(json), expected);
+            assert_eq!(Redaction::default().text(json), json);
+        }
+    }
+
+    #[test]
+    fn no_depth_shows_a_value() {
+        let member = r#"{"iban": "DE7"}"#;
+        let deep = "[".repeat(10_000) + member + &"]".repeat(10_000);
+        let in_strings = (0..LEVELS + 2).fold(member.to_owned(), |inner, _| json!([inner]).to_string());
+        for json in [deep, in_strings] {
+            let shown = redaction().payload(json.as_bytes()).to_string();
+            assert!(shown.starts_with('[') && shown.contains(HIDDEN) && !shown.contains("DE7"), "{shown:.200}");
+        }
+    }
+
+    #[test]
+    fn a_payload_that_is_not_json_is_hidden_whole_only_if_a_value_cannot_be_found() {
+        let shown = |payload: &[u8]| redaction().payload(payload).to_string();
+        assert_eq!(shown(b"paid in full"), r#""paid in full""#);
+        assert_eq!(shown(b"user=ann&iban=DE7&n=1"), r#""user=ann&iban=[hidden]&n=1""#);
+        assert!(shown(b"user,iban\nann,DE7").starts_with("\"[hidden]: it is not JSON"));
+        assert_eq!(shown(b"\xffiban"), r#""5 B that are not text""#);
+    }
+
+    #[test]
+    fn a_header_is_hidden_by_its_name_or_by_that_of_its_column() {
+        let shown = ["Token", headers::OWN_TENANT_ID, headers::AGGREGATE_ID].map(|name| redaction().header(name, "7"));
+        assert_eq!(shown, [HIDDEN, HIDDEN, "7"]);
+    }
+}

@@ -1,0 +1,231 @@
+//! Finds the value of a name in a text that is not JSON: an error, a page, or JSON that was cut off.
+//!
+//! Nothing marks the end of such a value, so these are the forms that programs commonly write. The tests list them.
+
+use super::HIDDEN;
+
+/// What stands between a name and its value, the longer ones first.
+const SEPARATORS: [&str; 4] = ["=>", "==", "=", ":"];
+/// Quotation marks, also as they are written in a string of JSON and in HTML.
+const QUOTES: [&str; 7] = ["\"", "'", "`", "\\\"", "&quot;", "&#39;", "&#x27;"];
+/// These headers of HTTP have blanks in their values.
+const WHOLE_LINES: [&str; 2] = ["authorization", "cookie"];
+/// What precedes a credential.
+const SCHEMES: [&str; 2] = ["Bearer ", "Basic "];
+/// Pydantic names a field on one line, and repeats its value under this name on the next one.
+const REPEATED_VALUE: &str = "input_value";
+/// How far the columns of a key may go on after a name, in bytes.
+const LONGEST_KEY: usize = 200;
+
+/// The text from the beginning of a value on, and the text after its end.
+struct Value<'a> {
+    from: &'a str,
+    after: &'a str,
+}
+
+/// Replaces the value of each of these names, which are in lower case.
+pub(super) fn without_values(text: &str, names: &[String]) -> String {
+    let (mut shown, mut copied, mut at) = (String::new(), 0, 0);
+    let (lowercase, mut has_name) = (text.to_ascii_lowercase(), false);
+    while at < text.len() {
+        let all = names.iter().map(String::as_str).chain(has_name.then_some(REPEATED_VALUE));
+        let mut here = all.filter(|name| lowercase.as_bytes()[at..].starts_with(name.as_bytes()));
+        let value = here.find_map(|name| {
+            has_name = true;
+            value_of(name, &text[..at], &text[at + name.len()..])
+        });
+        match value.filter(|value| value.after.len() < value.from.len()) {
+            Some(Value { from, after }) => {
+                shown.extend([&text[copied..text.len() - from.len()], HIDDEN]);
+                copied = text.len() - after.len();
+                at = copied;
+            }
+            None => at += 1,
+        }
+    }
+    shown + &text[copied..]
+}
+
+/// Finds the value of a name that stands between two texts. The name may be the end of a word, as in `access_token`.
+fn value_of<'a>(name: &str, before: &str, after: &'a str) -> Option<Value<'a>> {
+    if after.starts_with(is_in_name) || before.ends_with('/') {
+        return None;
+    }
+    // In `InvalidPassword: …`, the word is the class of an error, and its message follows.
+    let word = &before[before.trim_end_matches(char::is_alphanumeric).len()..];
+    if word.starts_with(char::is_uppercase) && after.starts_with(": ") {
+        return None;
+    }
+    in_key(after).or_else(|| in_element(before, after)).or_else(|| assigned(name, after)).or_else(|| in_sentence(after))
+}
+
+/// As PostgreSQL writes it: `Key (iban, tenant)=(DE7, 1) already exists`. It does not escape brackets in the values.
+fn in_key(after: &str) -> Option<Value<'_>> {
+    let end_of_columns = after.bytes().take(LONGEST_KEY).position(|byte| matches!(byte, b'(' | b')' | b'\n'))?;
+    let from = after[end_of_columns..].strip_prefix(")=(")?;
+    let line = first_line(from);
+    Some(Value { from, after: &from[line.rfind(')').unwrap_or(line.len())..] })
+}
+
+/// As in XML: `<iban>DE7</iban>`.
+fn in_element<'a>(before: &str, after: &'a str) -> Option<Value<'a>> {
+    let from = after.strip_prefix('>')?;
+    let begins = before.trim_end_matches(|character| is_in_name(character) || character == ':').ends_with('<');
+    begins.then(|| Value { from, after: &from[from.find("</").unwrap_or(from.len())..] })
+}
+
+/// After a separator: `iban=DE7`, `'iban': 'DE7'`.
+fn assigned<'a>(name: &str, after: &'a str) -> Option<Value<'a>> {
+    let after = without_prefix(after, &QUOTES).unwrap_or(after).trim_start_matches(' ');
+    let from = without_prefix(after, &SEPARATORS)?;
+    // Two colons are a path of Rust or C++.
+    if from.starts_with(':') {
+        return None;
+    }
+    // Only a value with a certain beginning counts on the next line.
+    if let Some(after) = after_enclosed(from.trim_start()) {
+        return Some(Value { from: from.trim_start(), after });
+    }
+    let from = from.trim_start_matches([' ', '\t']);
+    let after = if WHOLE_LINES.contains(&name) { &from[first_line(from).len()..] } else { after_words(from) };
+    Some(Value { from, after })
+}
+
+/// In a sentence, only if it is no usual word: `the token 'abc' has expired`, `the iban is DE7`.
+fn in_sentence(after: &str) -> Option<Value<'_>> {
+    let from = without_prefix(after, &[" is ", " "])?;
+    let after = after_quoted(from).or_else(|| has_digit(first_word(from)).then(|| after_words(from)))?;
+    Some(Value { from, after })
+}
+
+/// Skips a value without quotation marks: a word, and the groups of a number such as `DE89 3704 0044`.
+fn after_words(value: &str) -> &str {
+    let value = without_prefix(value, &SCHEMES).unwrap_or(value);
+    // There may be blanks in `Some("a b")` and in Python's `b'a b'`.
+    let wrapped =
+        Some(value.trim_start_matches(is_in_name)).filter(|rest| rest.starts_with('(') || value.starts_with("b'"));
+    let mut rest = wrapped.and_then(after_enclosed).unwrap_or(value);
+    loop {
+        rest = &rest[first_word(rest).len()..];
+        let is_group = |word: &str| has_digit(word) && word.chars().all(|one| matches!(one, '0'..='9' | 'A'..='Z'));
+        let Some(next) = rest.strip_prefix(' ').filter(|next| is_group(first_word(next))) else { return rest };
+        rest = next;
+    }
+}
+
+/// Skips a value in quotation marks or brackets. One that was cut off ends with the text.
+fn after_enclosed(value: &str) -> Option<&str> {
+    if !value.starts_with(['(', '[', '{']) {
+        return after_quoted(value);
+    }
+    let (mut rest, mut open) = (&value[1..], 1_usize);
+    while open > 0 && !rest.is_empty() {
+        rest = after_quoted(rest).unwrap_or_else(|| {
+            let mut characters = rest.chars();
+            match characters.next() {
+                Some('(' | '[' | '{') => open += 1,
+                Some(')' | ']' | '}') => open -= 1,
+                _ => {}
+            }
+            characters.as_str()
+        });
+    }
+    Some(rest)
+}
+
+fn after_quoted(value: &str) -> Option<&str> {
+    let quote = QUOTES.into_iter().find(|quote| value.starts_with(quote))?;
+    let mut characters = value[quote.len()..].chars();
+    loop {
+        if let Some(after) = characters.as_str().strip_prefix(quote) {
+            return Some(after);
+        }
+        match characters.next() {
+            Some('\\') => _ = characters.next(),
+            Some(_) => {}
+            None => return Some(""),
+        }
+    }
+}
+
+/// A word ends at a blank or where the next member begins, as in `a=1&b=2`. Punctuation at its end is no part of it.
+fn first_word(text: &str) -> &str {
+    let begins_member = |rest: &str| rest.starts_with('"') || rest.trim_start_matches(is_in_name).starts_with('=');
+    let is_end = |&(at, character): &(usize, char)| {
+        character.is_whitespace() || matches!(character, '&' | ',' | ';') && begins_member(&text[at + 1..])
+    };
+    let end = text.char_indices().find(is_end).map_or(text.len(), |(at, _)| at);
+    text[..end].trim_end_matches(['.', ',', ';', ':', ')', ']', '}', '"', '\''])
+}
+
+fn first_line(text: &str) -> &str {
+    text.lines().next().unwrap_or_default()
+}
+
+fn without_prefix<'a>(text: &'a str, prefixes: &[&str]) -> Option<&'a str> {
+    prefixes.iter().find_map(|prefix| text.strip_prefix(prefix))
+}
+
+fn is_in_name(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
+}
+
+fn has_digit(word: &str) -> bool {
+    word.contains(|character: char| character.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(text: &str) -> String {
+        without_values(text, &["password", "token", "iban", "authorization", "cookie", "größe"].map(str::to_owned))
+    }
+
+    #[test]
+    fn only_the_value_is_hidden() {
+        // Each value is between « and ».
+        for marked in [
+            "login failed: password=«hunter» user=ann",
+            "no login with Password: «hunter», try again",
+            "GET /x?access_token=«a.b-c»&order=5 has failed",
+            "Host=db;Password=«a;b,c»;User=ann",
+            r#"status 400: {"n":1,"password":«"a \" b"»,"token":«12»,"why":"late"#,
+            r#"{"body":"{\"password\":«\"a b\"»,\"n\":1}", "token": «{"a": ["}", "cut off»"#,
+            "{\"token\":\n  «\"a\"»,",
+            "bad order {'password': «'a b'», 'accessToken': «b'a b'», 'n': 1}",
+            "Login { password: «Some(\"a b\")», n: 1 } {AccessToken:«abc» N:1}",
+            "['password' => «'a b'»]",
+            "{&quot;password&quot;: «&quot;a b&quot;»}",
+            "<a:Password>«a b»</a:Password> <n>1</n>",
+            "Key (iban)=(«DE7») already exists.",
+            "Key (iban, tenant)=(«D(E)7), 1») already exists.\nCONTEXT: f()",
+            "Authorization: «Digest a=1, b=2»\r\nSet-Cookie: «a=b; c=d»\nAccept: */*",
+            "token: «Bearer abc» was refused",
+            "the token «'abc'» has expired; the password is «hunter2».",
+            "iban «DE89 3704 0044» is closed",
+            "password\n  String is too short [type=string_too_short, input_value=«'a b'», input_type=str]",
+            "äöü größe=«ß» ü",
+        ] {
+            let parts = marked.split(['«', '»']).enumerate();
+            let expected: String = parts.map(|(at, part)| if at % 2 == 0 { part } else { HIDDEN }).collect();
+            assert_eq!(shown(&marked.replace(['«', '»'], "")), expected);
+        }
+    }
+
+    #[test]
+    fn a_text_that_only_mentions_a_name_stays_as_it_is() {
+        for text in [
+            "psycopg.errors.InvalidPassword: password authentication failed for user \"shop\"",
+            "TokenExpiredError: the token is too old",
+            "column \"password\" does not exist",
+            "KeyError: 'token'",
+            "Post \"https://idp.example/oauth/token\": timeout; POST /token 401",
+            "token::Error, tokens=5, token_count: 7, token=&n=1, password:",
+            "n\n  Not a number [input_value='x']",
+            "webhook  acme  user.token  id=5  delivered",
+        ] {
+            assert_eq!(shown(text), text);
+        }
+    }
+}
