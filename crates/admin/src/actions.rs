@@ -1,5 +1,5 @@
-//! What people can do over HTTP with `admin.token`: look up an event, read, retry and discard dead letters, pause and
-//! resume the relay, a consumer or a target.
+//! What people can do over HTTP with `admin.token`: read, retry and discard dead letters, pause and resume the relay,
+//! a consumer or a target.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use waljet_ops::consumers::{Consumers, PauseRequest};
 use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
 use waljet_ops::process::{self, Process};
 use waljet_ops::targets::Targets;
-use waljet_ops::{Caller, ExactJson, Outcome, trace};
+use waljet_ops::{Caller, ExactJson, Outcome};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
 
@@ -72,16 +72,9 @@ struct ActionRequest {
 /// Routes the paths that need the token.
 pub(super) fn routes() -> Router<Arc<Process>> {
     Router::new()
-        .route("/event", get(event))
         .route("/dead-letters", get(list))
         .route("/dead-letters/{number}", get(show))
         .route("/actions/{action}", post(act))
-}
-
-async fn event(State(process): Shared, head: Parts) -> Result<Response, Refused> {
-    allow(&process.config, &head.headers)?;
-    let id = parameter(&head.uri, "id").ok_or_else(|| bad_request("expected the parameter id"))?;
-    in_time(trace::trace(&process.config, &id, None)).await
 }
 
 /// Lists what waits for an operator. Rows' ids and keys are in it, so it needs the token, too.
@@ -183,7 +176,7 @@ impl ActionRequest {
 }
 
 /// Checks that the caller has the token.
-fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
+pub(super) fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
     let Some(token) = &config.admin_token else {
         let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
         let fault = fault.hint("set admin.token_file, or admin.token, and start the process again");
@@ -216,7 +209,7 @@ fn who(name: &str, remote: IpAddr) -> String {
 }
 
 /// Waits for an operation while the connection of the request is still open.
-async fn in_time<R: Serialize>(
+pub(super) async fn in_time<R: Serialize>(
     operation: impl Future<Output = Result<Outcome<R>, Failure>>,
 ) -> Result<Response, Refused> {
     let status = StatusCode::SERVICE_UNAVAILABLE;

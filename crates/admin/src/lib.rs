@@ -7,6 +7,7 @@
 
 mod actions;
 pub mod error;
+mod events;
 mod guard;
 mod http;
 mod listener;

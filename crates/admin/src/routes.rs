@@ -14,7 +14,7 @@ use waljet_ops::process::{Health, Process, Readiness};
 use waljet_ops::status::STANDBY_TOO;
 
 use crate::http::{JSON, answer, parameter};
-use crate::{actions, guard, page, targets};
+use crate::{actions, events, guard, page, targets};
 
 /// The query with which a dispatcher is ready although a consumer has stopped, or one of its databases is down.
 const STOPPED_TOO: &str = "stopped=ok";
@@ -31,6 +31,7 @@ pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
         .route("/overview", get(overview))
         .merge(page::routes())
         .merge(actions::routes())
+        .merge(events::routes())
         .merge(of_targets.unwrap_or_default())
         .layer(middleware::from_fn_with_state(only_name, guard::known_by_name))
         .route("/livez", get(livez))

@@ -36,7 +36,7 @@ pub use credentials::{CredentialStatus, NewCredentials};
 pub use endpoint::Endpoint;
 pub use ipnet::IpNet;
 pub use options::{Access, BodyForm, ConfiguredTarget, HeaderSource, Options, Rate, TargetOptions};
-pub use registry::Prepared;
+pub use registry::{Mismatch, Prepared};
 pub use resend::EventResend;
 pub use rules::{AfterDeadLetter, Limits, Ordering, PauseCause, Reason, Time};
 pub use service::{Company, Deliverer, Ended, Observer, OnGap, State};

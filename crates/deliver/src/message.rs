@@ -21,7 +21,7 @@ use crate::rules::{Sequence, Summary, Time};
 /// bytes.
 const NOT_IN_ID: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b':');
 /// The most bytes of an id or a type in the database and in the log of attempts.
-const LONGEST_TEXT: usize = 200;
+pub(crate) const LONGEST_TEXT: usize = 200;
 /// A longer value is not sent as a header: servers refuse requests with large headers.
 const LONGEST_HEADER: usize = 1000;
 /// The memory of a message besides its body, roughly.

@@ -33,9 +33,8 @@ pub use read::bulk::{BulkReader, Expiry, StreamMessage};
 pub use read::durable::{DurableConsumer, DurableConsumers, StuckMessage};
 pub use read::follow::{Arrived, Begin, FollowOptions, Follower};
 pub use read::removed::remains;
-pub use read::seek::{
-    Consumer, Found, SeekTarget, StoredEvent, commits, consumer, find, ids_since, place_consumer, seek, seek_event,
-};
+pub use read::search::StreamSearch;
+pub use read::seek::{Consumer, Found, SeekTarget, commits, consumer, ids_since, place_consumer, seek, seek_event};
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::times::StreamTimes;
 pub use setup::check::check;

@@ -7,6 +7,7 @@ mod placed;
 pub(crate) mod readback;
 pub(crate) mod removed;
 pub(crate) mod scan;
+pub(crate) mod search;
 pub(crate) mod seek;
 pub(crate) mod tail;
 pub(crate) mod times;

@@ -43,10 +43,19 @@ pub struct Stage {
     condition: Condition,
     /// The condition in a word or two.
     state: &'static str,
+    #[serde(flatten)]
+    figures: Figures,
+}
+
+/// How much passes a station, and how much waits there.
+#[derive(Debug, Default, Serialize)]
+struct Figures {
     /// A counter of events, for the rate.
     count: Option<u64>,
     /// What waits there.
     backlog: Option<String>,
+    /// The age of the oldest event that waits there.
+    lag_seconds: Option<f64>,
 }
 
 /// Reads what needs attention apart from the relay: at timers, consumers and targets. The worst comes first.
@@ -68,8 +77,9 @@ impl Readings {
         };
         let (relay, mut overview) = tokio::join!(relay, self.apart_from_the_relay(config));
         let problems = relay.as_ref().map_or_else(|why| vec![judge::unread(Part::Relay, "", why)], judge::of_relay);
-        let (count, backlog) = relay.map_or((None, None), |relay| (relay.settled, judge::lag(relay.lag_seconds)));
-        let outbox = Stage { count, backlog, ..Stage::of(Part::Outbox, &config.relay.table_names(), &problems) };
+        let (count, lag_seconds) = relay.map_or((None, None), |relay| (relay.settled, relay.lag_seconds));
+        let figures = Figures { count, backlog: judge::lag(lag_seconds), lag_seconds };
+        let outbox = Stage { figures, ..Stage::of(Part::Outbox, &config.relay.table_names(), &problems) };
         overview.stages.insert(0, outbox);
         overview.problems.splice(0..0, problems);
         overview.problems.sort_by_key(|problem| problem.condition);
@@ -90,13 +100,19 @@ impl Readings {
         let durable = durable.ok();
         let last = durable.as_ref().map(|stream| stream.last_sequence);
         let backlog = last.map(|last| format!("sequence {last}"));
-        overview.add(Part::Stream, name, Vec::from_iter(unread), last, backlog);
+        overview.add(Part::Stream, name, Vec::from_iter(unread), Figures { count: last, backlog, lag_seconds: None });
 
         let AllConsumers { consumers, unread } = consumers;
         overview.problems.extend(unread.iter().map(|why| judge::unread(Part::Consumer, "", why)));
         for consumer in &consumers {
-            let backlog = judge::backlog(consumer);
-            overview.add(Part::Consumer, &consumer.name, of_consumer(consumer), Some(consumer.position), backlog);
+            let (count, backlog, lag_seconds) =
+                (Some(consumer.position), judge::backlog(consumer), consumer.lag_seconds);
+            overview.add(
+                Part::Consumer,
+                &consumer.name,
+                of_consumer(consumer),
+                Figures { count, backlog, lag_seconds },
+            );
             // The problem of its database says why.
             if let Some(stage) = overview.stages.last_mut().filter(|stage| stage.condition == Condition::Good)
                 && consumer.is_partly_read
@@ -108,15 +124,18 @@ impl Readings {
 
         for consumer in durable.map(|stream| stream.consumers).unwrap_or_default() {
             let problems = Vec::from_iter(of_durable(&consumer, last.unwrap_or_default()));
-            let backlog = judge::waiting(consumer.waiting);
-            overview.add(Part::DurableConsumer, &consumer.name, problems, Some(consumer.position), backlog);
+            let (count, backlog) = (Some(consumer.position), judge::waiting(consumer.waiting));
+            let figures = Figures { count, backlog, lag_seconds: Some(consumer.lag_seconds) };
+            overview.add(Part::DurableConsumer, &consumer.name, problems, figures);
             overview.durable_consumers.push(consumer);
         }
 
         match webhooks {
             Ok(Some(webhooks)) => {
                 let (count, backlog) = (Some(webhooks.totals.delivered), judge::waiting(webhooks.totals.waiting));
-                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks), count, backlog);
+                let age = webhooks.totals.waiting_since.map_or(0, |since| (now().0 - since.0).max(0));
+                let figures = Figures { count, backlog, lag_seconds: Some(age as f64 / 1e6) };
+                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks), figures);
                 overview.webhooks = Some(webhooks);
             }
             Ok(None) => {}
@@ -128,8 +147,8 @@ impl Readings {
 }
 
 impl Overview {
-    fn add(&mut self, part: Part, name: &str, problems: Vec<Problem>, count: Option<u64>, backlog: Option<String>) {
-        self.stages.push(Stage { count, backlog, ..Stage::of(part, name, &problems) });
+    fn add(&mut self, part: Part, name: &str, problems: Vec<Problem>, figures: Figures) {
+        self.stages.push(Stage { figures, ..Stage::of(part, name, &problems) });
         self.problems.extend(problems);
     }
 
@@ -149,6 +168,6 @@ impl Stage {
     fn of(part: Part, name: &str, problems: &[Problem]) -> Self {
         let worst = problems.iter().min_by_key(|problem| problem.condition);
         let (condition, state) = worst.map_or((Condition::Good, "working"), |worst| (worst.condition, worst.state));
-        Self { part, name: name.to_owned(), condition, state, count: None, backlog: None }
+        Self { part, name: name.to_owned(), condition, state, figures: Figures::default() }
     }
 }

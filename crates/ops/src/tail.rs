@@ -16,7 +16,8 @@ use waljet_job::{Failure, Job, Reporter, Shutdown};
 use waljet_relay::RelayOptions;
 
 pub use self::fields::Fields;
-use self::fields::{Templates, header};
+pub(crate) use self::fields::Templates;
+use self::fields::header;
 use crate::type_filter::names_type;
 
 /// The pause before a lost connection is retried.

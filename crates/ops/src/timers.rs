@@ -14,6 +14,7 @@ pub use waljet_postgres::timers::Timer;
 use waljet_postgres::timers::{Late, MOST_COUNTED, Plan, TimerOptions, Timers};
 
 pub use self::resume::{Resumed, resume};
+use crate::Redaction;
 use crate::cache::{Cache, Reader, Schedule};
 use crate::metrics::{Families, Metric};
 use crate::overview::{Condition, Part, Problem};
@@ -165,11 +166,25 @@ pub(crate) async fn check(config: &Config) -> Option<Check> {
     timers.check().await.ok()
 }
 
-/// Finds a waiting timer by the id that `waljet.schedule` has returned.
-pub(crate) async fn find(config: &Config, id: &str) -> Result<Option<Timer>, Fault> {
-    let Some(options) = config.relay.timers() else { return Ok(None) };
+/// Finds the waiting timer with an id that `waljet.schedule` has returned, and the first `limit` of an aggregate.
+pub(crate) async fn find(
+    config: &Config,
+    id: Option<&str>,
+    aggregate: Option<&str>,
+    limit: usize,
+) -> Result<(Option<Timer>, Vec<Timer>), Fault> {
+    let Some(options) = config.relay.timers() else { return Ok(Default::default()) };
     let timers = Timers::connect(&options).await?;
-    if timers.are_used().await? { timers.find(id).await } else { Ok(None) }
+    if !timers.are_used().await? {
+        return Ok(Default::default());
+    }
+    let with_id = if let Some(id) = id { timers.find(id).await? } else { None };
+    let of_aggregate =
+        if let Some(aggregate) = aggregate { timers.of_aggregate(aggregate, limit).await? } else { Vec::new() };
+    let redaction = Redaction::of(config);
+    let shown =
+        |timer: Timer| Timer { refusal: timer.refusal.map(|error| redaction.text(&error).into_owned()), ..timer };
+    Ok((with_id.map(shown), of_aggregate.into_iter().map(shown).collect()))
 }
 
 #[cfg(test)]

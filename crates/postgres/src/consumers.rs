@@ -19,7 +19,7 @@ use waljet_schema::{CONSUMER_LEASE, LOCK};
 
 pub use self::backlog::Backlog;
 pub use self::declarations::{Crew, DeclarationRow, Pauses, Settings};
-pub use self::progress::{EventProgress, OpenRow};
+pub use self::progress::{DeclaredType, EventProgress, OpenRow};
 pub use self::settings::{NewPosition, TypesAtRewind};
 pub use self::waiting::WaitingEvent;
 use crate::connect::control::Control;

@@ -37,10 +37,11 @@ pub use error::CODES;
 pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, OldPartitions, PartitionChanges};
 pub use outbox::row::{
-    EventRow, RowOptions, event_row, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
-    reusable_ids, rows_not_stored, wait_for_writers,
+    RowOptions, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id, reusable_ids,
+    rows_not_stored, wait_for_writers,
 };
 pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
+pub use outbox::search::{EventRow, RowNames, RowSearch, SearchedTable};
 pub use setup::check::access::check_access;
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
 pub use setup::check::check;

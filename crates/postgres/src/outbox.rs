@@ -4,4 +4,5 @@ pub(crate) mod layout;
 pub(crate) mod retention;
 pub(crate) mod row;
 pub(crate) mod scan;
+pub(crate) mod search;
 pub(crate) mod writer;

@@ -20,6 +20,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, hint_for};
 use crate::options::TableName;
+use crate::outbox::search::{INVALID_VALUE, RowNames, is_aggregate};
 use crate::sql::{quote_ident, quote_literal};
 
 /// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
@@ -30,9 +31,6 @@ const NEXT_DUE: &str = "SELECT date_part('epoch', least(
     (SELECT due_at FROM waljet.timer WHERE retry_at IS NULL ORDER BY 1 LIMIT 1),
     (SELECT retry_at FROM waljet.timer WHERE retry_at IS NOT NULL ORDER BY 1 LIMIT 1),
     'infinity')) - date_part('epoch', clock_timestamp()) AS seconds";
-
-/// The SQLSTATE of a text that is no value of its type.
-const INVALID_TEXT: &str = "22P02";
 
 /// Where the timers of a database go.
 #[derive(Clone, Debug)]
@@ -82,6 +80,9 @@ pub struct Late {
 /// A timer that waits.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Timer {
+    /// What its event will be.
+    #[serde(skip)]
+    pub names: RowNames,
     /// When it fires; `None` if that is too far away to be written as a date.
     pub due_at: Option<Timestamp>,
     /// The error with which the outbox has refused it.
@@ -169,24 +170,36 @@ impl Timers {
 
     /// Finds the timer whose event will have this id.
     pub async fn find(&self, id: &str) -> Result<Option<Timer>, Fault> {
+        Ok(self.select(&format!("id = {}", quote_literal(id)), 1).await?.pop())
+    }
+
+    /// Finds the timers of an aggregate that fire first, at most `limit`.
+    pub async fn of_aggregate(&self, aggregate: &str, limit: usize) -> Result<Vec<Timer>, Fault> {
+        self.select(&is_aggregate("aggregate_type", "aggregate_id", aggregate), limit).await
+    }
+
+    async fn select(&self, condition: &str, limit: usize) -> Result<Vec<Timer>, Fault> {
+        // `OFFSET 0` keeps the planner from reading all timers in the order of their times.
         let sql = format!(
-            "SELECT CASE WHEN due_at < '10000-01-01' THEN (extract(epoch FROM due_at) * 1000000)::bigint END AS due, \
-             refusal, retry_at = {PAUSED} AS paused FROM waljet.timer WHERE id = {}",
-            quote_literal(id)
+            "SELECT id, aggregate_type, aggregate_id, event_type, tenant_id, refusal, retry_at = {PAUSED} AS paused,
+                CASE WHEN due_at < '10000-01-01' THEN (extract(epoch FROM due_at) * 1000000)::bigint END AS due
+            FROM (SELECT * FROM waljet.timer WHERE {condition} OFFSET 0) timer ORDER BY due_at, set_at LIMIT {limit}"
         );
-        let rows = match self.control.rows("look for the timer", &sql).await {
-            Err(fault) if ServerError::is_behind(&fault, INVALID_TEXT) => return Ok(None),
+        let rows = match self.control.rows("look for timers", &sql).await {
+            Err(fault) if ServerError::is_behind(&fault, INVALID_VALUE) => return Ok(Vec::new()),
             rows => rows.map_err(|fault| {
                 let role = quote_ident(&self.control.role);
                 let grants = format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT SELECT ON waljet.timer TO {role};");
                 hint_for(PRIVILEGE, fault, format!("connect with the role of the relay, or: {grants}"))
             })?,
         };
-        Ok(rows.first().map(|row| Timer {
+        let timer = |row| Timer {
+            names: RowNames::read(row),
             due_at: parsed(row, "due").ok().map(Timestamp::from_unix_micros),
             refusal: optional(row, "refusal"),
             paused: flag(row, "paused"),
-        }))
+        };
+        Ok(rows.iter().map(timer).collect())
     }
 }
 

@@ -152,7 +152,7 @@ pub(crate) enum Command {
     Route(route::RouteSample),
     /// Show which rows the clean-up of the outbox tables would remove, or remove them once
     Retention(retention::Retention),
-    /// Follow one event from its row to the stream, and to each consumer and target
+    /// Follow an event, or all events of an aggregate, from the row to the stream, and to each consumer and target
     Trace(trace::Trace),
     /// Compare the outbox tables with the stream: missing, duplicated, changed and reordered events (exit code 3)
     Verify(verify::Verify),

@@ -1,6 +1,6 @@
 // Asks a person before something is done, and for the token. The page alone keeps it, and sends it in one header.
 
-import { byId } from './dom.js';
+import { button, byId } from './dom.js';
 import { parseAnswer } from './json.js';
 
 let token;
@@ -90,5 +90,12 @@ export async function ask(request) {
       }
       byId('ask-do').disabled = false;
     };
+  });
+}
+
+/** Makes a button that asks before it acts. `label` says what it does to whom, and `then` is called when it is done. */
+export function actionButton(label, request, then) {
+  return button(`${request.verb}…`, label, async () => {
+    if (await ask({ ...request, title: `${label}?` })) await then?.();
   });
 }

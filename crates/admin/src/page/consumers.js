@@ -1,12 +1,12 @@
 // @ts-check
 // The consumers that keep their position in a database, their handlers, and the durable consumers of the stream.
 
-import { ask } from './ask.js';
+import { actionButton } from './ask.js';
 import { showLetters } from './dead-letters.js';
 import { button, byId, fill, table, tag, wrong } from './dom.js';
 import { duration, number } from './values.js';
 
-/** @import { Consumer, DurableConsumer, Handler, Overview } from './types.d.ts' */
+/** @import { Consumer, DurableConsumer, Handler, Overview, Owner } from './types.d.ts' */
 
 const ALL_TYPES = '*';
 const PAUSE = {
@@ -21,13 +21,15 @@ const RESUME = {
 };
 
 /** @param {Overview} overview */
-export function consumers({ consumers: own, durable_consumers: durable, actions }) {
+export function consumers({ consumers: all, durable_consumers: durable, problems, actions }) {
+  const troubled = new Set(problems.filter(({ part }) => part === 'consumer').map(({ name }) => name));
+  const own = all.toSorted((a, b) => Number(troubled.has(b.name)) - Number(troubled.has(a.name)));
   byId('consumers').hidden = !own.length && !durable.length;
   const ownRows = own.map((consumer) => ownRow(consumer, actions));
   const typeRows = own.flatMap((consumer) =>
     (consumer.handlers ?? []).flatMap((handler) => handlerRows(consumer, handler, actions)),
   );
-  fill('consumer-table', table(['Name', 'Owner', 'Lag', 'Waiting events', 'Dead letters', ''], ownRows));
+  fill('consumer-table', table(['Name', 'Stream', 'Workers', 'Lag', 'Waiting events', 'Dead letters', ''], ownRows));
   fill('handler-table', table(['Handler for', 'Limits', 'State', ''], typeRows));
   fill('durable-table', table(['Durable consumer', 'Lag', 'Stuck on'], durable.map(durableRow)));
 }
@@ -37,7 +39,7 @@ export function consumers({ consumers: own, durable_consumers: durable, actions 
  * @param {boolean} actions
  */
 function ownRow(consumer, actions) {
-  const { name, database, owner, gap, waiting, dead_letters: dead, paused_types: paused } = consumer;
+  const { name, database, stream, gap, waiting, dead_letters: dead, paused_types: paused } = consumer;
   const causes = [...new Set(consumer.causes.map(({ cause }) => cause))].join(', ');
   const buttons = [
     dead + consumer.failing + consumer.postponed > 0 &&
@@ -48,12 +50,21 @@ function ownRow(consumer, actions) {
   const age = gap ? wrong(`events may be missing (${gap})`) : lag(consumer.lag_messages, consumer.lag_seconds);
   return [
     [name, tag('small', {}, database)],
-    owner ?? wrong('not running'),
+    stream || '–',
+    workers(consumer),
     [age, causes && tag('small', {}, causes)],
     number(waiting),
     dead ? wrong(number(dead)) : '0',
     actions && buttons,
   ];
+}
+
+/** @param {Consumer} consumer */
+function workers({ owner, workers: count, types }) {
+  // A service with the crate is its own dispatcher and worker.
+  if (!types) return owner ? ['its service', tag('small', {}, owner)] : wrong('not running');
+  if (count === null || count === undefined) return wrong('no dispatcher');
+  return [count ? number(count) : wrong('none'), owner && tag('small', {}, `dispatcher ${owner}`)];
 }
 
 /**
@@ -71,7 +82,7 @@ function handlerRows(consumer, { types, paused_types: paused, limits, state }, a
     const shown = isPaused ? 'paused' : state;
     return [
       [type, tag('small', {}, consumer.name)],
-      [limits ?? '–', shared && tag('small', {}, shared)],
+      [limits ?? 'none', shared && tag('small', {}, shared), consumer.fair && tag('small', {}, 'tenants take turns')],
       ['paused', 'down'].includes(shown) ? wrong(shown) : shown,
       actions && [canResume && change(RESUME, consumer, type), !isPaused && change(PAUSE, consumer, type)],
     ];
@@ -80,14 +91,22 @@ function handlerRows(consumer, { types, paused_types: paused, limits, state }, a
 
 /**
  * @param {typeof PAUSE} action
- * @param {Consumer} consumer
+ * @param {Pick<Owner, 'name' | 'database'>} consumer
  * @param {string} [type]
+ * @param {() => unknown} [then]
  */
-function change(action, { name, database }, type) {
+function change(action, { name, database }, type, then) {
   const label = `${action.verb} ${type ? `${type} of ` : ''}consumer ${name}`;
-  const body = { consumer: name, database, type };
-  return button(`${action.verb}…`, label, () => ask({ ...action, title: `${label}?`, body }));
+  return actionButton(label, { ...action, body: { consumer: name, database, type } }, then);
 }
+
+/**
+ * @param {Owner} consumer
+ * @param {string} pattern
+ * @param {() => unknown} then
+ */
+export const resumeConsumer = (consumer, pattern, then) =>
+  change(RESUME, consumer, pattern === ALL_TYPES ? undefined : pattern, then);
 
 /** @param {DurableConsumer} consumer */
 function durableRow({ name, subjects, waiting, lag_seconds: age, stuck_on: stuck }) {

@@ -1,7 +1,7 @@
 // @ts-check
 // The failed events of the relay, a consumer or a target, for those who have the token: read, retry and discard.
 
-import { ask } from './ask.js';
+import { actionButton, ask } from './ask.js';
 import { button, byId, fill, messageOf, table, tag, wrong } from './dom.js';
 import { number, set, timed } from './values.js';
 
@@ -69,8 +69,7 @@ function row(owner, letter) {
     timed(letter.set_aside_at),
     [
       button('Read', `Read dead letter ${letter.letter}`, () => read(owner, letter)),
-      (isDead || owner.part === 'consumer') && decide('retry', owner, letter),
-      (isDead || owner.part !== 'relay') && decide('discard', owner, letter),
+      ...decisions(owner, letter.letter, isDead, () => showLetters(owner)),
     ],
   ];
 }
@@ -92,7 +91,10 @@ async function read(owner, { letter }) {
       Payload: found.payload,
       History: history.join('\n') || '–',
     };
-    const shown = Object.entries(parts).flatMap(([name, value]) => [tag('small', {}, name), tag('pre', {}, value ?? 'null')]);
+    const shown = Object.entries(parts).flatMap(([name, value]) => [
+      tag('small', {}, name),
+      tag('pre', {}, value ?? 'null'),
+    ]);
     fill('letter', tag('h2', {}, `${title}, attempts: ${number(found.attempts)}`), ...shown);
   } catch (error) {
     fill('letter', wrong(messageOf(error)));
@@ -102,15 +104,20 @@ async function read(owner, { letter }) {
 }
 
 /**
- * @param {'retry' | 'discard'} action
+ * Returns the buttons with which a failed event is retried or discarded, as far as its owner allows that.
  * @param {Owner} owner
- * @param {Letter} letter
+ * @param {number} letter
+ * @param {boolean} isDead
+ * @param {() => unknown} then It is called after a decision.
  */
-function decide(action, owner, { letter }) {
-  const decision = DECISIONS[action];
-  const label = `${decision.verb} dead letter ${letter}`;
-  return button(`${decision.verb}…`, label, async () => {
-    const body = { ...whose(owner), letters: [letter] };
-    if (await ask({ ...decision, title: `${label}?`, path: `actions/${action}`, body })) await showLetters(owner);
-  });
+export function decisions(owner, letter, isDead, then) {
+  /** @type {Record<string, boolean>} */
+  const allowed = { retry: isDead || owner.part === 'consumer', discard: isDead || owner.part !== 'relay' };
+  return Object.entries(DECISIONS)
+    .filter(([action]) => allowed[action])
+    .map(([action, decision]) => {
+      const label = `${decision.verb} dead letter ${letter} of ${`${owner.part} ${owner.name}`.trim()}`;
+      const body = { ...whose(owner), letters: [letter] };
+      return actionButton(label, { ...decision, path: `actions/${action}`, body }, then);
+    });
 }

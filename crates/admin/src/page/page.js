@@ -4,8 +4,9 @@
 import { ask } from './ask.js';
 import { consumers } from './consumers.js';
 import { byId, input } from './dom.js';
-import { lookUp } from './lookup.js';
+import { readers } from './readers.js';
 import { relay } from './relay.js';
+import { connectSearch } from './search.js';
 import { targets } from './targets.js';
 import { clockTime, duration, set } from './values.js';
 import { announce, judge } from './verdict.js';
@@ -30,7 +31,7 @@ const RESUME = {
   path: 'actions/resume',
   body: {},
 };
-const OFF = 'This page only shows. To look up events and to repair them here, set admin.token_file and restart.';
+const OFF = 'This page only shows. To find events and to repair them here, set admin.token_file and restart.';
 
 /** @type {Status | undefined} */
 let status;
@@ -82,7 +83,7 @@ async function readOverview() {
     set(byId('process'), overview.process);
     set(byId('actions'), overview.actions ? '' : OFF);
     byId('lookup-section').hidden = !overview.actions;
-    for (const show of [way, consumers, targets]) show(overview);
+    for (const show of [way, consumers, targets, readers]) show(overview);
   }
   if (answeredAt) headline();
 }
@@ -101,7 +102,7 @@ byId('pause').addEventListener('click', async () => {
   await ask(status?.paused ? RESUME : PAUSE);
   await readStatus();
 });
-byId('lookup').addEventListener('submit', lookUp);
+connectSearch();
 byId('target-form').addEventListener('submit', (submitted) => {
   submitted.preventDefault();
   void readOverview();

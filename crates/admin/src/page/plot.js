@@ -1,6 +1,16 @@
 // A small plot of the last minutes: one line over time, read by pointing at it.
 
-import { clockTime, set } from './values.js';
+import { bytes, clockTime, duration, rate, set } from './values.js';
+
+/** How much is plotted, in seconds. */
+export const SPAN = 300;
+
+const powers = (first, factor) => Array.from({ length: 24 }, (_, step) => first * factor ** step);
+
+/** The kinds of values that are plotted. */
+export const RATE = { scales: powers(10, 10).flatMap((power) => [power, 2 * power, 5 * power]), format: rate };
+export const BYTES = { scales: powers(65536, 4), format: bytes };
+export const TIME = { scales: [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, ...powers(3600, 2)], format: duration };
 
 const SVG = 'http://www.w3.org/2000/svg';
 const WIDTH = 300;

@@ -1,11 +1,8 @@
 // The details of the relay, if this process has one: plots, recent changes, positions and limits.
 
 import { byId, tag } from './dom.js';
-import { Plot } from './plot.js';
-import { between, bytes, dated, duration, number, rate, set, timed } from './values.js';
-
-/** How much is plotted, in seconds. */
-const SPAN = 300;
+import { BYTES, Plot, RATE, SPAN, TIME } from './plot.js';
+import { between, bytes, dated, duration, number, set, timed } from './values.js';
 
 /** The parts of the relay, as people call what they do. */
 export const PARTS = {
@@ -73,13 +70,10 @@ function ends(status) {
 // --- The last minutes -----------------------------------------------------------------------------
 
 const samples = new Map();
-const powers = (first, factor) => Array.from({ length: 24 }, (_, step) => first * factor ** step);
-const tens = powers(10, 10).flatMap((power) => [power, 2 * power, 5 * power]);
-const times = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, ...powers(3600, 2)];
 const plots = {
-  rate: new Plot(byId('rate'), { scales: tens, format: rate }),
-  bytes: new Plot(byId('lag-bytes'), { scales: powers(65536, 4), format: bytes }),
-  seconds: new Plot(byId('lag-seconds'), { scales: times, format: duration }),
+  rate: new Plot(byId('rate'), RATE),
+  bytes: new Plot(byId('lag-bytes'), BYTES),
+  seconds: new Plot(byId('lag-seconds'), TIME),
 };
 
 /** Keeps what the relay remembers: it forgets all when it ends, the page does not. Returns the time of the last sample. */

@@ -1,7 +1,7 @@
 // @ts-check
 // The targets of webhooks: those that fail first, or those that match a search.
 
-import { ask } from './ask.js';
+import { actionButton } from './ask.js';
 import { showLetters } from './dead-letters.js';
 import { button, byId, fill, input, table, tag, wrong } from './dom.js';
 import { number, set, timed } from './values.js';
@@ -40,10 +40,7 @@ function row(target, actions) {
   const failure = target.last_status ? `status ${target.last_status}` : target.last_reason;
   // Resuming also tries an unhealthy target at once.
   const changes = target.paused ? [RESUME] : state === 'healthy' ? [PAUSE] : [RESUME, PAUSE];
-  const buttons = changes.map((change) => {
-    const label = `${change.verb} target ${name}`;
-    return button(`${change.verb}…`, label, () => ask({ ...change, title: `${label}?`, body: { target: name } }));
-  });
+  const buttons = changes.map((action) => change(action, name));
   if (dead || target.waiting) {
     buttons.unshift(
       button('Events…', `Show the failed events of ${name}`, () => showLetters({ part: 'target', name })),
@@ -60,3 +57,18 @@ function row(target, actions) {
     actions && buttons,
   ];
 }
+
+/**
+ * @param {typeof PAUSE} action
+ * @param {string} name
+ * @param {() => unknown} [then]
+ */
+function change(action, name, then) {
+  return actionButton(`${action.verb} target ${name}`, { ...action, body: { target: name } }, then);
+}
+
+/**
+ * @param {string} name
+ * @param {() => unknown} then
+ */
+export const resumeTarget = (name, then) => change(RESUME, name, then);

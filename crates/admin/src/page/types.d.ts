@@ -1,4 +1,4 @@
-// What the page reads: the parts of /status, /overview, /dead-letters and /event that its scripts use.
+// What the page reads: the parts of /status, /overview, /dead-letters, /events and /event that its scripts use.
 
 export type Condition = 'good' | 'attention' | 'stuck' | 'unknown';
 export type Part = 'timers' | 'outbox' | 'stream' | 'relay' | 'consumer' | 'durable consumer' | 'webhooks' | 'target';
@@ -22,6 +22,7 @@ export interface Stage {
   state: string;
   count: number | null;
   backlog: string | null;
+  lag_seconds: number | null;
 }
 
 export interface Owner {
@@ -40,6 +41,7 @@ export interface Problem extends Owner {
 export interface Consumer {
   name: string;
   database: string;
+  stream: string;
   owner: string | null;
   waiting: number;
   dead_letters: number;
@@ -50,6 +52,9 @@ export interface Consumer {
   postponed: number;
   causes: { cause: string }[];
   // Only a consumer of workers has these.
+  types?: string[];
+  workers?: number | null;
+  fair?: boolean;
   handlers?: Handler[];
   paused_types?: string[];
 }
@@ -116,19 +121,79 @@ export interface LetterDetails extends Letter {
 
 export interface Step {
   name: string;
+  database?: string | null;
   state: string;
   what: string;
-  hint: string | null;
+  hint?: string | null;
+  letter?: number | null;
+  behind?: string | null;
+  resume?: string | null;
 }
 
-export interface Trace {
+// Not a part of an answer: a step of any part, as the page shows it.
+export interface WayStep extends Step {
+  part: Part;
+  title: string;
+}
+
+export interface Names {
+  id: string;
+  type: string | null;
+  aggregate: string | null;
+  tenant_id: string | null;
+}
+
+export interface Summary extends Names {
+  at: string | null;
+  sequence: number | null;
   state: string;
   meaning: string;
-  timer: { due_at: string | null; refusal: string | null; paused: boolean } | null;
-  dead_letter: { letter: number; error: string } | null;
+  dead_letter: { letter: number; state: string; error: string } | null;
   consumers: Step[];
   targets: Step[];
+  passed_over: { part: Part; name: string; why: string }[];
+  unwanted: string | null;
+}
+
+export interface Timer {
+  due_at: string | null;
+  refusal: string | null;
+  paused: boolean;
+}
+
+export type ListedTimer = Names & Timer;
+
+export interface RelayAnswer {
+  reason: string | null;
+  ready?: boolean;
+  hint?: string | null;
+}
+
+export interface Searched {
+  back_to: string | null;
+  messages: number;
+  of: number;
+  before: number | null;
+  whole_outbox: boolean;
+}
+
+export interface Listing {
+  events: Summary[];
+  timers: ListedTimer[];
+  relay: RelayAnswer | null;
+  searched: Searched | null;
   unread: string[];
+  warnings: string[];
+}
+
+export interface Trace extends Summary {
+  timer: Timer | null;
+  copies: { run: string; stored_at: string }[];
+  relay: RelayAnswer | null;
+  unread: string[];
+  warnings: string[];
+  headers?: string | null;
+  payload?: string | null;
 }
 
 export interface Verdict {

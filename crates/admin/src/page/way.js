@@ -1,5 +1,5 @@
 // @ts-check
-// The way of the events as a picture, and below it what needs attention.
+// What needs attention, and the way of the events as a picture.
 
 import { showLetters } from './dead-letters.js';
 import { button, byId, fill, tag } from './dom.js';
@@ -10,6 +10,13 @@ import { number, rate } from './values.js';
 /** The most readers of the stream in the picture, and the most problems. The tables have the others. */
 const SHOWN = 8;
 const ORDER = ['stuck', 'attention', 'unknown', 'good'];
+
+/**
+ * @template {Stage} T
+ * @param {T[]} stages
+ */
+export const worstFirst = (stages) =>
+  stages.toSorted((a, b) => ORDER.indexOf(a.condition) - ORDER.indexOf(b.condition));
 
 /** @type {Map<string, { count: number, at: number, speed: number | undefined }>} */
 const counters = new Map();
@@ -48,8 +55,7 @@ export function way({ stages, problems, read_at: readAt, actions }) {
   const [outbox, stream, ...ends] = stages;
   fill('way-outbox', outbox && box(outbox));
   fill('way-stream', stream && box(stream));
-  ends.sort((a, b) => ORDER.indexOf(a.condition) - ORDER.indexOf(b.condition));
-  fill('way-ends', ...ends.slice(0, SHOWN).map(box), more(ends));
+  fill('way-ends', ...worstFirst(ends).slice(0, SHOWN).map(box), more(ends));
   byId('problems-section').hidden = !problems.length;
   fill('problems', ...problems.slice(0, SHOWN).map((problem) => line(problem, actions)), more(problems));
 }

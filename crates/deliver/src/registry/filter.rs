@@ -16,18 +16,41 @@ const SEARCHED: usize = 256;
 /// A transaction that began this long before a target was inserted is taken to have ended by then.
 const LONGEST_TRANSACTION: Duration = Duration::from_secs(600);
 
+/// Why a target does not take an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    /// It is of another tenant.
+    Tenant,
+    /// None of its patterns matches the type.
+    Type,
+    /// It takes other schema versions.
+    Version,
+    /// It was created after the event.
+    Age,
+}
+
 impl TargetRow {
     /// Returns whether its tenant, types and versions include an event.
     pub(crate) fn wants(&self, event: &Event) -> bool {
-        let tenant = self.options.tenant_id.as_deref();
-        (tenant.is_none() || tenant == event.tenant_id().as_deref())
-            && self.wants_version(event)
-            && self.wants_type(&event.full_type())
+        self.wants_tenant(event) && self.wants_version(event) && self.wants_type(&event.full_type())
     }
 
-    /// Returns whether it wants an event, and is older.
-    pub(crate) fn takes(&self, event: &Event, stored_at: Time) -> bool {
-        self.wants(event) && self.precedes(&Commit::of(event, stored_at))
+    /// Returns why it does not take an event, if it does not.
+    pub(crate) fn mismatch(&self, event: &Event, stored_at: Time) -> Option<Mismatch> {
+        if !self.wants_tenant(event) {
+            Some(Mismatch::Tenant)
+        } else if !self.wants_type(&event.full_type()) {
+            Some(Mismatch::Type)
+        } else if !self.wants_version(event) {
+            Some(Mismatch::Version)
+        } else {
+            (!self.precedes(&Commit::of(event, stored_at))).then_some(Mismatch::Age)
+        }
+    }
+
+    fn wants_tenant(&self, event: &Event) -> bool {
+        let tenant = self.options.tenant_id.as_deref();
+        tenant.is_none() || tenant == event.tenant_id().as_deref()
     }
 
     pub(super) fn wants_type(&self, event_type: &str) -> bool {

@@ -1,17 +1,19 @@
-//! How far the targets are: all together, and each with one event. A success leaves no row, so it follows from the
+//! How far the targets are: all together, and each with some events. A success leaves no row, so it follows from the
 //! positions.
 
 use std::collections::HashMap;
 
 use serde::Deserialize;
-use waljet_event::Timestamp;
+use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 use waljet_postgres::sql::quote_literal;
-use waljet_stream::Event;
+use waljet_stream::{Event, StreamPosition};
 
 use super::{TargetRow, TargetStatus, Targets};
+use crate::message::{LONGEST_TEXT, short};
 use crate::options::Options;
+use crate::registry::Mismatch;
 use crate::rules::{Reason, Time};
 
 /// The sums over all targets.
@@ -21,16 +23,27 @@ pub struct Totals {
     pub delivered: u64,
     /// The events that wait.
     pub waiting: u64,
+    /// When the oldest of those was stored.
+    pub waiting_since: Option<Time>,
+}
+
+/// What is saved about one target and the events that are looked for.
+#[derive(Default, Deserialize)]
+struct Saved {
+    target: i64,
+    /// It has finished its events up to this sequence, except those with a row.
+    position: u64,
+    /// The newest row comes first.
+    rows: Vec<Row>,
 }
 
 #[derive(Deserialize)]
 struct Row {
-    target: i64,
-    /// It has finished its events up to this sequence, except those with a row.
-    position: u64,
-    number: Option<u64>,
-    state: Option<String>,
-    attempts: Option<u32>,
+    number: u64,
+    sequence: i64,
+    event_id: Box<str>,
+    state: String,
+    attempts: u32,
     due: Option<Time>,
     reason: Option<Reason>,
     status: Option<u16>,
@@ -48,7 +61,8 @@ impl TargetStatus {
 impl Targets {
     /// Reads the sums.
     pub async fn totals(&self) -> Result<Totals, Fault> {
-        let query = "SELECT coalesce(sum(delivered), 0) AS delivered, coalesce(sum(waiting), 0) AS waiting
+        let query = "SELECT coalesce(sum(delivered), 0) AS delivered, coalesce(sum(waiting), 0) AS waiting,
+                min(waiting_since) AS waiting_since
             FROM waljet.target_status";
         Ok(self.0.select("read the targets", query).await?.pop().unwrap_or_default())
     }
@@ -73,52 +87,72 @@ impl Targets {
         Ok(found)
     }
 
-    /// Reads the targets that want an event, and how far each is with it.
+    /// Gives each target to `each`, with how far it is with each of these events, or why it does not take one.
+    ///
+    /// An event that the stream has lost has no position, but may still have a row.
     pub async fn progress(
         &self,
         options: &Options,
-        event: &Event,
-        sequence: u64,
-        stored_at: Timestamp,
-    ) -> Result<Vec<(TargetRow, TargetStatus, EventProgress)>, Fault> {
+        events: &[(&Event, Option<StreamPosition>)],
+        mut each: impl FnMut(TargetRow, TargetStatus, Vec<Result<EventProgress, Mismatch>>),
+    ) -> Result<(), Fault> {
+        let ids: Vec<_> = events.iter().map(|(event, _)| short(event.original_id())).collect();
+        let id_list = ids.iter().map(|id| quote_literal(id)).collect::<Vec<_>>().join(", ");
+        // One statement, so that the rows belong to the positions.
         let query = format!(
-            "SELECT t.id AS target, e.number, e.state, e.attempts, e.due, e.reason, e.status,
-                least(coalesce(d.head, 0), (s.behind ->> 'after')::bigint, CASE WHEN s.target IS NULL THEN 0 END) AS position,
-                (SELECT event_id FROM waljet.target_event WHERE target = t.id AND key = e.key AND sequence < e.sequence
-                    AND state <> 'discarded' AND e.state = 'waiting' ORDER BY sequence LIMIT 1) AS behind
+            "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
+                least(coalesce(d.head, 0), (s.behind ->> 'after')::bigint, CASE WHEN s.target IS NULL THEN 0 END) AS position
             FROM waljet.target t LEFT JOIN waljet.delivery d ON true LEFT JOIN waljet.target_state s ON s.target = t.id
-                LEFT JOIN waljet.target_event e ON e.target = t.id AND e.sequence = {sequence}
-            ORDER BY e.number"
+            LEFT JOIN (
+                SELECT target, json_agg(e ORDER BY number DESC) AS rows FROM (
+                    SELECT target, number, sequence, event_id, state, attempts, due, reason, status,
+                        (SELECT event_id FROM waljet.target_event WHERE target = e.target AND key = e.key
+                            AND sequence < e.sequence AND state <> 'discarded' AND e.state = 'waiting'
+                            ORDER BY sequence LIMIT 1) AS behind
+                    FROM waljet.target_event e WHERE event_id = ANY (ARRAY[{id_list}]::text[])) e
+                GROUP BY target) found ON found.target = t.id"
         );
-        let rows = self.0.select::<Row>("look for the event", &query).await?;
-        let mut rows: HashMap<i64, Row> = rows.into_iter().map(|row| (row.target, row)).collect();
-        let mut wanting = Vec::new();
-        let each = |target: TargetRow, status| {
-            let target = target.with(options);
-            let progress = rows.remove(&target.id).map_or(EventProgress::Ahead, |row| row.progress(sequence));
-            if matches!(progress, EventProgress::Open(_)) || target.takes(event, Time(stored_at.0)) {
-                wanting.push((target, status, progress));
-            }
+        let saved = self.0.select::<Saved>("look for the events", &query).await?;
+        let mut saved: HashMap<i64, Saved> = saved.into_iter().map(|saved| (saved.target, saved)).collect();
+        let judge = |target: TargetRow, status| {
+            let (saved, target) = (saved.remove(&target.id).unwrap_or_default(), target.with(options));
+            let progress = events.iter().zip(&ids).map(|(&(event, position), id)| {
+                if let Some(row) = saved.row(id, position) {
+                    return Ok(EventProgress::Open(row.open()));
+                }
+                let Some(StreamPosition { sequence, stored_at }) = position else { return Ok(EventProgress::Ahead) };
+                let progress = if sequence <= saved.position { EventProgress::Done } else { EventProgress::Ahead };
+                target.mismatch(event, Time(stored_at)).map_or(Ok(progress), Err)
+            });
+            let progress = progress.collect();
+            each(target, status, progress);
         };
-        self.each(each).await?;
-        Ok(wanting)
+        self.each(judge).await
+    }
+}
+
+impl Saved {
+    /// Finds the row of an event. Long ids are cut off, so only the sequence tells two of them apart.
+    fn row(&self, id: &str, position: Option<StreamPosition>) -> Option<&Row> {
+        let sequence = position.map(|position| position.sequence.cast_signed());
+        let mut rows = self.rows.iter().filter(|row| *row.event_id == *id);
+        let is_whole = id.len() < LONGEST_TEXT;
+        rows.clone().find(|row| Some(row.sequence) == sequence).or_else(|| rows.next().filter(|_| is_whole))
     }
 }
 
 impl Row {
-    fn progress(self, sequence: u64) -> EventProgress {
-        let Some((number, state)) = self.number.zip(self.state) else {
-            return if sequence <= self.position { EventProgress::Done } else { EventProgress::Ahead };
-        };
-        EventProgress::Open(OpenRow {
-            number,
-            is_dead: state == "dead",
-            is_discarded: state == "discarded",
+    fn open(&self) -> OpenRow {
+        OpenRow {
+            number: self.number,
+            is_dead: self.state == "dead",
+            is_discarded: self.state == "discarded",
             is_postponed: false,
-            attempts: self.attempts.unwrap_or_default(),
+            is_being_sent: self.state == "sending",
+            attempts: self.attempts,
             error: self.reason.map(|reason| reason.explain(self.status)),
             due: self.due.map(|due| Timestamp(due.0)),
-            behind: self.behind,
-        })
+            behind: self.behind.as_deref().map(|id| headers::decoded(id).into_owned()),
+        }
     }
 }

@@ -245,10 +245,10 @@ impl Api {
         stream: &str,
         filters: &[String],
         sequence: u64,
-    ) -> Result<Option<StoredHeaders>, ApiError> {
+    ) -> Result<Option<MessageHead>, ApiError> {
         let found = self.get_head(stream, &json!({ "seq": sequence })).await?;
         let below = |found: &MessageHead| filters.iter().any(|filter| subject::covers(filter, &found.subject));
-        Ok(found.filter(below).as_ref().map(MessageHead::stored_headers))
+        Ok(found.filter(below))
     }
 
     /// Reads the last message that matches `filter`, from the stream's leader.

@@ -96,6 +96,18 @@ impl From<waljet_stream::Message> for MessageHead {
     }
 }
 
+impl From<MessageHead> for waljet_stream::Message {
+    fn from(head: MessageHead) -> Self {
+        let stored_at = headers::parse_commit_time(&head.time).map_or(0, |time| time.0);
+        Self {
+            position: waljet_stream::StreamPosition { sequence: head.seq, stored_at },
+            subject: head.subject,
+            headers: waljet_stream::PackedHeaders::new(&waljet_stream::headers::parse(&head.headers)),
+            payload: bytes::Bytes::new(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use base64::Engine as _;

@@ -9,7 +9,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Duration, Instant};
 use waljet_fault::Fault;
-use waljet_stream::{Cursor, Part, Selection};
+use waljet_stream::{Cursor, Message, Part, Selection};
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
@@ -34,6 +34,25 @@ const PROGRESS: Duration = Duration::from_secs(3);
 
 /// Takes a message, and says whether more are needed.
 type Take<'a> = dyn FnMut(&StoredHeaders) -> ControlFlow<()> + Send + 'a;
+/// The same with all of its headers.
+type TakeHead<'a> = dyn FnMut(Head) -> ControlFlow<()> + Send + 'a;
+
+/// A message without its payload, in the form in which it has arrived.
+pub(crate) enum Head {
+    /// From the stream's leader.
+    Requested(MessageHead),
+    /// From a consumer.
+    Delivered(Message),
+}
+
+impl Head {
+    fn stored_headers(&self) -> StoredHeaders {
+        match self {
+            Self::Requested(head) => head.stored_headers(),
+            Self::Delivered(message) => StoredHeaders::new(message.position.sequence, |name| message.headers.get(name)),
+        }
+    }
+}
 
 /// A reader of one stream, which counts its messages.
 #[derive(Debug)]
@@ -65,12 +84,17 @@ impl<'a> Scan<'a> {
 
     /// Reads the first message at or after a sequence.
     pub(crate) async fn next(&mut self, sequence: u64) -> Result<Option<StoredHeaders>, Fault> {
+        Ok(self.next_head(sequence).await?.as_ref().map(MessageHead::stored_headers))
+    }
+
+    /// Like [`next`](Self::next), with all of its headers.
+    pub(crate) async fn next_head(&mut self, sequence: u64) -> Result<Option<MessageHead>, Fault> {
         let mut found = Vec::new();
         for filter in &self.filters {
             found.extend(self.api.next_head(self.stream, filter, sequence).await.map_err(|e| self.failed(e))?);
         }
         self.messages += u64::from(!found.is_empty());
-        Ok(found.iter().min_by_key(|message| message.seq).map(MessageHead::stored_headers))
+        Ok(found.into_iter().min_by_key(|message| message.seq))
     }
 
     /// Returns a sequence before which all messages are `before` a position. The messages must be approximately in
@@ -112,7 +136,7 @@ impl<'a> Scan<'a> {
         range: RangeInclusive<u64>,
         take: &'s mut Take<'s>,
     ) -> BoxFuture<'s, Result<(), Fault>> {
-        Box::pin(self.read_range(range, take))
+        Box::pin(async move { self.read_heads(range, &mut |head| take(&head.stored_headers())).await })
     }
 
     /// Like [`read`](Self::read), for all messages from a sequence on.
@@ -121,7 +145,12 @@ impl<'a> Scan<'a> {
         if range.is_empty() { Ok(()) } else { self.read(range, take).await }
     }
 
-    async fn read_range(&mut self, range: RangeInclusive<u64>, take: &mut Take<'_>) -> Result<(), Fault> {
+    /// Like [`read`](Self::read), with all headers of each message.
+    pub(crate) async fn read_heads(
+        &mut self,
+        range: RangeInclusive<u64>,
+        take: &mut TakeHead<'_>,
+    ) -> Result<(), Fault> {
         if self.info.removes_consumed() {
             return self.read_singly(range, take).await;
         }
@@ -130,11 +159,11 @@ impl<'a> Scan<'a> {
         // A replica that lacks the latest messages may serve the consumer. So only the leader shows that everything was
         // read.
         while from <= end {
-            let Some(first) = self.next(from).await?.filter(|first| first.sequence <= end) else { break };
-            if take(&first).is_break() || first.sequence == end {
+            let Some(first) = self.next_head(from).await?.filter(|first| first.seq <= end) else { break };
+            from = first.seq + 1;
+            if take(Head::Requested(first)).is_break() || from > end {
                 break;
             }
-            from = first.sequence + 1;
             let requests = match &requests {
                 Some(requests) => requests,
                 None => &*requests.insert(self.api.requests_apart().await),
@@ -155,8 +184,8 @@ impl<'a> Scan<'a> {
             singly = if from > before { 1 } else { (singly * 2).min(BATCH) };
             if singly > 2 {
                 let (to, mut is_done) = (end.min(from + singly), false);
-                let mut note = |message: &StoredHeaders| {
-                    let flow = take(message);
+                let mut note = |head| {
+                    let flow = take(head);
                     is_done = flow.is_break();
                     flow
                 };
@@ -167,23 +196,24 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    async fn read_singly(&mut self, range: RangeInclusive<u64>, take: &mut Take<'_>) -> Result<(), Fault> {
+    async fn read_singly(&mut self, range: RangeInclusive<u64>, take: &mut TakeHead<'_>) -> Result<(), Fault> {
         let (mut sequence, end) = range.into_inner();
         let mut at_once = 1;
-        while let Some(message) = self.next(sequence).await?.filter(|message| message.sequence <= end) {
-            self.log_progress(message.sequence, end);
-            if take(&message).is_break() {
+        while let Some(message) = self.next_head(sequence).await?.filter(|message| message.seq <= end) {
+            self.log_progress(message.seq, end);
+            let after = message.seq + 1;
+            if take(Head::Requested(message)).is_break() {
                 return Ok(());
             }
             // More messages may follow directly, so several are requested at once as long as all exist.
-            let behind = message.sequence + 1..(message.sequence + 1 + at_once).min(end + 1);
+            let behind = after..(after + at_once).min(end + 1);
             sequence = behind.end;
             let found = behind.map(|sequence| self.api.message_below(self.stream, &self.filters, sequence));
             let found = try_join_all(found).await.map_err(|e| self.failed(e))?;
             at_once = if found.iter().all(Option::is_some) { (at_once * 2).min(self.at_once) } else { 1 };
-            for message in found.iter().flatten() {
+            for message in found.into_iter().flatten() {
                 self.messages += 1;
-                if take(message).is_break() {
+                if take(Head::Requested(message)).is_break() {
                     return Ok(());
                 }
             }
@@ -192,7 +222,13 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads as far as the consumer gets. Breaks if nothing more is needed.
-    async fn pull(&mut self, cursor: &mut Cursor, from: &mut u64, end: u64, take: &mut Take<'_>) -> ControlFlow<()> {
+    async fn pull(
+        &mut self,
+        cursor: &mut Cursor,
+        from: &mut u64,
+        end: u64,
+        take: &mut TakeHead<'_>,
+    ) -> ControlFlow<()> {
         while cursor.pending() > 0
             && let Ok(Some(message)) = cursor.next().await
         {
@@ -203,7 +239,7 @@ impl<'a> Scan<'a> {
             }
             (*from, self.messages) = (sequence + 1, self.messages + 1);
             self.log_progress(sequence, end);
-            take(&StoredHeaders::new(sequence, |name| message.headers.get(name)))?;
+            take(Head::Delivered(message))?;
             if sequence == end {
                 return ControlFlow::Break(());
             }

@@ -12,7 +12,7 @@ use waljet_pipeline::IdDigest;
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
-use crate::connect::stored::{MessageHead, StoredHeaders};
+use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION, EVENT_NOT_FOUND};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
@@ -114,57 +114,7 @@ pub async fn seek(
     Ok(found)
 }
 
-/// An event as the stream contains it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredEvent {
-    /// Its sequence.
-    pub sequence: u64,
-    /// Its subject.
-    pub subject: String,
-    /// When the broker stored it, in the broker's format.
-    pub time: String,
-    /// The position of its commit; `None` if another version of the relay wrote it.
-    pub position: Option<Position>,
-    /// When it was committed.
-    pub commit_time: Option<Timestamp>,
-}
-
-/// Searches for an event by its id, among those that were committed at `since` or later. It reads all headers from
-/// there on until it finds the event: a stream has no index of ids.
-///
-/// # Cancel safety
-///
-/// May be cancelled.
-pub async fn find(
-    client: &Client,
-    nats: &NatsOptions,
-    (stream, space): (&str, &str),
-    id: &str,
-    since: Option<Timestamp>,
-) -> Result<Option<StoredEvent>, Fault> {
-    let begin = match since {
-        Some(since) => seek(client, nats, stream, space, SeekTarget::Time(since)).await?.sequence,
-        None => 1,
-    };
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-    let info = api.state(stream).await?;
-    let (id, mut found) = (IdDigest::of(id), None);
-    let mut scan = Scan::new(&api, stream, space, &info);
-    scan.read_from(begin.max(1), &mut |message| {
-        if message.id != Some(id) {
-            return ControlFlow::Continue(());
-        }
-        found = Some(message.clone());
-        ControlFlow::Break(())
-    })
-    .await?;
-    let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else { return Ok(None) };
-    let position = position.or(late);
-    let head = api.head(stream, sequence).await.map_err(|error| error.fault("read the message", stream))?;
-    Ok(head.map(|MessageHead { subject, time, .. }| StoredEvent { sequence, subject, time, position, commit_time }))
-}
-
-/// Finds the event with this id.
+/// Finds the event with this id. It reads all headers until it finds the event: a stream has no index of ids.
 ///
 /// # Errors
 ///
@@ -175,15 +125,23 @@ pub async fn seek_event(
     (stream, space): (&str, &str),
     id: &str,
 ) -> Result<Found, Fault> {
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let info = api.state(stream).await?;
     // An id that was copied from a header may be an encoded word.
-    let Some(event) = find(client, nats, (stream, space), &headers::decoded(id), None).await? else {
+    let (wanted, mut found) = (IdDigest::of(&headers::decoded(id)), None);
+    let mut take = |message: &StoredHeaders| {
+        if message.id != Some(wanted) {
+            return ControlFlow::Continue(());
+        }
+        found = Some(message.clone());
+        ControlFlow::Break(())
+    };
+    Scan::new(&api, stream, space, &info).read_from(1, &mut take).await?;
+    let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else {
         let hint = "if it has only later events, begin with the first one: waljet seek --lsn 0/0 --consumer NAME";
         return Err(Fault::new(EVENT_NOT_FOUND, format!("stream {stream:?} has no event {id:?}")).hint(hint));
     };
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-    let info = api.state(stream).await?;
-    let StoredEvent { sequence, position, commit_time, .. } = event;
-    Ok(Found { sequence, position, commit_time, ..Found::at_end(&info) })
+    Ok(Found { sequence, position: position.or(late), commit_time, ..Found::at_end(&api.state(stream).await?) })
 }
 
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.

@@ -51,6 +51,13 @@ impl Cause {
         let matches = |pattern: &String| matches_pattern(pattern, event_type);
         !self.has_events && (self.types.is_empty() || self.types.iter().any(matches))
     }
+
+    /// Returns the type or pattern that an operator can resume to end it for the events of a type.
+    pub(crate) fn resumed_by(&self, event_type: &str) -> Option<&str> {
+        let resumable = [HandlerState::Paused, HandlerState::PausedByHandler, HandlerState::Down].map(<&str>::from);
+        let own = self.types.iter().find(|pattern| matches_pattern(pattern, event_type))?;
+        resumable.contains(&self.cause).then_some(own.as_str())
+    }
 }
 
 /// Finds all causes. Those that stop the most events come first.

@@ -7,7 +7,7 @@ use waljet_jetstream::Arrived;
 use waljet_relay::RelayOptions;
 
 /// The templates of subjects, each as its tokens.
-pub(super) struct Templates(Vec<Vec<String>>);
+pub(crate) struct Templates(Vec<Vec<String>>);
 
 /// What is known of the event in a message.
 #[derive(Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -21,7 +21,7 @@ pub struct Fields {
 
 impl Templates {
     /// Reads the templates from the configuration.
-    pub(super) fn new(config: &RelayOptions) -> Self {
+    pub(crate) fn new(config: &RelayOptions) -> Self {
         let own = config.tables().map(|(_, name)| config.route.template_of(&name.to_string()).to_string());
         let mut all: Vec<Vec<String>> = own.chain([config.route.to_string()]).map(|text| tokens(&text)).collect();
         all.dedup();
@@ -29,7 +29,7 @@ impl Templates {
     }
 
     /// Reads a field from a subject, with the first template that matches the subject.
-    fn field(&self, subject: &str, field: &str) -> Option<String> {
+    pub(crate) fn field(&self, subject: &str, field: &str) -> Option<String> {
         let parts: Vec<&str> = subject.split('.').collect();
         let fits = |template: &&Vec<String>| {
             let same = |(token, part): (&String, &&str)| token.contains('{') || token == part;

@@ -1,4 +1,4 @@
-//! Reads rows of an outbox table, for single events and for a catch-up.
+//! Reads rows of an outbox table for a catch-up.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -36,17 +36,6 @@ pub struct RowOptions {
     pub created_at: Option<String>,
     /// The column with the row's transaction, and the transactions that are certainly stored, if both are known.
     pub stored: Option<(String, Visible)>,
-}
-
-/// A committed row.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EventRow {
-    /// The id in PostgreSQL's text form.
-    pub id: String,
-    /// The time of the insert.
-    pub created_at: Option<Timestamp>,
-    /// Whether its event is certainly stored.
-    pub stored: Option<bool>,
 }
 
 /// Reads the event ids of the published rows that are not certainly stored.
@@ -188,7 +177,21 @@ pub(crate) fn not_stored(stored: Option<&(String, Visible)>, filter: Option<&str
     if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) }
 }
 
-fn created_at(row: &SimpleQueryRow) -> Option<Timestamp> {
+/// Returns the time in a column in microseconds since 1970, as SQL. A time that is infinite, or too late for that,
+/// counts as none.
+pub(super) fn micros(column: Option<&str>) -> String {
+    match column.map(quote_ident) {
+        Some(column) => {
+            format!(
+                "CASE WHEN isfinite({column}) \
+                 AND {column} < '200000-01-01' THEN (extract(epoch FROM {column}) * 1000000)::bigint END"
+            )
+        }
+        None => "NULL::bigint".to_owned(),
+    }
+}
+
+pub(super) fn created_at(row: &SimpleQueryRow) -> Option<Timestamp> {
     optional(row, "created").and_then(|text| text.parse().ok()).map(Timestamp::from_unix_micros)
 }
 
@@ -214,18 +217,8 @@ impl RowOptions {
         )
     }
 
-    /// Returns the time of the insert in microseconds since 1970, as SQL. A time that is infinite, or too late for
-    /// that, counts as none.
     fn created_micros(&self) -> String {
-        match self.created_at.as_deref().map(quote_ident) {
-            Some(column) => {
-                format!(
-                    "CASE WHEN isfinite({column}) \
-                     AND {column} < '200000-01-01' THEN (extract(epoch FROM {column}) * 1000000)::bigint END"
-                )
-            }
-            None => "NULL::bigint".to_owned(),
-        }
+        micros(self.created_at.as_deref())
     }
 
     /// Runs a query that may read the whole table.
@@ -254,35 +247,4 @@ impl RowOptions {
     fn readable(&self, fault: Fault) -> Fault {
         hint_grant(fault, "SELECT", &self.table.quoted(), self.connect.user())
     }
-}
-
-/// Reads the row of an event. Returns `None` if no committed row has this id.
-///
-/// # Errors
-///
-/// The role may not read the table, the id does not fit the type of the column, or any fault of the connection.
-///
-/// # Cancel safety
-///
-/// May be cancelled.
-pub fn event_row<'a>(options: &'a RowOptions, id: &'a str) -> BoxFuture<'a, Result<Option<EventRow>, Fault>> {
-    Box::pin(async move {
-        let control = Control::connect(&options.connect).await?;
-        let created = options.created_micros();
-        let stored =
-            options.stored.as_ref().map_or_else(|| "NULL".to_owned(), |(xid, visible)| writer::is_stored(xid, visible));
-        let table = options.table.quoted();
-        let sql = format!(
-            "SELECT {0}::text AS id, {created} AS created, {stored} AS stored FROM {table} WHERE {0} = {1} LIMIT 1",
-            quote_ident(&options.id),
-            quote_literal(id)
-        );
-        let context = format!("look for the event in {}", options.table);
-        let rows = control.rows(&context, &sql).await.map_err(|fault| options.readable(fault))?;
-        Ok(rows.first().map(|row| EventRow {
-            id: text(row, "id").to_owned(),
-            created_at: created_at(row),
-            stored: optional(row, "stored").map(|text| text == "t"),
-        }))
-    })
 }

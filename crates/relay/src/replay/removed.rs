@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower, SeekTarget};
-use waljet_postgres::{RowOptions, event_row};
+use waljet_postgres::RowSearch;
 
 use super::ReplayRequest;
 use crate::RelayOptions;
@@ -111,16 +111,10 @@ fn header(message: &Arrived, name: &str) -> Option<String> {
 
 /// Whether one of the tables has the row of an event.
 async fn has_row(config: &RelayOptions, id: &str) -> Result<bool, Fault> {
+    let rows = RowSearch::connect(&config.source.connect, LIMIT).await?;
     for (table, name) in config.tables() {
-        let options = RowOptions {
-            connect: config.source.connect.clone(),
-            table: name.clone(),
-            id: table.columns.id.clone(),
-            created_at: None,
-            stored: None,
-        };
-        let ids = config.outbox.event_ids(table);
-        if event_row(&options, ids.row_id(id).unwrap_or(id)).await?.is_some() {
+        let (searched, ids) = (rows.table(name, &table.columns, None).await?, config.outbox.event_ids(table));
+        if rows.with_id(&searched, ids.row_id(id).unwrap_or(id)).await?.is_some() {
             return Ok(true);
         }
     }

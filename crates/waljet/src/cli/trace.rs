@@ -1,23 +1,40 @@
-//! `waljet trace`: where one event is, from the table to the stream.
+//! `waljet trace`: where an event is, or the events of an aggregate.
 
-use clap::Args;
+mod text;
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
 use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
-use waljet_ops::timers::Timer;
-use waljet_ops::trace::{self, Letter};
+use waljet_ops::trace::{Found, SearchRequest, Wanted, look_up};
 
 use super::{Global, time, wait};
-use crate::render::{lines, print, word};
+use crate::progress::Terminal;
+use crate::render::print;
 
-/// Show where an event is.
+/// The most events that one call lists.
+const LISTED: usize = 1000;
+
+/// How long the stream is searched for an aggregate, before what was found is printed.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Show where an event is, or the events of an aggregate.
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("wanted").args(["id", "aggregate"]).required(true)))]
 pub(crate) struct Trace {
-    /// The event id
+    /// The event id; or an aggregate such as order/42, if no event has that id
     #[arg(value_name = "ID")]
-    id: String,
-    /// Search the stream from this time on, if the row is deleted: RFC 3339, or how long ago, such as 2h
+    id: Option<String>,
+    /// List the events and timers of this aggregate, such as order/42; without a slash, of any type with this id
+    #[arg(long, value_name = "TYPE/ID")]
+    aggregate: Option<String>,
+    /// Search the stream back to this time, and no further: RFC 3339, or how long ago, such as 2h
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
+    /// Continue a search for an aggregate before this sequence, which its last line names
+    #[arg(long, value_name = "SEQUENCE", conflicts_with = "id")]
+    before: Option<u64>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -26,49 +43,16 @@ pub(crate) struct Trace {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    print(wait(trace::trace(&config, &args.id, args.since))?, args.json, text)
-}
-
-fn text(
-    trace::Trace { id, state, meaning, timer, table, stream, relay, dead_letter, consumers, targets, .. }: &trace::Trace,
-) -> String {
-    let row = match (table.committed, table.written_at) {
-        (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
-        (Some(true), None) => format!("{}, there", table.name),
-        (Some(false), _) => format!("{}, no committed row of this id, or it was cleaned up", table.name),
-        (None, _) => format!("not read: {}; hint: {}", word(&table.fault), word(&table.hint)),
+    let wanted = match args.id.clone() {
+        Some(text) if text.contains('/') => Wanted::IdOrAggregate(text),
+        Some(id) => Wanted::Id(id),
+        None => Wanted::Aggregate(args.aggregate.clone().unwrap_or_default()),
     };
-    let mut rows = vec![("event", id.clone()), ("state", format!("{}: {meaning}", word(state)))];
-    if let Some(Timer { due_at, refusal, paused }) = timer {
-        rows.push(("due", word(due_at)));
-        rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay tries it again"))));
-        rows.extend(paused.then(|| ("paused", "this database is a copy; hint: waljet timers resume".to_owned())));
-    }
-    if *state != trace::State::Scheduled {
-        rows.push(("table", row));
-    }
-    if let Some(sequence) = stream.sequence {
-        rows.push(("stream", format!("{}, sequence {sequence}, subject {}", stream.name, word(&stream.subject))));
-        rows.push(("committed", format!("{}, at {}", word(&stream.commit_time), word(&stream.position))));
-        rows.push(("stored", word(&stream.stored_at)));
-    }
-    if let Some(Letter { letter, state, reason, error }) = dead_letter {
-        rows.push(("dead letter", format!("{letter}, {}: {error} [{reason}]", word(state))));
-        rows.push(("hint", format!("waljet dead-letters show {letter}")));
-    }
-    if let Some(relay) = relay {
-        let answer = match &relay.readiness {
-            Some(readiness) if readiness.ready => "ready: the event will be published soon".to_owned(),
-            _ => format!("not ready: {}", relay.reason.as_deref().unwrap_or("it does not say why")),
-        };
-        rows.push(("relay", answer));
-        rows.extend(relay.readiness.as_ref().and_then(|readiness| readiness.hint.clone()).map(|hint| ("hint", hint)));
-    }
-    for (part, steps) in [("consumer", consumers), ("target", targets)] {
-        for step in steps {
-            rows.push((part, format!("{}: {}: {}", step.name, word(&step.state), step.what)));
-            rows.extend(step.hint.clone().map(|hint| ("hint", hint)));
-        }
-    }
-    lines(rows)
+    // A search for one event has nothing to print before its end.
+    let patience = if wanted.aggregate().is_none() || args.since.is_some() { Duration::MAX } else { PATIENCE };
+    let request = SearchRequest { wanted, since: args.since, before: args.before, limit: LISTED, patience };
+    print(wait(look_up(&config, &request, &Terminal))?, args.json, |found| match found {
+        Found::Event(trace) => text::of_event(trace),
+        Found::Aggregate(listing) => text::of_aggregate(request.wanted.aggregate().unwrap_or_default(), listing),
+    })
 }

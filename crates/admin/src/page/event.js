@@ -1,0 +1,132 @@
+// @ts-check
+// One event, as `waljet trace` shows it: its way, its payload, and a button for each repair.
+
+import { ask } from './ask.js';
+import { resumeConsumer } from './consumers.js';
+import { decisions } from './dead-letters.js';
+import { button, byId, fill, messageOf, table, tag, wrong } from './dom.js';
+import { isTrouble, steps, timerStep } from './steps.js';
+import { resumeTarget } from './targets.js';
+import { timed } from './values.js';
+
+/** @import { Trace, WayStep } from './types.d.ts' */
+
+const SHOW = { title: 'Show an event', what: 'Events are shown only with the token.', verb: 'Show' };
+/** A repair only records a decision. So the event is read again after these pauses, in milliseconds. */
+const AFTER_REPAIR = [500, 1000, 2000, 4000];
+
+/**
+ * @typedef {object} Sheet
+ * @property {Record<string, string>} query It names the event by id or sequence.
+ * @property {() => Promise<void>} refreshList
+ */
+
+/** @type {Sheet | undefined} */
+let current;
+
+/**
+ * @param {Sheet['query']} query
+ * @param {Sheet['refreshList']} refreshList
+ */
+export async function openEvent(query, refreshList) {
+  const sheet = { query, refreshList };
+  current = sheet;
+  await read(sheet);
+  if (sheet === current) byId('event').focus();
+}
+
+export function closeEvent() {
+  current = undefined;
+  byId('event').hidden = true;
+}
+
+/** @param {Sheet} sheet */
+async function read(sheet) {
+  let content;
+  try {
+    /** @type {Trace | undefined} */
+    const trace = await ask({ ...SHOW, path: `event?${new URLSearchParams({ ...sheet.query, payload: 'true' })}` });
+    if (!trace) return;
+    content = parts(sheet, trace);
+  } catch (error) {
+    content = [wrong(messageOf(error))];
+  }
+  if (sheet !== current) return;
+  fill('event', ...content);
+  byId('event').hidden = false;
+}
+
+/**
+ * The list has shown its own fault when it was read first, and keeps what it has.
+ * @param {Sheet} sheet
+ */
+const refresh = (sheet) => Promise.allSettled([read(sheet), sheet.refreshList()]);
+
+/** @param {Sheet} sheet */
+async function watch(sheet) {
+  for (const pause of AFTER_REPAIR) {
+    await new Promise((done) => setTimeout(done, pause));
+    if (sheet !== current) return;
+    await refresh(sheet);
+  }
+}
+
+/**
+ * @param {Sheet} sheet
+ * @param {Trace} trace
+ */
+function parts(sheet, trace) {
+  const { id, type, aggregate, tenant_id: tenant, at, timer, copies, passed_over: passedOver } = trace;
+  const way = [...(timer ? [timerStep(timer)] : []), ...(trace.state === 'scheduled' ? [] : steps(trace, trace.relay))];
+  const facts = [`id ${id}`, tenant && `tenant ${tenant}`, at && `committed at ${timed(at)}`];
+  const replays = copies.map(({ run, stored_at: when }) => `copied by replay ${run} at ${timed(when)}`);
+  const others = passedOver.map(({ part, name, why }) => tag('li', {}, `${part} ${name}: ${why}`));
+  /** @type {(name: string, text: string | null | undefined) => Node[]} */
+  const value = (name, text) => (text ? [tag('h4', {}, name), tag('pre', {}, text)] : []);
+  return [
+    tag(
+      'header',
+      {},
+      tag('h3', {}, [type ?? 'Event', aggregate].filter(Boolean).join(' of ')),
+      button('Refresh', 'Refresh the event', () => refresh(sheet)),
+      button('Close', 'Close the event', closeEvent),
+    ),
+    tag('small', {}, [...facts, ...replays].filter(Boolean).join(', ')),
+    table(
+      ['Where', 'State', 'What happened', ''],
+      way.map((step) => row(sheet, step)),
+    ),
+    ...[...trace.unread, ...trace.warnings].map((fault) => tag('p', {}, wrong(`not readable: ${fault}`))),
+    ...(others.length ? [tag('h4', {}, 'These do not get it'), tag('ul', {}, ...others)] : []),
+    ...value('Payload', trace.payload),
+    ...value('Headers', trace.headers),
+  ];
+}
+
+/**
+ * @param {Sheet} sheet
+ * @param {WayStep} step
+ */
+function row(sheet, step) {
+  const { title, state, what, hint } = step;
+  const buttons = repairs(sheet, step);
+  // A command is only needed where the page cannot help.
+  const command = hint && !buttons.length && tag('small', {}, hint);
+  return [title, isTrouble(step) ? wrong(state) : state, [what, command], buttons];
+}
+
+/**
+ * @param {Sheet} sheet
+ * @param {WayStep} step
+ */
+function repairs(sheet, step) {
+  const { part, name, title, letter, behind, resume } = step;
+  const then = () => watch(sheet);
+  const buttons = letter ? decisions(step, letter, step.state === 'dead', then) : [];
+  if (resume) buttons.unshift(part === 'target' ? resumeTarget(name, then) : resumeConsumer(step, resume, then));
+  if (behind) {
+    const open = () => openEvent({ id: behind }, sheet.refreshList);
+    buttons.push(button('Open that event', `Open the event for which ${title} waits`, open));
+  }
+  return buttons;
+}

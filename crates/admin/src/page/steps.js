@@ -1,0 +1,64 @@
+// @ts-check
+// The way of an event as a list of steps: the relay, and each consumer and target that wants it.
+
+import { timed } from './values.js';
+
+/** @import { RelayAnswer, Step, Summary, Timer, WayStep } from './types.d.ts' */
+
+const FINE = ['scheduled', 'stored', 'replayed', 'committed', 'done', 'sending'];
+
+/**
+ * Returns whether a person has to look at a step. Waiting is normal unless something can be done about it.
+ * @param {WayStep} step
+ */
+export const isTrouble = ({ state, hint }) =>
+  ['waiting', 'pending'].includes(state) ? Boolean(hint) : !FINE.includes(state);
+
+/**
+ * @param {Summary} event
+ * @param {RelayAnswer | null} relay
+ * @returns {WayStep[]}
+ */
+export function steps(event, relay) {
+  const { consumers, targets, unwanted } = event;
+  /** @type {(part: 'consumer' | 'target') => (step: Step) => WayStep} */
+  const of = (part) => (step) => ({ ...step, part, title: `${part} ${step.name}` });
+  /** @type {WayStep[]} */
+  const nobody = unwanted
+    ? [{ part: 'stream', name: '', title: 'consumers and targets', state: 'unwanted', what: unwanted }]
+    : [];
+  return [relayStep(event, relay), ...consumers.map(of('consumer')), ...targets.map(of('target')), ...nobody];
+}
+
+/**
+ * @param {Summary} event
+ * @param {RelayAnswer | null} relay
+ * @returns {WayStep}
+ */
+function relayStep({ state, meaning, dead_letter: letter }, relay) {
+  /** @type {WayStep} */
+  const step = { part: 'relay', name: '', title: 'relay', state, what: meaning };
+  if (letter?.state === 'dead') {
+    const what = `dead letter ${letter.letter}: ${letter.error}`;
+    return { ...step, state: 'dead', what, letter: letter.letter, hint: `waljet dead-letters show ${letter.letter}` };
+  }
+  if (letter) return { ...step, what: `dead letter ${letter.letter}, ${letter.state}: ${letter.error}` };
+  if (state !== 'pending' || !relay || relay.ready) return step;
+  return {
+    ...step,
+    what: `${meaning}: ${relay.reason ?? 'the relay is not ready'}`,
+    hint: relay.hint ?? 'waljet status',
+  };
+}
+
+/**
+ * @param {Timer} timer
+ * @returns {WayStep}
+ */
+export function timerStep({ due_at: dueAt, refusal, paused }) {
+  const due = dueAt ? `due at ${timed(dueAt)}` : 'due in the far future';
+  /** @type {WayStep} */
+  const step = { part: 'timers', name: '', title: 'timer', state: 'scheduled', what: due };
+  if (paused) return { ...step, state: 'paused', hint: 'waljet timers resume' };
+  return refusal ? { ...step, state: 'refused', what: refusal } : step;
+}

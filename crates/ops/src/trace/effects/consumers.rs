@@ -1,0 +1,163 @@
+//! How far the consumers are with some events: those that keep their position in a database, and the durable ones.
+
+use waljet_config::Config;
+use waljet_event::filter::covers;
+use waljet_event::{Timestamp, matches_pattern};
+use waljet_fault::{Fault, shell_operand};
+use waljet_jetstream::{DurableConsumer, DurableConsumers};
+use waljet_postgres::ConnectOptions;
+use waljet_postgres::consumers::{DeclaredType, EventProgress};
+
+use super::step::{Obstacle, Step, StepState};
+use super::{Verdict, Verdicts};
+use crate::Redaction;
+use crate::consumers::ConsumerState;
+use crate::consumers::reading::{Reader, connect};
+use crate::overview::{Part, of_durable};
+use crate::trace::finding::{Finding, Stored};
+
+/// So many types or subjects of a consumer are named.
+const MOST_NAMED: usize = 10;
+
+/// A consumer that keeps its position in a database.
+struct Consumer {
+    state: ConsumerState,
+    /// The types of its workers; `None` for a service with the crate.
+    types: Option<Vec<DeclaredType>>,
+    /// The replays whose copies its workers get. A service with the crate names them in its code.
+    replays: Vec<String>,
+}
+
+/// Asks the consumers of one database.
+pub(super) async fn of_database(
+    config: &Config,
+    database: &ConnectOptions,
+    events: &[Finding],
+) -> Result<Verdicts, Fault> {
+    // These come first, because their fault names the privileges for a trace, and not only those for watching.
+    let (tables, mut verdicts) = (connect(database).await?, Vec::new());
+    let rows = tables.consumers().await?;
+    tables.check_declarations_readable().await?;
+    let (states, fault) = Reader::new(database, &config.relay.nats).read().await;
+    if states.is_empty() {
+        return fault.map_or(Ok(verdicts), Err);
+    }
+    let places: Vec<_> = events
+        .iter()
+        .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
+        .collect();
+    let has_copies = events.iter().any(|found| found.stored().is_some_and(Stored::is_copy));
+    let (redaction, stream) = (Redaction::of(config), &config.relay.stream.stream);
+    // A consumer has no stream until a dispatcher has served it, unless its workers name one.
+    for state in states.into_iter().filter(|state| state.stream.is_empty() || state.stream == *stream) {
+        let progress = match rows.iter().find(|row| row.name == state.name) {
+            Some(row) => tables.progress(row, &places).await?,
+            None => vec![EventProgress::Ahead; events.len()],
+        };
+        let types = if state.of_workers.is_some() { Some(tables.declared_types(&state.name).await?) } else { None };
+        let replays =
+            if types.is_some() && has_copies { tables.accepted_replays(&state.name).await? } else { Vec::new() };
+        let consumer = Consumer { state, types, replays };
+        for (index, (found, progress)) in events.iter().zip(progress).enumerate() {
+            verdicts.extend(consumer.judge(found, progress, &redaction).map(|verdict| (index, verdict)));
+        }
+    }
+    Ok(verdicts)
+}
+
+impl Consumer {
+    /// `None` if neither the stream nor the consumer's database has the event.
+    fn judge(&self, found: &Finding, progress: EventProgress, redaction: &Redaction) -> Option<Verdict> {
+        let name = &self.state.name;
+        if !matches!(progress, EventProgress::Open(_))
+            && let Some(why) = self.mismatch(found.stored()?)
+        {
+            return Some(Verdict::passes_over(Part::Consumer, name, why));
+        }
+        let event = found.stored().map_or(&found.event, |stored| &stored.event);
+        let obstacle = self.obstacle(&event.full_type());
+        let ignored = event.replay().filter(|run| !self.replays.iter().any(|accepted| accepted == run));
+        let step = match (progress, ignored) {
+            // Its position may be that of another stream.
+            _ if self.state.gap.is_some() => Step { state: StepState::Unknown, ..Step::waiting(name, obstacle) },
+            (EventProgress::Open(row), _) => Step::open(name, row, "--consumer", obstacle, redaction),
+            (_, Some(run)) if self.types.is_some() => Step::ignores_copy(name, &run),
+            (_, Some(run)) => {
+                Step::new(name, StepState::Unknown, format!("it takes the copy only if its code names replay {run}"))
+            }
+            (EventProgress::Ahead, None) => {
+                let unseen = || Obstacle::plain("not finished yet: a handler has it now, or it waits for its turn");
+                Step::waiting(name, Some(obstacle.unwrap_or_else(unseen)))
+            }
+            (EventProgress::Done, None) => Step::new(name, StepState::Done, "processed"),
+        };
+        Some(Verdict::Wants(Step { database: Some(self.state.database.clone()), ..step }))
+    }
+
+    /// Says why it does not want an event, if it does not.
+    fn mismatch(&self, Stored { position, event }: &Stored) -> Option<String> {
+        let subjects = &self.state.subjects;
+        if !subjects.is_empty() && !subjects.iter().any(|subject| covers(subject, event.subject())) {
+            return Some(only("reads", subjects));
+        }
+        let (types, full_type) = (self.types.as_ref()?, event.full_type());
+        let matching = types.iter().filter(|declared| matches_pattern(&declared.pattern, &full_type));
+        let committed_at = Timestamp(event.commit_time().unwrap_or(position.stored_at));
+        match matching.min_by_key(|declared| declared.since) {
+            None => Some(only("takes", &types.iter().map(|declared| declared.pattern.clone()).collect::<Vec<_>>())),
+            Some(DeclaredType { pattern, since }) if *since > Some(committed_at) => Some(format!(
+                "its workers declared {pattern} only after the event; to get earlier ones: waljet consumers rewind \
+                 --since TIME --before-declaration {}",
+                shell_operand(&self.state.name)
+            )),
+            Some(_) => None,
+        }
+    }
+
+    fn obstacle(&self, event_type: &str) -> Option<Obstacle> {
+        let cause = self.state.causes.iter().find(|cause| cause.holds_back(event_type))?;
+        let resume = cause.resumed_by(event_type).map(str::to_owned);
+        Some(Obstacle { what: cause.what.clone(), hint: cause.hint.clone(), resume })
+    }
+}
+
+/// Asks the durable consumers of the stream.
+pub(super) fn durable(stream: &DurableConsumers, events: &[Finding]) -> Verdicts {
+    let stored = events.iter().enumerate().filter_map(|(index, found)| Some((index, found.stored()?)));
+    let judge = |consumer: &DurableConsumer, Stored { position, event }: &Stored| {
+        if consumer.subjects.iter().any(|subject| covers(subject, event.subject())) {
+            Verdict::Wants(durable_step(consumer, stream.last_sequence, position.sequence))
+        } else {
+            Verdict::passes_over(Part::DurableConsumer, &consumer.name, only("reads", &consumer.subjects))
+        }
+    };
+    let each = |(index, stored)| stream.consumers.iter().map(move |consumer| (index, judge(consumer, stored)));
+    stored.flat_map(each).collect()
+}
+
+fn durable_step(consumer: &DurableConsumer, last_sequence: u64, sequence: u64) -> Step {
+    let waiting = Step::waiting(&consumer.name, of_durable(consumer, last_sequence).map(Obstacle::from));
+    match consumer.stuck_on {
+        _ if consumer.delivered > last_sequence => Step { state: StepState::Unknown, ..waiting },
+        _ if sequence <= consumer.position => Step::new(&consumer.name, StepState::Done, "acknowledged"),
+        Some(stuck) if stuck.sequence == sequence => Step {
+            state: StepState::Retry,
+            attempts: stuck.deliveries.and_then(|times| times.try_into().ok()),
+            ..waiting
+        },
+        // The server shows only up to where all are acknowledged.
+        _ if sequence < consumer.delivered => {
+            Step::new(&consumer.name, StepState::Unknown, "delivered, while an earlier one is not acknowledged")
+        }
+        _ => waiting,
+    }
+}
+
+/// Says which types or subjects a consumer or target is limited to.
+pub(super) fn only(verb: &str, all: &[String]) -> String {
+    match all.split_at(all.len().min(MOST_NAMED)) {
+        ([], _) => format!("it {verb} nothing"),
+        (named, []) => format!("it {verb} only {}", named.join(", ")),
+        (named, others) => format!("it {verb} only {} and {} more", named.join(", "), others.len()),
+    }
+}

@@ -1,0 +1,127 @@
+//! How far the targets are with some events.
+
+use waljet_config::Config;
+use waljet_deliver::error::TABLES;
+use waljet_deliver::{AttemptLog, Mismatch, TargetRow, TargetStatus, Targets};
+use waljet_fault::{Fault, shell_operand};
+use waljet_postgres::consumers::EventProgress;
+
+use super::consumers::only;
+use super::step::{Obstacle, Step, StepState};
+use super::{MOST_PASSING, Thoroughness, Verdict, Verdicts};
+use crate::Redaction;
+use crate::overview::{Part, of_target};
+use crate::trace::finding::Finding;
+use crate::webhooks::source;
+
+/// For how many targets the log of attempts is read.
+const MOST_LOGS: usize = 20;
+
+/// What all targets have in common.
+struct Deliverer<'a> {
+    runs: bool,
+    replays: &'a [String],
+    redaction: Redaction,
+}
+
+/// Asks all targets.
+pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoroughness) -> Result<Verdicts, Fault> {
+    let (targets, options) = (Targets::new(&config.relay.source.connect), &config.deliver.options);
+    let runs = match targets.overview().await {
+        Err(fault) if fault.code == TABLES => return Ok(Vec::new()),
+        overview => overview?.owner.is_some(),
+    };
+    let deliverer = Deliverer { runs, replays: &options.replays, redaction: Redaction::of(config) };
+    let places: Vec<_> = events
+        .iter()
+        .map(|found| found.stored().map_or((&found.event, None), |stored| (&stored.event, Some(stored.position))))
+        .collect();
+    let (mut verdicts, mut passing, mut with_logs) = (Verdicts::new(), vec![0; events.len()], Vec::new());
+    let each = |target: TargetRow, status: TargetStatus, answers: Vec<Result<EventProgress, Mismatch>>| {
+        for (index, (found, answer)) in events.iter().zip(answers).enumerate() {
+            let is_done = matches!(answer, Ok(EventProgress::Done)) && deliverer.ignored_run(found).is_none();
+            if is_done && thoroughness == Thoroughness::OneEvent && with_logs.len() < MOST_LOGS {
+                with_logs.push((verdicts.len(), target.clone()));
+            }
+            let verdict = match answer {
+                Ok(progress) => deliverer.step(&status, found, progress).map(Verdict::Wants),
+                // There can be thousands of targets.
+                Err(_) if passing[index] == MOST_PASSING => None,
+                Err(mismatch) => why_not(&target, mismatch).map(|why| {
+                    passing[index] += 1;
+                    Verdict::passes_over(Part::Target, &target.name, why)
+                }),
+            };
+            verdicts.extend(verdict.map(|verdict| (index, verdict)));
+        }
+    };
+    targets.progress(options, &places, each).await?;
+    if with_logs.is_empty() {
+        return Ok(verdicts);
+    }
+    let source = source(config).await?;
+    for (place, target) in with_logs {
+        let (index, verdict) = &mut verdicts[place];
+        let log = AttemptLog::of(&targets, &source, &target).await.unwrap_or_default();
+        let last = log.iter().rfind(|attempt| attempt.is_of(events[*index].event.original_id()));
+        if let Some(last) = last.filter(|attempt| attempt.reason.is_none()) {
+            let step = Step::new(&target.name, StepState::Done, format!("accepted at {}", last.at));
+            *verdict = Verdict::Wants(Step { attempts: Some(last.attempt), ..step });
+        }
+    }
+    Ok(verdicts)
+}
+
+impl Deliverer<'_> {
+    /// `None` if neither the stream nor the target's rows have the event.
+    fn step(&self, target: &TargetStatus, found: &Finding, progress: EventProgress) -> Option<Step> {
+        let name = &target.name;
+        let step = match (progress, self.ignored_run(found)) {
+            (EventProgress::Open(row), _) => {
+                // The problem of a target that is not paused would only repeat why the event has failed.
+                let has_failed = row.attempts > 0 && target.state != "paused";
+                let step = Step::open(name, row, "--target", obstacle(target).filter(|_| !has_failed), &self.redaction);
+                // Resuming a target also brings its next tries forward.
+                if step.state == StepState::Retry { Step { resume: Some("*".to_owned()), ..step } } else { step }
+            }
+            _ if found.stored().is_none() => return None,
+            (_, Some(run)) => Step::ignores_copy(name, &run),
+            (EventProgress::Ahead, None) => Step { attempts: Some(0), ..Step::waiting(name, obstacle(target)) },
+            (EventProgress::Done, None) if target.expired > 0 => {
+                Step::new(name, StepState::Unknown, "accepted, or among those that expired")
+            }
+            (EventProgress::Done, None) => Step::new(name, StepState::Done, "accepted"),
+        };
+        if self.runs || !matches!(step.state, StepState::Waiting | StepState::Sending) {
+            return Some(step);
+        }
+        let (what, hint) = ("no deliverer runs".to_owned(), Some("waljet deliver".to_owned()));
+        Some(Step { state: StepState::Waiting, what, hint, ..step })
+    }
+
+    /// Returns the name of the replay, if the stream has only a copy that is not delivered.
+    fn ignored_run(&self, found: &Finding) -> Option<String> {
+        let run = found.stored()?.event.replay()?.into_owned();
+        (!self.replays.contains(&run)).then_some(run)
+    }
+}
+
+fn obstacle(target: &TargetStatus) -> Option<Obstacle> {
+    let resume = ["paused", "unhealthy"].contains(&&*target.state).then(|| "*".to_owned());
+    // A pause holds back every event, so it comes before the dead letters of other aggregates.
+    if target.state == "paused" && target.pause_cause.is_none() {
+        let hint = Some(format!("waljet targets resume {}", shell_operand(&target.name)));
+        return Some(Obstacle { what: "it is paused".to_owned(), hint, resume });
+    }
+    of_target(target).map(|problem| Obstacle { resume, ..problem.into() })
+}
+
+/// The targets of other tenants are not named: there may be thousands, and nobody expects the event there.
+fn why_not(target: &TargetRow, mismatch: Mismatch) -> Option<String> {
+    match mismatch {
+        Mismatch::Tenant => None,
+        Mismatch::Type => Some(only("takes", &target.options.events)),
+        Mismatch::Version => Some("it takes only other schema versions".to_owned()),
+        Mismatch::Age => Some(format!("it was created at {}, and gets no older events", target.created_at)),
+    }
+}

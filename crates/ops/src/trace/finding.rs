@@ -1,0 +1,213 @@
+//! All that is known of one event before the consumers: its row, its dead letter and its messages.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use serde::Serialize;
+use waljet_event::headers;
+use waljet_pipeline::DeadLetterState;
+use waljet_postgres::RowNames;
+use waljet_stream::{Event, Message, PackedHeaders, StreamPosition};
+
+use super::outbox::OutboxRow;
+use super::report::Letter;
+use crate::dead_letters::is_open;
+use crate::timers::Timer;
+
+/// Where an event is. Scripts rely on the names of these states.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    /// In the stream.
+    Stored,
+    /// Only a copy by `waljet replay` is in the stream.
+    Replayed,
+    /// A dead letter: it cannot be published, or waits for an earlier event that cannot.
+    DeadLettered,
+    /// A timer that has not fired.
+    Scheduled,
+    /// Committed, and not published yet.
+    Pending,
+    /// Committed, and not in the part of the stream that was searched.
+    Committed,
+    /// Committed, and not in the stream, although it may have been there earlier.
+    Missing,
+    /// Neither in the table nor in the stream.
+    Unknown,
+}
+
+impl State {
+    pub(super) fn meaning(self) -> &'static str {
+        match self {
+            Self::Stored => "the stream holds it",
+            Self::Replayed => "only a copy by waljet replay was found in the stream",
+            Self::DeadLettered => "a dead letter: it cannot be published, or waits for an earlier event that cannot",
+            Self::Scheduled => "a timer that has not fired",
+            Self::Pending => "committed, and not in the stream yet",
+            Self::Committed => "it has a row; its message is not in the part of the stream that was searched",
+            Self::Missing => {
+                "committed, and not in the stream: it was removed there, or skipped at a gap, or dropped by a rule of \
+                 the route, or is being published now"
+            }
+            Self::Unknown => {
+                "neither in the table nor in the stream: its transaction is open or was rolled back, its timer was \
+                 cancelled or replaced, or row and message are deleted"
+            }
+        }
+    }
+}
+
+/// A message without its payload.
+#[derive(Clone, Debug)]
+pub(super) struct Stored {
+    pub(super) position: StreamPosition,
+    pub(super) event: Event,
+}
+
+impl Stored {
+    pub(super) fn new(message: Message, stream: &str) -> Self {
+        // Even an empty payload would keep the buffer of the connection in memory.
+        Self { position: message.position, event: Event::new(message, stream).detached() }
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        self.event.replay().is_some()
+    }
+}
+
+/// One event.
+#[derive(Debug)]
+pub(super) struct Finding {
+    /// Its id, type, aggregate and tenant, from the first place that had it.
+    pub(super) event: Event,
+    pub(super) row: Option<OutboxRow>,
+    /// Whether its row is older than all messages of the stream.
+    pub(super) has_expired: bool,
+    pub(super) message: Option<Stored>,
+    /// Its copies by `waljet replay`, in the order of the stream.
+    pub(super) copies: Vec<Stored>,
+    letter: Option<Letter>,
+}
+
+impl Finding {
+    fn new(event: Event) -> Self {
+        Self { event, row: None, has_expired: false, message: None, copies: Vec::new(), letter: None }
+    }
+
+    /// An event that does not exist, or not yet.
+    pub(super) fn of_timer(id: &str, timer: Option<&Timer>) -> Self {
+        Self::new(event_of(id, timer.map_or(&RowNames::default(), |timer| &timer.names)))
+    }
+
+    /// Returns its message, or else its last copy.
+    pub(super) fn stored(&self) -> Option<&Stored> {
+        self.message.as_ref().or(self.copies.last())
+    }
+
+    /// If the stream has the event, a dead letter that is still open is a different event with the same id.
+    pub(super) fn letter(&self) -> Option<&Letter> {
+        self.letter.as_ref().filter(|letter| self.message.is_none() || is_open(letter.state))
+    }
+
+    /// `is_whole` says whether the whole stream was searched.
+    pub(super) fn state(&self, is_whole: bool) -> State {
+        match (self.letter.as_ref().map(|letter| letter.state), &self.row) {
+            _ if self.message.is_some() => State::Stored,
+            (Some(letter), _) if is_open(letter) => State::DeadLettered,
+            _ if !self.copies.is_empty() => State::Replayed,
+            // A dead letter that was published later does not count: its message was removed from the stream.
+            (Some(DeadLetterState::Discarded), _) => State::DeadLettered,
+            (_, Some(found)) if found.row.stored == Some(false) => State::Pending,
+            (_, Some(_)) if is_whole || self.has_expired => State::Missing,
+            (_, Some(_)) => State::Committed,
+            (_, None) => State::Unknown,
+        }
+    }
+
+    /// Returns whether it is in the stream, or may have been there.
+    pub(super) fn may_have_effects(&self) -> bool {
+        matches!(self.state(true), State::Stored | State::Replayed | State::Missing)
+    }
+
+    /// Returns whether its message is still to come.
+    fn is_ahead(&self) -> bool {
+        self.state(true) == State::Pending || self.message.is_none() && self.letter().is_some_and(Letter::is_open)
+    }
+}
+
+/// The events that a search has found.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// In the order in which they were found. So those with a row come first, in the order of their rows.
+    pub(super) all: Vec<Finding>,
+    by_id: HashMap<String, usize>,
+}
+
+impl Findings {
+    pub(super) fn get(&self, id: &str) -> Option<&Finding> {
+        self.all.get(*self.by_id.get(id)?)
+    }
+
+    pub(super) fn add_row(&mut self, row: OutboxRow) {
+        self.entry(&event_of(&row.event_id, &row.row.names)).row.get_or_insert(row);
+    }
+
+    /// Keeps the last dead letter of an event, and prefers an open one.
+    pub(super) fn add_letter(&mut self, event: &Event, letter: Letter) {
+        let known = &mut self.entry(event).letter;
+        if letter.is_open() || !known.as_ref().is_some_and(Letter::is_open) {
+            *known = Some(letter);
+        }
+    }
+
+    /// Keeps the first message of an event. The same one may be added again.
+    pub(super) fn add_message(&mut self, stored: Stored) {
+        let Finding { message, copies, .. } = self.entry(&stored.event);
+        if !stored.is_copy() {
+            if message.as_ref().is_none_or(|known| stored.position < known.position) {
+                *message = Some(stored);
+            }
+        } else if let Err(place) = copies.binary_search_by_key(&stored.position, |copy| copy.position) {
+            copies.insert(place, stored);
+        }
+    }
+
+    fn entry(&mut self, event: &Event) -> &mut Finding {
+        let index = *self.by_id.entry(event.original_id().to_owned()).or_insert_with(|| {
+            self.all.push(Finding::new(event.clone()));
+            self.all.len() - 1
+        });
+        &mut self.all[index]
+    }
+
+    /// Returns them in the order of the stream. One that it does not have follows the row before it, or comes last if
+    /// it is still to be published.
+    pub(super) fn in_order(self) -> Vec<Finding> {
+        let mut sequence = 0;
+        let with_place = |finding: Finding| {
+            sequence = finding.message.as_ref().map_or(sequence, |message| message.position.sequence);
+            let place = match (&finding.row, finding.stored()) {
+                _ if finding.is_ahead() => u64::MAX,
+                (None, Some(stored)) => stored.position.sequence,
+                _ => sequence,
+            };
+            (place, finding)
+        };
+        let mut placed: Vec<_> = self.all.into_iter().map(with_place).collect();
+        placed.sort_by_key(|(place, _)| *place);
+        placed.into_iter().map(|(_, finding)| finding).collect()
+    }
+}
+
+/// Gives a row the form of a message, so that both are compared and shown in the same way.
+pub(super) fn event_of(id: &str, names: &RowNames) -> Event {
+    let values = [
+        (headers::AGGREGATE_TYPE, &names.aggregate_type),
+        (headers::AGGREGATE_ID, &names.aggregate_id),
+        (headers::EVENT_TYPE, &names.event_type),
+        (headers::OWN_TENANT_ID, &names.tenant_id),
+    ];
+    let sent: Vec<_> =
+        values.iter().filter_map(|(name, value)| Some((name, headers::encoded(value.as_ref()?)))).collect();
+    Event::from_parts(id.into(), String::new(), PackedHeaders::new(&sent), Bytes::new())
+}

@@ -1,0 +1,99 @@
+//! The outbox tables of a relay, by the ids of events instead of rows.
+
+use std::time::Duration;
+
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_pipeline::EventIds;
+use waljet_postgres::{EventRow, RowSearch, SearchedTable};
+use waljet_relay::{RelayOptions, checkpoint};
+
+use super::finding::Stored;
+
+/// A session that searches all outbox tables.
+#[derive(Debug)]
+pub(super) struct Outbox {
+    search: RowSearch,
+    tables: Vec<(SearchedTable, EventIds)>,
+}
+
+/// A row, and the id of its event.
+#[derive(Clone, Debug)]
+pub(super) struct OutboxRow {
+    table_index: usize,
+    pub(super) table: String,
+    pub(super) event_id: String,
+    pub(super) row: EventRow,
+}
+
+/// What the tables have of an aggregate.
+#[derive(Default)]
+pub(super) struct AggregateRows {
+    /// The last rows of each table, the oldest first.
+    pub(super) rows: Vec<OutboxRow>,
+    /// For each table that was too large to be searched in time, the index that would help.
+    pub(super) missing_indexes: Vec<String>,
+}
+
+impl Outbox {
+    /// Connects. The search of a table ends after `limit`.
+    pub(super) async fn open(relay: &RelayOptions, limit: Duration) -> Result<Self, Fault> {
+        let stored = checkpoint::load(relay).await.ok().flatten().and_then(|checkpoint| checkpoint.visible);
+        let (search, mut tables) = (RowSearch::connect(&relay.source.connect, limit).await?, Vec::new());
+        for (table, name) in relay.tables() {
+            tables.push((search.table(name, &table.columns, stored.as_ref()).await?, relay.outbox.event_ids(table)));
+        }
+        Ok(Self { search, tables })
+    }
+
+    /// Finds a row by the id of its event, or by its own.
+    pub(super) async fn with_id(&self, id: &str) -> Result<Option<OutboxRow>, Fault> {
+        for (index, (table, ids)) in self.tables.iter().enumerate() {
+            if let Some(row) = self.search.with_id(table, ids.row_id(id).unwrap_or(id)).await? {
+                return Ok(Some(self.placed(index, row)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn of_aggregate(&self, aggregate: &str, limit: usize) -> Result<AggregateRows, Fault> {
+        let mut found = AggregateRows::default();
+        for (index, (table, _)) in self.tables.iter().enumerate() {
+            match self.search.of_aggregate(table, aggregate, limit).await? {
+                Some(rows) => found.rows.extend(rows.into_iter().map(|row| self.placed(index, row))),
+                None => found.missing_indexes.push(table.index()),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns whether a message is of an earlier event than a row, as far as that can be told.
+    ///
+    /// The order of the rows decides if it can, because a large transaction gives all of its events the same time.
+    pub(super) async fn is_before(&self, message: &Stored, row: &OutboxRow) -> Result<bool, Fault> {
+        let (table, ids) = &self.tables[row.table_index];
+        if let Some(id) = ids.row_id(message.event.id()).filter(|_| !message.is_copy())
+            && let Some(is_before) = self.search.is_before(table, id, &row.row).await?
+        {
+            return Ok(is_before);
+        }
+        let time = message.event.commit_time().filter(|_| !message.is_copy()).unwrap_or(message.position.stored_at);
+        // The clean-up removes the oldest rows.
+        Ok(row.row.created_at.is_none_or(|written_at| Timestamp(time) < written_at))
+    }
+
+    /// Reads the first `most_bytes` of the payload of a row.
+    pub(super) async fn payload(&self, row: &OutboxRow, most_bytes: usize) -> Result<Option<Vec<u8>>, Fault> {
+        self.search.payload(&self.tables[row.table_index].0, &row.row.names.id, most_bytes).await
+    }
+
+    fn placed(&self, table_index: usize, row: EventRow) -> OutboxRow {
+        let (table, ids) = &self.tables[table_index];
+        OutboxRow {
+            table_index,
+            table: table.name.to_string(),
+            event_id: ids.event_id(&row.names.id).into_owned(),
+            row,
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! What a trace and a search report. Scripts rely on the member names.
+
+use std::borrow::Cow;
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_event::{Timestamp, headers};
+use waljet_fault::Fault;
+use waljet_pipeline::DeadLetterState;
+use waljet_relay::RelayOptions;
+use waljet_stream::Event;
+
+use super::finding::{Finding, State, Stored, event_of};
+use super::{Content, Effects, Searched};
+use crate::dead_letters::is_open;
+use crate::timers::Timer;
+use crate::{Redaction, running_relay};
+
+/// The way of one event.
+#[derive(Debug, Serialize)]
+pub struct Trace {
+    /// What a list shows of it. Its id is the one that was given.
+    #[serde(flatten)]
+    pub event: Summary,
+    /// The timer with its id.
+    pub timer: Option<Timer>,
+    /// Its row.
+    pub table: InTable,
+    /// Its message.
+    pub stream: InStream,
+    /// The copies by `waljet replay` that were seen on the way to its message.
+    pub copies: Vec<ReplayedCopy>,
+    /// What the relay says, if the event waits for it.
+    pub relay: Option<RelayAnswer>,
+    /// How far back the stream was searched, if its message was not found.
+    pub searched: Option<Searched>,
+    /// Why some consumers or targets could not be read, and are not listed.
+    pub unread: Vec<String>,
+    /// Which other places could not be searched, and why.
+    pub warnings: Vec<String>,
+    /// Its headers and its payload, if they were requested.
+    #[serde(flatten)]
+    pub content: Option<Content>,
+}
+
+/// The events that a search has found.
+#[derive(Debug, Serialize)]
+pub struct Listing {
+    /// The oldest comes first.
+    pub events: Vec<Summary>,
+    /// The timers that have not fired, in the order of their times.
+    pub timers: Vec<ListedTimer>,
+    /// What the relay says, if an event waits for it.
+    pub relay: Option<RelayAnswer>,
+    /// How far back it has looked; `None` if it has found the wanted id.
+    pub searched: Option<Searched>,
+    /// Why some consumers or targets could not be read, and are not listed.
+    pub unread: Vec<String>,
+    /// Which other places could not be searched, and why.
+    pub warnings: Vec<String>,
+}
+
+/// An event, and what has become of it.
+#[derive(Debug, Serialize)]
+pub struct Summary {
+    /// Which one it is.
+    #[serde(flatten)]
+    pub names: Names,
+    /// When it was committed, or else when its row was written.
+    pub at: Option<Timestamp>,
+    /// The sequence of its message, or else of its last copy.
+    pub sequence: Option<u64>,
+    /// How far it has come.
+    pub state: State,
+    /// What that means.
+    pub meaning: &'static str,
+    /// The relay's dead letter with its id.
+    pub dead_letter: Option<Letter>,
+    /// How far the consumers and targets are with it.
+    #[serde(flatten)]
+    pub effects: Effects,
+}
+
+/// What names an event: decoded, and without the columns that `dead_letter.redact` names.
+#[derive(Debug, Serialize)]
+pub struct Names {
+    /// Its id.
+    pub id: String,
+    /// Its type, as workers and targets know it.
+    #[serde(rename = "type")]
+    pub event_type: Option<String>,
+    /// Such as `order/42`.
+    pub aggregate: Option<String>,
+    /// Its tenant.
+    pub tenant_id: Option<String>,
+}
+
+/// A timer, and the event that it will become.
+#[derive(Debug, Serialize)]
+pub struct ListedTimer {
+    /// The event.
+    #[serde(flatten)]
+    pub names: Names,
+    /// The timer.
+    #[serde(flatten)]
+    pub timer: Timer,
+}
+
+/// What the outbox table has of an event.
+#[derive(Debug, Serialize)]
+pub struct InTable {
+    /// The table, or all tables if none has the row.
+    pub name: String,
+    /// Whether there is a row; `None` if the table cannot be read.
+    pub committed: Option<bool>,
+    /// The time in the row.
+    pub written_at: Option<Timestamp>,
+    /// Why the table cannot be read.
+    pub fault: Option<String>,
+    /// How to fix that.
+    pub hint: Option<String>,
+}
+
+/// What the stream has of an event. Without a message, only its name is known.
+#[derive(Debug, Serialize)]
+#[allow(missing_docs, reason = "the members of a stored event")]
+pub struct InStream {
+    pub name: String,
+    pub sequence: Option<u64>,
+    pub subject: Option<String>,
+    pub stored_at: Option<Timestamp>,
+    pub position: Option<String>,
+    pub commit_time: Option<Timestamp>,
+}
+
+/// A copy by `waljet replay`.
+#[derive(Debug, Serialize)]
+pub struct ReplayedCopy {
+    /// The name of the replay.
+    pub run: String,
+    /// The sequence of its message.
+    pub sequence: u64,
+    /// When the stream stored it.
+    pub stored_at: Timestamp,
+}
+
+/// Whether a relay runs, and what it waits for.
+#[derive(Debug, Serialize)]
+pub struct RelayAnswer {
+    answers: bool,
+    /// Why events do not flow.
+    pub reason: Option<String>,
+    /// `None` if no relay answers.
+    #[serde(flatten)]
+    pub readiness: Option<Readiness>,
+}
+
+/// What a running relay says.
+#[derive(Debug, Serialize)]
+pub struct Readiness {
+    /// Whether events flow.
+    pub ready: bool,
+    /// What to do if they do not.
+    pub hint: Option<String>,
+}
+
+/// A dead letter of the relay.
+#[derive(Clone, Debug, Serialize)]
+#[allow(missing_docs, reason = "as in a list of dead letters")]
+pub struct Letter {
+    pub letter: u64,
+    pub state: DeadLetterState,
+    pub reason: String,
+    pub error: String,
+}
+
+impl Summary {
+    /// Describes an event, without its effects.
+    pub(super) fn of(finding: &Finding, state: State, redaction: &Redaction) -> Self {
+        let stored = finding.stored();
+        let committed_at = stored.and_then(|stored| stored.event.commit_time()).map(Timestamp);
+        let written_at = finding.row.as_ref().and_then(|found| found.row.created_at);
+        let mut names = Names::of(&finding.event, redaction);
+        // A row may have been edited, and a message without the headers of its type is known by its subject.
+        if let Some(stored) = stored {
+            names.event_type = Names::of(&stored.event, redaction).event_type;
+        }
+        Self {
+            names,
+            at: committed_at.or(written_at).or(stored.map(|stored| Timestamp(stored.position.stored_at))),
+            sequence: stored.map(|stored| stored.position.sequence),
+            state,
+            meaning: state.meaning(),
+            dead_letter: finding.letter().cloned(),
+            effects: Effects::default(),
+        }
+    }
+}
+
+impl Names {
+    pub(super) fn of(event: &Event, redaction: &Redaction) -> Self {
+        let shown = |column, value: Option<Cow<'_, str>>| value.map(|value| redaction.column(column, value));
+        let full_type = Some(event.full_type()).filter(|full_type| !full_type.is_empty());
+        // The type has both columns in it.
+        let column = if redaction.hides("aggregate_type") { "aggregate_type" } else { "event_type" };
+        let aggregate_type = shown("aggregate_type", event.aggregate_type()).map(|kind| kind + "/");
+        Self {
+            id: redaction.column("id", event.original_id()),
+            event_type: shown(column, full_type),
+            aggregate: shown("aggregate_id", event.aggregate_id()).map(|id| aggregate_type.unwrap_or_default() + &id),
+            tenant_id: shown("tenant_id", event.tenant_id()),
+        }
+    }
+}
+
+impl ListedTimer {
+    pub(super) fn of(timer: Timer, redaction: &Redaction) -> Self {
+        Self { names: Names::of(&event_of(&timer.names.id, &timer.names), redaction), timer }
+    }
+}
+
+impl InTable {
+    pub(super) fn of(relay: &RelayOptions, Finding { row, .. }: &Finding, refusal: Option<&Fault>) -> Self {
+        Self {
+            name: row.as_ref().map_or_else(|| relay.table_names(), |found| found.table.clone()),
+            committed: refusal.is_none().then_some(row.is_some()),
+            written_at: row.as_ref().and_then(|found| found.row.created_at),
+            fault: refusal.map(Fault::summary),
+            hint: refusal.and_then(|fault| fault.hint.clone()),
+        }
+    }
+}
+
+impl InStream {
+    pub(super) fn of(relay: &RelayOptions, message: Option<&Stored>) -> Self {
+        let event = message.map(|message| &message.event);
+        Self {
+            name: relay.stream.stream.clone(),
+            sequence: message.map(|message| message.position.sequence),
+            subject: event.map(|event| event.subject().to_owned()),
+            stored_at: message.map(|message| Timestamp(message.position.stored_at)),
+            position: event.and_then(|event| event.header(headers::POSITION)).map(Cow::into_owned),
+            commit_time: event.and_then(Event::commit_time).map(Timestamp),
+        }
+    }
+}
+
+impl ReplayedCopy {
+    pub(super) fn of(Stored { position, event }: &Stored) -> Self {
+        let run = event.replay().unwrap_or_default().into_owned();
+        Self { run, sequence: position.sequence, stored_at: Timestamp(position.stored_at) }
+    }
+}
+
+impl RelayAnswer {
+    pub(super) async fn ask(config: &Config) -> Self {
+        match Box::pin(running_relay::status(config)).await {
+            Ok((relay, _)) => {
+                let readiness = Some(Readiness { ready: relay.ready, hint: relay.details.hint });
+                Self { answers: true, reason: relay.details.reason, readiness }
+            }
+            Err(why) => Self { answers: false, reason: Some(why), readiness: None },
+        }
+    }
+}
+
+impl Letter {
+    pub(super) fn is_open(&self) -> bool {
+        is_open(self.state)
+    }
+}

@@ -1,0 +1,211 @@
+//! Finds the wanted events in all places before the consumers.
+//!
+//! A stream has no index, and gives about a tenth as many events in a second as a table. So the tables are asked first,
+//! and say where in the stream to look. But their rows may have been deleted, so the stream is also read backwards.
+
+mod stream;
+
+use std::time::Duration;
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_job::Reporter;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::error::DEAD_LETTERS_MISSING;
+use waljet_postgres::RowNames;
+use waljet_postgres::error::PRIVILEGE;
+use waljet_relay::RelayOptions;
+use waljet_relay::dead_letters::RelayDeadLetters;
+
+pub(super) use self::stream::open_stream;
+use super::finding::{Finding, Findings, Stored, event_of};
+use super::outbox::{AggregateRows, Outbox};
+use super::report::Letter;
+use super::wanted::Wanted;
+use crate::problem::why_unread;
+use crate::tail::Templates;
+use crate::timers::{self, Timer};
+
+/// The search of a table gets the patience of the request, but at least and at most this time.
+const TABLE_TIME: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
+
+/// What is searched for, and how far.
+#[derive(Clone, Debug)]
+pub struct SearchRequest {
+    /// The events.
+    pub wanted: Wanted,
+    /// The stream is read back to this time, and no further.
+    pub since: Option<Timestamp>,
+    /// Continues an earlier search, whose result has this sequence in [`Searched::before`].
+    pub before: Option<u64>,
+    /// It ends when it has found so many events.
+    pub limit: usize,
+    /// It ends when it has read the stream for this time.
+    pub patience: Duration,
+}
+
+/// How far back a search has looked. Scripts rely on the member names.
+#[derive(Clone, Debug, Serialize)]
+pub struct Searched {
+    /// When the oldest of the messages was stored; `None` if there is none.
+    pub back_to: Option<Timestamp>,
+    /// How many of the newest messages it has covered, together with the searches that it continues.
+    pub messages: u64,
+    /// How many the stream has.
+    pub of: u64,
+    /// Where it can be continued; `None` if it has reached the beginning of the stream.
+    pub before: Option<u64>,
+    /// Whether it has also found all rows in an outbox that goes back as far as the stream. Then the older messages
+    /// have only those of the wanted events whose rows somebody has deleted.
+    pub whole_outbox: bool,
+}
+
+/// What a search has found.
+#[derive(Debug, Default)]
+pub(super) struct Results {
+    pub(super) findings: Findings,
+    /// Those that have not fired.
+    pub(super) timers: Vec<Timer>,
+    /// The exact id of the event or timer that has the wanted id. It may differ from what the user has typed.
+    id: Option<String>,
+    /// `None` if the role may not read it, or if it was not needed.
+    pub(super) outbox: Option<Outbox>,
+    /// Why the role may not read the outbox.
+    pub(super) refusal: Option<Fault>,
+    /// Whether the tables were searched for the aggregate in time.
+    has_searched_tables: bool,
+    /// `None` if it has found the wanted id.
+    pub(super) searched: Option<Searched>,
+    /// Which places could not be searched, and why.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Searches all places. `known` is a message that the caller has already.
+pub(super) async fn run(
+    config: &Config,
+    request: &SearchRequest,
+    known: Option<Stored>,
+    reporter: &dyn Reporter,
+) -> Result<Results, Fault> {
+    let (relay, templates, mut results) = (&config.relay, Templates::new(&config.relay), Results::default());
+    // Only the stream is searched in parts, and only the stream says which events are the newest.
+    if request.before.is_none() && !matches!(request.wanted, Wanted::Newest { .. }) {
+        // An event moves through the places in this order. So one that moves meanwhile is found in one of them.
+        Box::pin(results.add_timers(config, request)).await;
+        match Box::pin(results.add_rows(relay, request)).await {
+            // Without the privilege to read the table, the stream can still be searched.
+            Err(fault) if fault.code == PRIVILEGE => results.refusal = Some(fault),
+            other => other?,
+        }
+        if results.id.as_deref().is_some_and(|id| results.findings.get(id).is_none()) {
+            // It is the id of a timer, which has no event yet.
+            return Ok(results);
+        }
+        Box::pin(results.add_letters(relay, request, &templates)).await;
+    }
+    if let Some(known) = known {
+        results.add_message(known, &request.wanted);
+    }
+    Box::pin(stream::search(relay, request, &templates, &mut results, reporter)).await?;
+    results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
+    Ok(results)
+}
+
+impl Results {
+    /// Returns whether an event or a timer has the wanted id.
+    pub(super) fn has_the_id(&self) -> bool {
+        self.id.is_some()
+    }
+
+    /// Returns whether an event without a message is certainly not in the stream.
+    pub(super) fn is_whole(&self) -> bool {
+        self.searched.as_ref().is_some_and(|searched| searched.before.is_none())
+    }
+
+    /// Returns the event with the wanted id.
+    pub(super) fn finding(&self) -> Option<&Finding> {
+        self.findings.get(self.id.as_deref()?)
+    }
+
+    pub(super) fn take_finding(&mut self) -> Option<Finding> {
+        let (id, all) = (self.id.as_deref()?, std::mem::take(&mut self.findings).all);
+        all.into_iter().find(|finding| finding.event.original_id() == id)
+    }
+
+    /// Takes the timer with the wanted id.
+    pub(super) fn take_timer(&mut self) -> Option<Timer> {
+        std::mem::take(&mut self.timers).into_iter().find(|timer| Some(&timer.names.id) == self.id.as_ref())
+    }
+
+    async fn add_timers(&mut self, config: &Config, SearchRequest { wanted, limit, .. }: &SearchRequest) {
+        match timers::find(config, wanted.id(), wanted.aggregate(), *limit).await {
+            Ok((with_id, of_aggregate)) => {
+                self.id = with_id.as_ref().map(|timer| timer.names.id.clone());
+                self.timers = with_id.into_iter().chain(of_aggregate).collect();
+            }
+            Err(fault) => self.warnings.push(format!("the timers could not be read: {}", why_unread(&fault))),
+        }
+    }
+
+    async fn add_rows(&mut self, relay: &RelayOptions, request: &SearchRequest) -> Result<(), Fault> {
+        let time = request.patience.clamp(TABLE_TIME.0, TABLE_TIME.1);
+        let outbox = Outbox::open(relay, time).await?;
+        if let Some(aggregate) = request.wanted.aggregate() {
+            let AggregateRows { rows, missing_indexes } = outbox.of_aggregate(aggregate, request.limit).await?;
+            rows.into_iter().for_each(|row| self.findings.add_row(row));
+            self.has_searched_tables = missing_indexes.is_empty();
+            self.warnings.extend(missing_indexes.iter().map(|index| {
+                format!(
+                    "the outbox could not be searched within {} s, so events that are not in the stream are not \
+                     listed; an index helps, and costs each insert some time: {index}, with CONCURRENTLY unless the \
+                     table is partitioned",
+                    time.as_secs()
+                )
+            }));
+        }
+        if let Some(id) = request.wanted.id()
+            && let Some(row) = outbox.with_id(id).await?
+        {
+            self.id = Some(row.event_id.clone());
+            self.findings.add_row(row);
+        }
+        self.outbox = Some(outbox);
+        Ok(())
+    }
+
+    /// A store that is missing counts as empty.
+    async fn add_letters(&mut self, relay: &RelayOptions, request: &SearchRequest, templates: &Templates) {
+        let mut room = request.limit;
+        let each = |DeadLetterRecord { number, letter, .. }| {
+            let text = letter.event.map(|value| String::from_utf8_lossy(&value).into_owned());
+            let (aggregate_type, aggregate_id) = (text.aggregate_type, text.aggregate_id);
+            let (id, event_type, tenant_id) = (text.id.unwrap_or_default(), text.event_type, text.tenant_id);
+            let names = RowNames { id, aggregate_type, aggregate_id, event_type, tenant_id };
+            let event = event_of(&names.id, &names);
+            if request.wanted.has_id_of(&event) {
+                self.id.get_or_insert(names.id);
+            } else if self.findings.get(event.id()).is_none() {
+                if room == 0 || !request.wanted.takes(&event, templates) {
+                    return;
+                }
+                room -= 1;
+            }
+            let letter = Letter { letter: number, state: letter.state, reason: letter.reason, error: letter.error };
+            self.findings.add_letter(&event, letter);
+        };
+        if let Err(fault) = RelayDeadLetters::new(relay).list(&Scope::All, each).await
+            && fault.code != DEAD_LETTERS_MISSING
+        {
+            self.warnings.push(format!("the dead letters could not be read: {}", why_unread(&fault)));
+        }
+    }
+
+    fn add_message(&mut self, stored: Stored, wanted: &Wanted) {
+        if wanted.has_id_of(&stored.event) {
+            self.id.get_or_insert_with(|| stored.event.original_id().to_owned());
+        }
+        self.findings.add_message(stored);
+    }
+}

@@ -1,0 +1,207 @@
+//! The part of a search that reads the stream: first near the rows that were found, then backwards from its end.
+//!
+//! It keeps only the wanted messages, and these without their payloads. So its memory does not grow with the stream.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use waljet_event::{Timestamp, headers};
+use waljet_fault::Fault;
+use waljet_jetstream::{Client, SeekTarget, StreamSearch};
+use waljet_job::Reporter;
+use waljet_relay::RelayOptions;
+
+use super::{Results, SearchRequest, Searched};
+use crate::tail::Templates;
+use crate::trace::finding::{State, Stored};
+use crate::trace::outbox::{Outbox, OutboxRow};
+
+/// How many messages are read on each side of the place where that of a row is expected: at first, and if it is not
+/// among them. Transactions are not committed in the order of their rows.
+const RADII: [u64; 2] = [64, 8192];
+/// How long the messages of rows are looked for, if the request has less patience.
+const ROWS_TIME: Duration = Duration::from_millis(1500);
+
+/// How long the stream is read backwards if the outbox has answered the question.
+const GLANCE: Duration = Duration::from_millis(500);
+/// How many messages are read in the first step. The steps are doubled for as long as they are quick, so that a search
+/// ends in time even if each message needs a request of its own.
+const FIRST_STEP: u64 = 1024;
+const QUICK_STEP: Duration = Duration::from_millis(100);
+
+struct Search<'a> {
+    relay: &'a RelayOptions,
+    request: &'a SearchRequest,
+    templates: &'a Templates,
+    stream: StreamSearch,
+    results: &'a mut Results,
+}
+
+pub(in crate::trace) async fn open_stream(relay: &RelayOptions) -> Result<(Client, StreamSearch), Fault> {
+    let client = Box::pin(waljet_jetstream::connect(&relay.nats)).await?;
+    let stream = StreamSearch::open(&client, &relay.nats, (&relay.stream.stream, &relay.stream.subject_space)).await?;
+    Ok((client, stream))
+}
+
+/// Adds the wanted messages to the results, and how far back it has looked.
+pub(super) async fn search(
+    relay: &RelayOptions,
+    request: &SearchRequest,
+    templates: &Templates,
+    results: &mut Results,
+    reporter: &dyn Reporter,
+) -> Result<(), Fault> {
+    let (client, stream) = open_stream(relay).await?;
+    let all = stream.sequences();
+    let start = match request.since.map(SeekTarget::Time) {
+        Some(time) => {
+            let (name, space) = (&relay.stream.stream, &relay.stream.subject_space);
+            Box::pin(waljet_jetstream::seek(&client, &relay.nats, name, space, time)).await?.sequence
+        }
+        None => all.start,
+    };
+    let [start, end] = [start, request.before.unwrap_or(all.end)].map(|sequence| sequence.clamp(all.start, all.end));
+    let (outbox, mut search) = (results.outbox.take(), Search { relay, request, templates, stream, results });
+    let mut covers_stream = false;
+    if let Some(outbox) = &outbox {
+        Box::pin(search.near_rows(outbox)).await?;
+        covers_stream = search.results.has_searched_tables && Box::pin(search.is_covered_by(outbox)).await?;
+    }
+    search.results.outbox = outbox;
+    let oldest = Box::pin(search.backwards(start..end, covers_stream, reporter)).await?;
+    if !search.has_the_message() {
+        search.results.searched = Some(search.how_far(oldest, covers_stream).await?);
+    }
+    Ok(())
+}
+
+impl Search<'_> {
+    /// Looks for the message of each row where the order of the rows says that it is, for the newest row first.
+    async fn near_rows(&mut self, outbox: &Outbox) -> Result<(), Fault> {
+        let (all, began) = (self.stream.sequences(), Instant::now());
+        for radius in RADII {
+            let mut last_place = None;
+            for index in (0..self.results.findings.all.len()).rev() {
+                let finding = &self.results.findings.all[index];
+                let Some(row) = finding.row.as_ref().filter(|_| finding.message.is_none()) else { continue };
+                if began.elapsed() >= ROWS_TIME.max(self.request.patience / 2) {
+                    return Ok(());
+                }
+                let place = self.place_of(row, outbox).await?;
+                self.results.findings.all[index].has_expired = place == all.start && radius > RADII[0];
+                // Rows that the stream does not have are all expected at its beginning, or at its end.
+                if last_place.replace(place) != Some(place) {
+                    let near = place.saturating_sub(radius).max(all.start)..(place + radius).min(all.end);
+                    self.read(near, 0).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the sequence at which the message of a row is expected, by halving the stream.
+    async fn place_of(&self, row: &OutboxRow, outbox: &Outbox) -> Result<u64, Fault> {
+        let Range { start: mut low, end: mut high } = self.stream.sequences();
+        while high - low > RADII[0] / 2 {
+            let middle = low.midpoint(high);
+            match self.next(middle).await?.filter(|message| message.position.sequence < high) {
+                Some(message) if outbox.is_before(&message, row).await? => low = message.position.sequence,
+                _ => high = middle,
+            }
+        }
+        Ok(low)
+    }
+
+    /// Returns whether all events have rows, and the clean-up has not removed that of the stream's oldest message.
+    async fn is_covered_by(&self, outbox: &Outbox) -> Result<bool, Fault> {
+        let oldest = self.next(self.stream.sequences().start).await?;
+        match oldest.filter(|_| self.relay.outbox.message_prefix.is_none()) {
+            Some(oldest) => Ok(outbox.with_id(oldest.event.id()).await?.is_some()),
+            None => Ok(false),
+        }
+    }
+
+    /// Reads a range from its end, until there is a reason to stop. Returns the oldest sequence that it has covered.
+    async fn backwards(
+        &mut self,
+        range: Range<u64>,
+        covers_stream: bool,
+        reporter: &dyn Reporter,
+    ) -> Result<u64, Fault> {
+        let (mut progress, began) = (reporter.begin("searching the stream"), Instant::now());
+        let (mut oldest, mut step, mut room) = (range.end, FIRST_STEP, self.request.limit);
+        while oldest > range.start && room > 0 && !self.has_the_message() {
+            let (from, step_began) = (oldest.saturating_sub(step).max(range.start), Instant::now());
+            let (count, cut_at) = self.read(from..oldest, room).await?;
+            (oldest, room) = (cut_at.unwrap_or(from), room - count);
+            step *= if step_began.elapsed() < QUICK_STEP { 2 } else { 1 };
+            progress.show(range.end - oldest, range.end - range.start);
+            let is_glance = self.request.since.is_none() && self.outbox_has_answered(covers_stream);
+            if began.elapsed() >= if is_glance { GLANCE.min(self.request.patience) } else { self.request.patience } {
+                break;
+            }
+        }
+        Ok(oldest)
+    }
+
+    /// Adds the messages of a range that have the wanted id or a row, and the newest `most` of the other wanted ones.
+    /// Returns the number of those, and the sequence of the first one if there are more.
+    async fn read(&mut self, range: Range<u64>, most: usize) -> Result<(usize, Option<u64>), Fault> {
+        let Self { relay, request: SearchRequest { wanted, .. }, templates, stream, results } = self;
+        let (mut newest, mut has_more) = (VecDeque::new(), false);
+        let mut take = |message| {
+            let stored = Stored::new(message, &relay.stream.stream);
+            let has_row = results.findings.get(stored.event.original_id()).is_some_and(|known| known.row.is_some());
+            if has_row || wanted.has_id_of(&stored.event) {
+                results.add_message(stored, wanted);
+            } else if wanted.takes(&stored.event, templates) && stored.event.header(headers::MARKER_REASON).is_none() {
+                newest.push_back(stored);
+                has_more |= newest.len() > most && newest.pop_front().is_some();
+            }
+        };
+        stream.read(range, &mut take).await?;
+        let found = (newest.len(), newest.front().filter(|_| has_more).map(|first| first.position.sequence));
+        newest.into_iter().for_each(|stored| results.add_message(stored, wanted));
+        Ok(found)
+    }
+
+    async fn next(&self, sequence: u64) -> Result<Option<Stored>, Fault> {
+        Ok(self.stream.next(sequence).await?.map(|message| Stored::new(message, &self.relay.stream.stream)))
+    }
+
+    /// Returns whether the message with the wanted id was found.
+    fn has_the_message(&self) -> bool {
+        self.results.finding().is_some_and(|finding| finding.message.is_some())
+    }
+
+    /// Returns whether older messages would hardly add anything to what the rows have shown.
+    fn outbox_has_answered(&self, covers_stream: bool) -> bool {
+        match self.results.finding() {
+            Some(finding) => finding.state(false) == State::Pending,
+            None => {
+                covers_stream && self.results.findings.all.iter().all(|found| found.state(false) != State::Committed)
+            }
+        }
+    }
+
+    async fn how_far(&self, mut oldest: u64, covers_stream: bool) -> Result<Searched, Fault> {
+        let (all, findings) = (self.stream.sequences(), &self.results.findings.all);
+        let has_more_rows = findings.iter().filter(|finding| finding.row.is_some()).count() >= self.request.limit;
+        let has_answered = covers_stream && self.outbox_has_answered(covers_stream);
+        if has_answered && has_more_rows {
+            // The rows have covered the time since the first of them, so the next search begins there.
+            let first =
+                findings.iter().filter_map(|finding| finding.message.as_ref()).map(|found| found.position.sequence);
+            oldest = first.fold(oldest, u64::min);
+        }
+        Ok(Searched {
+            back_to: self.next(oldest).await?.map(|message| Timestamp(message.position.stored_at)),
+            messages: all.end - oldest,
+            of: all.end - all.start,
+            before: (oldest > all.start).then_some(oldest),
+            whole_outbox: has_answered && !has_more_rows,
+        })
+    }
+}

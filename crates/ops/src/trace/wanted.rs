@@ -1,0 +1,96 @@
+//! Which events a search is for.
+
+use std::borrow::Cow;
+
+use waljet_event::matches_pattern;
+use waljet_stream::Event;
+
+use crate::tail::Templates;
+use crate::type_filter::names_type;
+
+/// Which events a search is for. An aggregate is a text such as `order/42`, or `42` for any type.
+#[derive(Clone, Debug)]
+pub enum Wanted {
+    /// The event with this id, or whose row has it.
+    Id(String),
+    /// The events of an aggregate.
+    Aggregate(String),
+    /// Both, for a text that somebody has typed.
+    IdOrAggregate(String),
+    /// All events of the stream that meet these conditions.
+    Newest {
+        /// A type, with or without its aggregate type, or a pattern.
+        event_type: Option<String>,
+        /// A tenant.
+        tenant: Option<String>,
+    },
+}
+
+impl Wanted {
+    pub(super) fn id(&self) -> Option<&str> {
+        if let Self::Id(id) | Self::IdOrAggregate(id) = self { Some(id) } else { None }
+    }
+
+    /// Returns the aggregate, if one is wanted.
+    #[must_use]
+    pub fn aggregate(&self) -> Option<&str> {
+        if let Self::Aggregate(aggregate) | Self::IdOrAggregate(aggregate) = self { Some(aggregate) } else { None }
+    }
+
+    pub(super) fn takes(&self, event: &Event, templates: &Templates) -> bool {
+        if let Self::Newest { event_type, tenant } = self {
+            return event_type.as_deref().is_none_or(|wanted| has_type(event, wanted))
+                && tenant.as_deref().is_none_or(|wanted| event.tenant_id().as_deref() == Some(wanted));
+        }
+        self.has_id_of(event) || self.aggregate().is_some_and(|wanted| has_aggregate(event, wanted, templates))
+    }
+
+    /// The id of a replayed copy leads to its event, too.
+    pub(super) fn has_id_of(&self, event: &Event) -> bool {
+        self.id().is_some_and(|id| id == event.id() || id == event.original_id())
+    }
+}
+
+fn has_type(event: &Event, wanted: &str) -> bool {
+    let (aggregate_type, event_type) = (event.aggregate_type(), event.event_type());
+    names_type(wanted, aggregate_type.as_deref().map(str::as_bytes), event_type.as_deref().map(str::as_bytes))
+        || matches_pattern(wanted, &event.full_type())
+}
+
+/// A message that does not say the type of its aggregate may be of the wanted one, so it is taken.
+fn has_aggregate(event: &Event, wanted: &str, templates: &Templates) -> bool {
+    let Some(before_id) = event.aggregate_id().and_then(|id| wanted.strip_suffix(&*id)) else { return false };
+    let Some(wanted_type) = before_id.strip_suffix('/') else { return before_id.is_empty() && !wanted.contains('/') };
+    let in_subject = || templates.field(event.subject(), "aggregate_type").map(Cow::Owned);
+    event.aggregate_type().or_else(in_subject).is_none_or(|found| found == wanted_type)
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_stream::PackedHeaders;
+
+    use super::*;
+
+    fn takes(wanted: &Wanted, subject: &str, headers: &[(&str, &str)]) -> bool {
+        let templates = Templates::new(&waljet_config::parsed("postgres.url = 'postgres://a@b/c'").relay);
+        let event = Event::from_parts("7:replay:r".into(), subject.to_owned(), PackedHeaders::new(headers), "".into());
+        wanted.takes(&event, &templates)
+    }
+
+    #[test]
+    fn an_aggregate_is_named_with_or_without_its_type_which_may_be_only_in_the_subject() {
+        let finds = |text: &str, subject, headers| takes(&Wanted::Aggregate(text.to_owned()), subject, headers);
+        let order = &[("Aggregate-Type", "order"), ("Aggregate-Id", "42")][..];
+        let found = ["order/42", "42", "user/42", "order/142", "142", "order42"].map(|text| finds(text, "", order));
+        assert_eq!(found, [true, true, false, false, false, false]);
+        assert!(finds("order/42", "outbox.order.paid", &order[1..]) && finds("order/42", "other", &order[1..]));
+        assert!(!finds("order/42", "outbox.user.paid", &order[1..]));
+        assert!(finds("file/a/\u{eb}", "", &[("Aggregate-Type", "file"), ("Aggregate-Id", "=?UTF-8?Q?a/=C3=AB?=")]));
+    }
+
+    #[test]
+    fn a_copy_is_found_by_both_of_its_ids() {
+        let finds = |id: &str| takes(&Wanted::Id(id.to_owned()), "", &[("Waljet-Replay", "r")]);
+        assert_eq!(["7", "7:replay:r", "7:replay"].map(finds), [true, true, false]);
+    }
+}

@@ -1,0 +1,236 @@
+//! Finds rows of the outbox tables by event id or aggregate, for an operator.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio_postgres::SimpleQueryRow;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_pipeline::{Columns, Visible, constant};
+
+use crate::connect::control::{Control, optional, text};
+use crate::connect::options::ConnectOptions;
+use crate::connect::server_error::ServerError;
+use crate::error::hint_grant;
+use crate::options::TableName;
+use crate::outbox::row::{created_at, micros};
+use crate::outbox::writer;
+use crate::sql::{quote_ident, quote_literal};
+
+/// The class of SQLSTATEs for a text that is no value of its column's type, or of the database's encoding.
+pub(crate) const INVALID_VALUE: &str = "22";
+/// The SQLSTATE of a statement that has taken too long.
+const CANCELLED: &str = "57014";
+
+/// The type of an aggregate may contain slashes. So many are tried as the one between type and id.
+const MOST_SLASHES: usize = 8;
+/// So many characters of a row's type, aggregate and tenant are read.
+const LONGEST_NAME: usize = 2000;
+
+/// A session that searches outbox tables. Closed when dropped.
+#[derive(Debug)]
+pub struct RowSearch(Control);
+
+/// An outbox table, with those of its optional columns that exist.
+#[derive(Debug)]
+pub struct SearchedTable {
+    /// Its name.
+    pub name: TableName,
+    columns: Columns,
+    /// The condition that a row's event is certainly stored, as SQL.
+    is_stored: Option<String>,
+}
+
+/// A committed row.
+#[derive(Clone, Debug)]
+pub struct EventRow {
+    /// What its event is.
+    pub names: RowNames,
+    /// The time of the insert.
+    pub created_at: Option<Timestamp>,
+    /// Whether its event is certainly stored.
+    pub stored: Option<bool>,
+    /// Its value in the column that grows with each insert.
+    rank: Option<String>,
+}
+
+/// The columns that name an event, in PostgreSQL's text form.
+#[derive(Clone, Debug, Default)]
+#[allow(missing_docs, reason = "the columns of the outbox table")]
+pub struct RowNames {
+    pub id: String,
+    pub aggregate_type: Option<String>,
+    pub aggregate_id: Option<String>,
+    pub event_type: Option<String>,
+    pub tenant_id: Option<String>,
+}
+
+/// Each method fails if the role may not read the table, and with any fault of the connection. A text that does not fit
+/// the type of its column finds no row.
+impl RowSearch {
+    /// Connects. The server ends each search after `limit`.
+    pub fn connect(options: &ConnectOptions, limit: Duration) -> BoxFuture<'_, Result<Self, Fault>> {
+        Box::pin(async move {
+            let (control, limit) = (Control::connect(options).await?, limit.as_millis().to_string());
+            // A search must not take several cores from the services.
+            let settings = [("statement_timeout", &*limit), ("max_parallel_workers_per_gather", "0"), ("jit", "off")];
+            control.set(&settings).await?;
+            Ok(Self(control))
+        })
+    }
+
+    /// Looks at the columns of a table. `stored` has the transactions whose events are certainly stored.
+    pub async fn table(
+        &self,
+        name: &TableName,
+        columns: &Columns,
+        stored: Option<&Visible>,
+    ) -> Result<SearchedTable, Fault> {
+        let sql = format!("SELECT attname FROM pg_attribute WHERE attrelid = {} AND NOT attisdropped", name.oid());
+        let found = self.0.rows(&format!("read the columns of {name}"), &sql).await?;
+        let exists = |column: &mut String| found.iter().any(|row| text(row, "attname") == column);
+        let mut columns = columns.clone();
+        for column in [&mut columns.sequence, &mut columns.xid, &mut columns.created_at] {
+            column.take_if(|column| !exists(column));
+        }
+        columns.tenant_id.take_if(|column| constant(column).is_none() && !exists(column));
+        let is_stored = columns.xid.as_deref().zip(stored).map(|(xid, stored)| writer::is_stored(xid, stored));
+        Ok(SearchedTable { name: name.clone(), columns, is_stored })
+    }
+
+    /// Reads the row with this id.
+    pub async fn with_id(&self, table: &SearchedTable, id: &str) -> Result<Option<EventRow>, Fault> {
+        let rows = self.rows(table, &format!("{} WHERE {} LIMIT 1", table.select(), table.has_id(id))).await?;
+        Ok(rows.first().map(EventRow::read))
+    }
+
+    /// Reads the last rows of an aggregate, the oldest first. `None` if the table is too large for the time limit.
+    pub async fn of_aggregate(
+        &self,
+        table: &SearchedTable,
+        aggregate: &str,
+        limit: usize,
+    ) -> Result<Option<Vec<EventRow>>, Fault> {
+        let Columns { aggregate_type, aggregate_id, .. } = &table.columns;
+        let condition = is_aggregate(&as_text(aggregate_type), &as_text(aggregate_id), aggregate);
+        let sql = format!("{} WHERE {condition} ORDER BY t.{} DESC LIMIT {limit}", table.select(), table.rank());
+        match self.rows(table, &sql).await {
+            Err(fault) if ServerError::is_behind(&fault, CANCELLED) => Ok(None),
+            rows => Ok(Some(rows?.iter().rev().map(EventRow::read).collect())),
+        }
+    }
+
+    /// Returns whether the row with this id was inserted before another one. `None` if the table does not say.
+    pub async fn is_before(&self, table: &SearchedTable, id: &str, other: &EventRow) -> Result<Option<bool>, Fault> {
+        let Some(rank) = other.rank.as_deref().map(quote_literal) else { return Ok(None) };
+        let value = self.value(table, id, &format!("{} < {rank}", table.rank())).await?;
+        Ok(value.map(|is_before| is_before == "t"))
+    }
+
+    /// Reads the first `most_bytes` of the payload of the row with this id.
+    pub async fn payload(&self, table: &SearchedTable, id: &str, most_bytes: usize) -> Result<Option<Vec<u8>>, Fault> {
+        let column = &table.columns.payload;
+        if let Some(value) = constant(column) {
+            return Ok(Some(value.into()));
+        }
+        // `coalesce` gives a domain its base type.
+        let bytes = format!(
+            "CASE WHEN pg_typeof(coalesce({0}, NULL)) = 'bytea'::regtype THEN {0}::text::bytea \
+             ELSE convert_to({0}::text, '{1}') END",
+            quote_ident(column),
+            self.0.encoding
+        );
+        let hex = self.value(table, id, &format!("encode(substr({bytes}, 1, {most_bytes}), 'hex')")).await?;
+        let byte = |digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
+        Ok(hex.as_ref().and_then(|hex| hex.as_bytes().chunks(2).map(byte).collect()))
+    }
+
+    async fn value(&self, table: &SearchedTable, id: &str, value: &str) -> Result<Option<String>, Fault> {
+        let sql = format!("SELECT {value} AS value FROM {} WHERE {} LIMIT 1", table.name.quoted(), table.has_id(id));
+        Ok(self.rows(table, &sql).await?.first().and_then(|row| optional(row, "value")))
+    }
+
+    async fn rows(&self, table: &SearchedTable, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+        match self.0.rows(&format!("look for events in {}", table.name), sql).await {
+            Err(fault) if ServerError::is_behind(&fault, INVALID_VALUE) => Ok(Vec::new()),
+            rows => rows.map_err(|fault| hint_grant(fault, "SELECT", &table.name.quoted(), &self.0.role)),
+        }
+    }
+}
+
+impl SearchedTable {
+    /// Returns the statement for the index with which the rows of an aggregate are found at once.
+    #[must_use]
+    pub fn index(&self) -> String {
+        format!("CREATE INDEX ON {} (({}))", self.name.quoted(), as_text(&self.columns.aggregate_id))
+    }
+
+    /// Returns the query for [`EventRow`], without a condition.
+    fn select(&self) -> String {
+        let Columns { id, aggregate_type, aggregate_id, event_type, tenant_id, created_at, .. } = &self.columns;
+        let name = |column: &str| format!("left({}, {LONGEST_NAME})", as_text(column));
+        format!(
+            "SELECT {} AS id, {} AS aggregate_type, {} AS aggregate_id, {} AS event_type, {} AS tenant_id, \
+             {} AS created, {} AS stored, {}::text AS rank FROM {} t",
+            as_text(id),
+            name(aggregate_type),
+            name(aggregate_id),
+            name(event_type),
+            tenant_id.as_deref().map_or_else(|| "NULL".to_owned(), name),
+            micros(created_at.as_deref()),
+            self.is_stored.as_deref().unwrap_or("NULL"),
+            self.rank(),
+            self.name.quoted()
+        )
+    }
+
+    fn has_id(&self, id: &str) -> String {
+        format!("{} = {}", quote_ident(&self.columns.id), quote_literal(id))
+    }
+
+    /// Returns the column that shows the order of the inserts best. The place of a row does so until rows are deleted.
+    fn rank(&self) -> String {
+        quote_ident(self.columns.sequence.as_deref().or(self.columns.created_at.as_deref()).unwrap_or("ctid"))
+    }
+}
+
+impl EventRow {
+    fn read(row: &SimpleQueryRow) -> Self {
+        let (stored, rank) = (optional(row, "stored").map(|stored| stored == "t"), optional(row, "rank"));
+        Self { names: RowNames::read(row), created_at: created_at(row), stored, rank }
+    }
+}
+
+impl RowNames {
+    pub(crate) fn read(row: &SimpleQueryRow) -> Self {
+        let [aggregate_type, aggregate_id, event_type, tenant_id] =
+            ["aggregate_type", "aggregate_id", "event_type", "tenant_id"].map(|column| optional(row, column));
+        Self { id: text(row, "id").to_owned(), aggregate_type, aggregate_id, event_type, tenant_id }
+    }
+}
+
+/// Returns a mapped column, or the value that every row has, as SQL of type `text`.
+fn as_text(column: &str) -> String {
+    constant(column).map_or_else(|| quote_ident(column), quote_literal) + "::text"
+}
+
+/// Returns the condition that two expressions are an aggregate, such as `order/42`. Without a slash, it has any type.
+pub(crate) fn is_aggregate(aggregate_type: &str, aggregate_id: &str, aggregate: &str) -> String {
+    let split_at = |(slash, _)| {
+        let (kind, id) = (quote_literal(&aggregate[..slash]), quote_literal(&aggregate[slash + 1..]));
+        format!("{aggregate_id} = {id} AND {aggregate_type} = {kind}")
+    };
+    let splits: Vec<_> = aggregate.match_indices('/').take(MOST_SLASHES).map(split_at).collect();
+    if splits.is_empty() { format!("{aggregate_id} = {}", quote_literal(aggregate)) } else { splits.join(" OR ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_slash_may_be_the_one_between_type_and_id() {
+        assert_eq!(is_aggregate("t", "i", "it's"), "i = 'it''s'");
+        assert_eq!(is_aggregate("t", "i", "file/a/b"), "i = 'a/b' AND t = 'file' OR i = 'b' AND t = 'file/a'");
+    }
+}

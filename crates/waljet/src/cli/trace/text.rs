@@ -1,0 +1,134 @@
+//! What `waljet trace` prints for a person.
+
+use waljet_fault::shell_option;
+use waljet_ops::timers::Timer;
+use waljet_ops::trace::{
+    Effects, Letter, ListedTimer, Listing, Names, PassedOver, RelayAnswer, ReplayedCopy, Searched, State, Summary,
+    Trace,
+};
+
+use crate::render::{lines, word};
+
+/// Names, each with its text.
+type Rows = Vec<(&'static str, String)>;
+
+/// Writes the way of one event.
+pub(super) fn of_event(Trace { event, timer, table, stream, copies, relay, searched, .. }: &Trace) -> String {
+    let row = match (table.committed, table.written_at) {
+        (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
+        (Some(true), None) => format!("{}, there", table.name),
+        (Some(false), _) => format!("{}, no committed row of this id, or it was cleaned up", table.name),
+        (None, _) => format!("not read: {}; hint: {}", word(&table.fault), word(&table.hint)),
+    };
+    let mut rows = vec![("event", event.names.id.clone())];
+    rows.extend(event.names.event_type.as_ref().map(|_| ("type", type_and_owner(&event.names))));
+    rows.push(state(event));
+    rows.extend(timer.iter().flat_map(of_timer));
+    if event.state != State::Scheduled {
+        rows.push(("table", row));
+    }
+    if let Some(sequence) = stream.sequence {
+        rows.push(("stream", format!("{}, sequence {sequence}, subject {}", stream.name, word(&stream.subject))));
+        rows.push(("committed", format!("{}, at {}", word(&stream.commit_time), word(&stream.position))));
+        rows.push(("stored", word(&stream.stored_at)));
+    }
+    for ReplayedCopy { run, sequence, stored_at } in copies {
+        rows.push(("copy", format!("of replay {run}, sequence {sequence}, stored {}", word(stored_at))));
+    }
+    rows.extend(event.dead_letter.iter().flat_map(of_letter));
+    rows.extend(relay.iter().flat_map(of_relay));
+    rows.extend(of_effects(&event.effects));
+    rows.extend(searched.as_ref().map(how_far));
+    lines(rows)
+}
+
+/// Writes a paragraph for each event and timer, and one about the search.
+pub(super) fn of_aggregate(aggregate: &str, Listing { events, timers, relay, searched, .. }: &Listing) -> String {
+    // Without a slash, the events may be of several aggregates.
+    let title = |names: &Names| {
+        let other = names.aggregate.as_ref().filter(|own| *own != aggregate).map(|own| format!(" of {own}"));
+        format!("{}{}, id {}", word(&names.event_type), other.unwrap_or_default(), names.id)
+    };
+    let gap = || ("", String::new());
+    let mut rows = Rows::new();
+    for event in events {
+        rows.push(("event", format!("{}, at {}", title(&event.names), word(&event.at))));
+        rows.extend((event.state != State::Stored).then(|| state(event)));
+        rows.extend(event.dead_letter.iter().flat_map(of_letter));
+        rows.extend(of_effects(&event.effects));
+        rows.push(gap());
+    }
+    for ListedTimer { names, timer } in timers {
+        rows.push(("timer", title(names)));
+        rows.extend(of_timer(timer));
+        rows.push(gap());
+    }
+    if rows.is_empty() {
+        rows.push(("found", format!("no event and no timer of {aggregate}")));
+    }
+    rows.extend(relay.iter().flat_map(of_relay));
+    rows.extend(searched.as_ref().map(how_far));
+    if let Some(before) = searched.as_ref().and_then(|searched| searched.before) {
+        rows.push(("further", format!("waljet trace {} --before {before}", shell_option("--aggregate", aggregate))));
+    }
+    lines(rows)
+}
+
+fn type_and_owner(Names { event_type, aggregate, tenant_id, .. }: &Names) -> String {
+    let owners =
+        [aggregate.as_ref().map(|own| format!("of {own}")), tenant_id.as_ref().map(|own| format!("tenant {own}"))];
+    [event_type.clone()].into_iter().chain(owners).flatten().collect::<Vec<_>>().join(", ")
+}
+
+fn state(Summary { state, meaning, .. }: &Summary) -> (&'static str, String) {
+    ("state", format!("{}: {meaning}", word(state)))
+}
+
+fn of_timer(Timer { due_at, refusal, paused, .. }: &Timer) -> Rows {
+    let mut rows = vec![("due", word(due_at))];
+    rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay tries it again"))));
+    rows.extend(paused.then(|| ("paused", "this database is a copy; hint: waljet timers resume".to_owned())));
+    rows
+}
+
+fn of_letter(Letter { letter, state, reason, error }: &Letter) -> Rows {
+    let what = format!("{letter}, {}: {error} [{reason}]", word(state));
+    vec![("dead letter", what), ("hint", format!("waljet dead-letters show {letter}"))]
+}
+
+fn of_relay(RelayAnswer { reason, readiness, .. }: &RelayAnswer) -> Rows {
+    let answer = match readiness {
+        Some(readiness) if readiness.ready => "ready: the event will be published soon".to_owned(),
+        _ => format!("not ready: {}", reason.as_deref().unwrap_or("it does not say why")),
+    };
+    let hint = readiness.as_ref().and_then(|readiness| readiness.hint.clone());
+    [("relay", answer)].into_iter().chain(hint.map(|hint| ("hint", hint))).collect()
+}
+
+fn of_effects(Effects { consumers, targets, passed_over, unwanted }: &Effects) -> Rows {
+    let mut rows = Rows::new();
+    for (part, steps) in [("consumer", consumers), ("target", targets)] {
+        for step in steps {
+            rows.push((part, format!("{}: {}: {}", step.name, word(&step.state), step.what)));
+            rows.extend(step.hint.clone().map(|hint| ("hint", hint)));
+        }
+    }
+    if let Some(unwanted) = unwanted {
+        rows.push(("unwanted", unwanted.clone()));
+        let line = |PassedOver { part, name, why }: &PassedOver| ("not for", format!("{} {name}: {why}", word(part)));
+        rows.extend(passed_over.iter().map(line));
+    }
+    rows
+}
+
+fn how_far(Searched { back_to, messages, of, before, whole_outbox }: &Searched) -> (&'static str, String) {
+    let part = if before.is_some() {
+        format!("the newest {messages} of the stream's {of} messages")
+    } else {
+        "the whole stream".to_owned()
+    };
+    let back_to = back_to.map(|time| format!(", back to {}", word(&time))).unwrap_or_default();
+    let outbox =
+        if *whole_outbox && before.is_some() { "the whole outbox, which is as old as the stream, and " } else { "" };
+    ("searched", format!("{outbox}{part}{back_to}"))
+}
