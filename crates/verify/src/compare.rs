@@ -9,6 +9,7 @@ use waljet_job::Reporter;
 use super::entry::{Entry, Kind};
 use super::order::Order;
 use super::report::{Difference, Report, time_text};
+use super::schemas::BEYOND_LIMITS;
 use super::sort::Sorter;
 use super::subjects::Subjects;
 
@@ -136,6 +137,7 @@ impl Comparison<'_> {
         match violation {
             None => counts.without_schema += 1,
             Some("") => counts.valid += 1,
+            Some(BEYOND_LIMITS) => counts.add_beyond_limits(&message.id),
             Some(violation) => {
                 self.report.add(Difference::Invalid, &message.id, message.sequence, || violation.to_owned());
             }

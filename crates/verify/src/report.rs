@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use waljet_event::{Timestamp, headers};
 
 use super::entry::Entry;
+use super::schemas::MAX_LEVELS;
 
 /// A kind of difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +83,26 @@ pub(super) struct RowCounts {
 pub(super) struct SchemaCounts {
     pub(super) valid: u64,
     pub(super) without_schema: u64,
+    /// Those whose payload could not be validated, and the id of one of them.
+    beyond_limits: u64,
+    #[serde(skip)]
+    example: Option<String>,
+}
+
+impl SchemaCounts {
+    pub(super) fn add_beyond_limits(&mut self, id: &str) {
+        self.beyond_limits += 1;
+        self.example.get_or_insert_with(|| id.to_owned());
+    }
+
+    /// Says that some payloads were not validated, if that is so.
+    pub(super) fn doubt(&self) -> Option<String> {
+        let (count, id) = (self.beyond_limits, self.example.as_ref()?);
+        Some(format!(
+            "payloads beyond the limits of --schemas were not validated ({count}, such as that of event {id:?}): \
+             expected at most {MAX_LEVELS} levels of nesting, numbers below 1e308, and whole characters"
+        ))
+    }
 }
 
 /// One difference.
@@ -174,7 +195,9 @@ impl Report {
             (self.rows.expired, "expired"),
             (self.count(Difference::Missing), "missing"),
         ]);
-        let schemas = self.schemas.iter().flat_map(|of| [(of.valid, "valid"), (of.without_schema, "without a schema")]);
+        let schemas = self.schemas.iter().flat_map(|of| {
+            [(of.valid, "valid"), (of.without_schema, "without a schema"), (of.beyond_limits, "beyond the limits")]
+        });
         let mut lines = vec![
             ("compared", format!("{tables} with {}", self.against)),
             ("time span", span),

@@ -97,6 +97,7 @@ async fn read_and_compare(
     collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, collector.subjects, &limits, &mut report, reporter)?;
+    report.doubts.extend(report.schemas.as_ref().and_then(SchemaCounts::doubt));
     let mut note = |text: &str| report.notes.push(text.to_owned());
     if report.other_relay && report.rows.dropped > 0 {
         note("rows that a rule drops are not compared: to check them, use a configuration without route.rules");

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use jsonschema::{Retrieve, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use waljet_fault::Fault;
 use waljet_job::halt;
@@ -22,6 +23,11 @@ use crate::error::VERIFY;
 const IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
 /// The longest description of a violation, in characters. It contains names from the payload.
 const MAX_DESCRIPTION: usize = 300;
+/// The most levels of a payload that is validated. It is the limit of `serde_json`, and it also keeps the validator,
+/// which is recursive, within its stack.
+pub(super) const MAX_LEVELS: usize = 127;
+/// What stands in the place of a violation for JSON that cannot be validated. It may well be valid.
+pub(super) const BEYOND_LIMITS: &str = "beyond limits";
 
 /// The schemas of a folder.
 pub struct Schemas {
@@ -66,8 +72,8 @@ impl Schemas {
         Ok(schemas)
     }
 
-    /// Returns how a payload violates its schema: an empty text if it is valid, `None` if there is no schema. If the
-    /// version is not known, any version of the type is sufficient.
+    /// Returns how a payload violates its schema: an empty text if it is valid, [`BEYOND_LIMITS`] if that is not known,
+    /// and `None` if there is no schema. If the version is not known, any version of the type is sufficient.
     pub(super) fn violation(
         &self,
         (aggregate_type, event_type): (&str, &str),
@@ -90,6 +96,7 @@ impl Schemas {
                     self.undecided.get_or_init(|| format!("schema {:?} cannot be used: {why}", file()));
                     return None;
                 }
+                Err(_) if is_json(payload) => return Some(BEYOND_LIMITS.to_owned()),
                 Err(error) => format!("the payload cannot be read as JSON: {error}"),
             };
             last = Some(format!("violates schema {}: {what}", file()));
@@ -102,6 +109,11 @@ impl Schemas {
         let hint = "write the pattern without look-around and back-references, or without a repetition in a repetition";
         self.undecided.get().map_or(Ok(()), |what| Err(halt(VERIFY, what.clone()).hint(hint)))
     }
+}
+
+/// Checks only the grammar, which allows any depth and any number.
+fn is_json(payload: &[u8]) -> bool {
+    str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
 
 /// Adds the JSON files of a folder and its subfolders, except hidden ones and examples.

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use waljet_integration::{fails, newest, sql_on};
+use waljet_integration::{fails, newest, run_cli, sql_on};
 use waljet_testbed::Rig;
 
 use super::write;
@@ -60,6 +60,20 @@ async fn recursive_alternatives_end_for_valid_and_invalid_payloads() -> Result<(
         let report = finds(&rig, &ARGS[1..], &[("invalid", 2), ("invalid", 3)]).await?.to_string();
         assert!(report.contains(keyword) && report.contains("too many alternatives"), "{report}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_payload_beyond_the_stated_depth_is_a_doubt_and_violates_nothing() -> Result<()> {
+    let nested = |levels| (0..levels).fold(json!(1), |inner, _| json!([inner]));
+    let rig = with_payloads(&[nested(127), nested(128)]).await?;
+    set_schema(&rig, &json!({ "items": { "$ref": "#" } }))?;
+    let output = run_cli(&rig, &[&ARGS[..], &["--json"]].concat()).await?;
+    let report: Value = serde_json::from_str(&output.out)?;
+    assert_eq!(report["schemas"], json!({ "valid": 1, "without_schema": 0, "beyond_limits": 1 }));
+    assert_eq!((output.code, &report["invalid"]), (3, &json!(0)));
+    let doubt = report["doubts"][0].to_string();
+    assert!(doubt.contains(&id(2)) && doubt.contains("127 levels"), "{doubt}");
     Ok(())
 }
 
