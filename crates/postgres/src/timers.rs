@@ -20,7 +20,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, hint_for};
 use crate::options::TableName;
-use crate::outbox::search::{INVALID_VALUE, RowNames, is_aggregate};
+use crate::outbox::search::{RowNames, is_aggregate};
 use crate::sql::{quote_ident, quote_literal};
 
 /// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
@@ -186,7 +186,7 @@ impl Timers {
             FROM (SELECT * FROM waljet.timer WHERE {condition} OFFSET 0) timer ORDER BY due_at, set_at LIMIT {limit}"
         );
         let rows = match self.control.rows("look for timers", &sql).await {
-            Err(fault) if ServerError::is_behind(&fault, INVALID_VALUE) => return Ok(Vec::new()),
+            Err(fault) if ServerError::is_no_such_value(&fault) => return Ok(Vec::new()),
             rows => rows.map_err(|fault| {
                 let role = quote_ident(&self.control.role);
                 let grants = format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT SELECT ON waljet.timer TO {role};");

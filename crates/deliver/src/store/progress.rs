@@ -8,8 +8,9 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 use waljet_postgres::sql::quote_literal;
-use waljet_stream::{Event, StreamPosition};
+use waljet_stream::{Event, StoredHead, StreamPosition};
 
+use super::database::decoded;
 use super::{TargetRow, TargetStatus, Targets};
 use crate::message::{LONGEST_TEXT, short};
 use crate::options::Options;
@@ -47,7 +48,8 @@ struct Row {
     due: Option<Time>,
     reason: Option<Reason>,
     status: Option<u16>,
-    behind: Option<String>,
+    /// The id and the copied head of the event for which it waits.
+    behind: Option<(String, Option<String>)>,
 }
 
 impl TargetStatus {
@@ -106,8 +108,9 @@ impl Targets {
             LEFT JOIN (
                 SELECT target, json_agg(e ORDER BY number DESC) AS rows FROM (
                     SELECT target, number, sequence, event_id, state, attempts, due, reason, status,
-                        (SELECT event_id FROM waljet.target_event WHERE target = e.target AND key = e.key
-                            AND sequence < e.sequence AND state <> 'discarded' AND e.state = 'waiting'
+                        (SELECT json_build_array(event_id, encode(head, 'base64')) FROM waljet.target_event
+                            WHERE target = e.target AND key = e.key AND sequence < e.sequence AND state <> 'discarded'
+                                AND e.state = 'waiting'
                             ORDER BY sequence LIMIT 1) AS behind
                     FROM waljet.target_event e WHERE event_id = ANY (ARRAY[{id_list}]::text[])) e
                 GROUP BY target) found ON found.target = t.id"
@@ -152,7 +155,13 @@ impl Row {
             attempts: self.attempts,
             error: self.reason.map(|reason| reason.explain(self.status)),
             due: self.due.map(|due| Timestamp(due.0)),
-            behind: self.behind.as_deref().map(|id| headers::decoded(id).into_owned()),
+            behind: self.behind.as_ref().map(|(id, head)| whole_id(id, head.as_deref())),
         }
     }
+}
+
+/// The column has only the beginning of a long id, by which no command would find the event.
+fn whole_id(column: &str, head: Option<&str>) -> String {
+    let head = head.and_then(|head| StoredHead::parse(&decoded(head)).ok());
+    head.map_or_else(|| headers::decoded_start(column).into(), |head| head.with_payload("").original_id().to_owned())
 }

@@ -17,8 +17,6 @@ use crate::outbox::row::{created_at, micros};
 use crate::outbox::writer;
 use crate::sql::{quote_ident, quote_literal};
 
-/// The class of SQLSTATEs for a text that is no value of its column's type, or of the database's encoding.
-pub(crate) const INVALID_VALUE: &str = "22";
 /// The SQLSTATE of a statement that has taken too long.
 const CANCELLED: &str = "57014";
 
@@ -152,7 +150,7 @@ impl RowSearch {
 
     async fn rows(&self, table: &SearchedTable, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         match self.0.rows(&format!("look for events in {}", table.name), sql).await {
-            Err(fault) if ServerError::is_behind(&fault, INVALID_VALUE) => Ok(Vec::new()),
+            Err(fault) if ServerError::is_no_such_value(&fault) => Ok(Vec::new()),
             rows => rows.map_err(|fault| hint_grant(fault, "SELECT", &table.name.quoted(), &self.0.role)),
         }
     }
