@@ -34,6 +34,7 @@ mod readback;
 mod recovery;
 mod replay;
 mod replication;
+mod search;
 mod seek;
 mod setup;
 mod soak;

@@ -163,7 +163,7 @@ async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_p
 }
 
 /// Presses the button with a label, once it is there.
-async fn click(browser: &mut Browser, label: &str) -> Result<()> {
+pub(crate) async fn click(browser: &mut Browser, label: &str) -> Result<()> {
     let script = format!(
         "new Promise(function find(done) {{
             const found = [...document.querySelectorAll('button')].find((button) => button.ariaLabel === {});
@@ -175,7 +175,7 @@ async fn click(browser: &mut Browser, label: &str) -> Result<()> {
 }
 
 /// Waits until the dialog of an action has closed.
-async fn until_answered(browser: &mut Browser) -> Result<()> {
+pub(crate) async fn until_answered(browser: &mut Browser) -> Result<()> {
     let script = "new Promise(function look(done) {
         if (document.getElementById('ask').open) setTimeout(look, 50, done); else done();
     })";
@@ -267,7 +267,7 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
             "document.getElementById('lookup-id').value = '{BEHIND_IT}'; document.getElementById('lookup').requestSubmit()"
         );
         browser.run(&look_up).await?;
-        shows(browser, "lookup-result", &format!("consumer <i>billingwaitingbehind event {AT_WORKER}")).await?;
+        shows(browser, "event", &format!("consumer <i>billingwaitingbehind event {AT_WORKER}")).await?;
         click(browser, "Show the events of consumer <i>billing").await?;
         shows(browser, "letters", "order/<i>2").await?;
         // The list has the focus, and its first button reads the letter.

@@ -274,7 +274,7 @@ async fn the_page_can_be_read_in_light_and_dark_and_on_a_phone_and_settles_dead_
         }
     }
     browser.run("document.getElementById('ask').close()").await?;
-    browser.run("document.querySelector('[aria-label=\"Discard dead letter 1\"]').click()").await?;
+    browser.run("document.querySelector('[aria-label=\"Discard dead letter 1 of relay\"]').click()").await?;
     browser.run("document.getElementById('ask-reason').value = 'a test'").await?;
     press(&mut browser, None).await?;
     shows(&mut browser, "state", "Ready").await?;

@@ -28,6 +28,7 @@ mod meter;
 mod plot;
 mod polling;
 mod report;
+mod search;
 mod straightforward;
 mod timers;
 mod webhooks;
@@ -48,6 +49,7 @@ usage: ./bench [OPTION]...
        ./bench --webhooks [OPTION]...    waljet deliver; see --webhooks --help
        ./bench --poll [OPTION]...        the source without a slot; see --poll --help
        ./bench --timers [OPTION]...      events for later; see --timers --help
+       ./bench --search [OPTION]...      the events of one aggregate among a million; see --search --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
@@ -127,6 +129,9 @@ async fn main() -> Result<()> {
     }
     if args.next_if_eq("--timers").is_some() {
         return Box::pin(timers::run(args)).await;
+    }
+    if args.next_if_eq("--search").is_some() {
+        return Box::pin(search::run(args)).await;
     }
     if args.peek().is_some_and(|arg| matches!(arg.as_str(), "--help" | "-h")) {
         println!("{USAGE}");

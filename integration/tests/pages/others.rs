@@ -91,6 +91,7 @@ impl Examples {
     /// Creates what a command refers to, and puts in its id, position or number.
     async fn adapted(&self, command: &str) -> Result<String> {
         Ok(match command.split(' ').skip(1).collect::<Vec<_>>()[..] {
+            ["trace", "order/42" | "--aggregate", ..] => self.event().await.map(|_| command.to_owned())?,
             ["trace", id, ..] => command.replace(id, &self.event().await?),
             ["replay", "--from-lsn", from, "--to-lsn", to, ..] => {
                 let command = command.replace(from, &wal_end(&self.rig).await?);

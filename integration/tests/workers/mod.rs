@@ -22,4 +22,6 @@ mod streams;
 mod tenants;
 
 pub(crate) use self::commands::metrics_without_workers;
+pub(crate) use self::one_role::restrict_nats;
 pub(crate) use self::operators::metrics_with_problems;
+pub(crate) use self::shop::url;

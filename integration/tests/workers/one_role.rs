@@ -64,7 +64,7 @@ async fn output_of(rig: &Rig, command: &str) -> Result<String> {
 }
 
 /// Lets NATS admit only the two users of the service, with the printed permissions.
-async fn restrict_nats(rig: &mut Rig, worker_inbox: &str) -> Result<()> {
+pub(crate) async fn restrict_nats(rig: &mut Rig, worker_inbox: &str) -> Result<()> {
     let mut users = String::new();
     for user in ["process", "worker"] {
         let command = format!("config nats-permissions --for {user} --worker-inbox {worker_inbox}");

@@ -88,7 +88,7 @@ impl Shop {
 }
 
 /// Returns the URL of the database for a role.
-pub(super) fn url(rig: &Rig, role: &str) -> String {
+pub(crate) fn url(rig: &Rig, role: &str) -> String {
     let url = rig.postgres.url();
     format!("postgres://{role}:secret@{}", url.split_once('@').map_or("", |(_, server)| server))
 }

@@ -30,6 +30,7 @@ let current;
  */
 export async function openEvent(query, refreshList) {
   const sheet = { query, refreshList };
+  closeEvent();
   current = sheet;
   await read(sheet);
   if (sheet === current) byId('event').focus();
@@ -38,6 +39,8 @@ export async function openEvent(query, refreshList) {
 export function closeEvent() {
   current = undefined;
   byId('event').hidden = true;
+  // The buttons belong to the sheet, even if the next one looks the same.
+  fill('event');
 }
 
 /** @param {Sheet} sheet */

@@ -99,9 +99,13 @@ async function goBack(search, enough) {
 async function refresh(search) {
   const fresh = await request(search.query);
   if (!fresh) return;
-  const replaced = new Set(fresh.events.map(keyOf));
-  const older = search.found.events.filter((event) => !replaced.has(keyOf(event)));
-  Object.assign(search.found, { events: merged(older, fresh.events), timers: fresh.timers, relay: fresh.relay });
+  const { query, found } = search;
+  const listed = new Set(found.events.map(keyOf));
+  // Any number of events may be newer by now, and a list must have no hole.
+  const changed = fresh.events.filter((event) => query.search || listed.has(keyOf(event)));
+  const replaced = new Set(changed.map(keyOf));
+  const others = found.events.filter((event) => !replaced.has(keyOf(event)));
+  Object.assign(found, { events: merged(others, changed), timers: fresh.timers, relay: fresh.relay });
   show(search);
 }
 

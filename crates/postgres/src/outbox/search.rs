@@ -214,7 +214,7 @@ fn as_text(column: &str) -> String {
 
 /// Returns the condition that two expressions are an aggregate, such as `order/42`. Without a slash, it has any type.
 pub(crate) fn is_aggregate(aggregate_type: &str, aggregate_id: &str, aggregate: &str) -> String {
-    let split_at = |(slash, _)| {
+    let split_at = |(slash, _): (usize, &str)| {
         let (kind, id) = (quote_literal(&aggregate[..slash]), quote_literal(&aggregate[slash + 1..]));
         format!("{aggregate_id} = {id} AND {aggregate_type} = {kind}")
     };

@@ -1,0 +1,88 @@
+//! With only the page, a person finds out why a customer got no invoice, and repairs it.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use waljet_integration::{Browser, run_cli};
+
+use super::shop::{Shop, TOTAL};
+use crate::overview::{click, until_answered};
+use crate::status_page::{TOKEN, UNREADABLE, press, shows};
+
+/// Types a text into a field, and sends its form.
+async fn submit(browser: &mut Browser, field: &str, text: &str) -> Result<()> {
+    let script = format!("((field) => {{ field.value = '{text}'; field.form.requestSubmit(); }})");
+    browser.run(&format!("{script}(document.getElementById('{field}'))")).await.map(drop)
+}
+
+/// Finds an order and opens its event. The page has to name the cause, and its button has to repair it.
+async fn repair(browser: &mut Browser, (order, id): (&str, &str), cause: &str, button: &str) -> Result<()> {
+    submit(browser, "lookup-id", order).await?;
+    shows(browser, "lookup-result", cause).await?;
+    click(browser, &format!("Open event {id}")).await?;
+    shows(browser, "event", cause).await?;
+    browser.run(&format!("document.querySelector('#event [aria-label^=\"{button}\"]').click()")).await?;
+    press(browser, None).await?;
+    until_answered(browser).await?;
+    shows(browser, "lookup-result", "done: billing, acme").await
+}
+
+async fn can_be_read_at_both_widths(browser: &mut Browser) -> Result<()> {
+    for (scheme, width) in [("dark", 1200), ("light", 340)] {
+        let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+        browser.call("Emulation.setEmulatedMedia", features).await?;
+        let size = json!({ "width": width, "height": 640, "deviceScaleFactor": 1, "mobile": width < 500 });
+        browser.call("Emulation.setDeviceMetricsOverride", size).await?;
+        let unreadable = browser.run(UNREADABLE).await?;
+        ensure!(unreadable == json!([]), "{scheme}, {width} pixels: {unreadable:#}");
+        let is_first = "document.querySelector('#problems li').getBoundingClientRect().bottom + scrollY < innerHeight";
+        ensure!(browser.run(is_first).await? == true, "{width} pixels: the problem is below the first screen");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
+async fn the_page_finds_out_why_an_order_has_no_invoice_and_repairs_three_causes() -> Result<()> {
+    let shop = Shop::open().await?;
+    let (rig, config) = (&shop.rig, shop.rig.config());
+    let test = async {
+        let rejected = shop.publish("order/42", "paid", 0).await?;
+        let misspelt = shop.publish("order/7", "payed!", 0).await?;
+        let browser = &mut Browser::start(config.parent().context("the rig has no folder")?).await?;
+        browser.open(&format!("http://127.0.0.1:{}/", rig.admin_port())).await?;
+        shows(browser, "problems", "consumer billing: 1 dead letter").await?;
+        shows(browser, "consumer-table", "OUTBOX1dispatcher").await?;
+        for plot in ["consumer billingMessages passed0", "webhooksDelivered0"] {
+            shows(browser, "reader-plots", plot).await?;
+        }
+
+        browser.run("document.getElementById('newest-toggle').click()").await?;
+        press(browser, Some(TOKEN)).await?;
+        shows(browser, "lookup-result", &rejected).await?;
+        submit(browser, "newest-type", "order.paye*").await?;
+        shows(browser, "lookup-result", "What became of itorder.payed! order/7, tenant Łódź").await?;
+        ensure!(browser.run("document.querySelectorAll('#lookup-result tbody tr').length").await? == 1);
+        submit(browser, "lookup-id", &misspelt).await?;
+        let total = format!("\"total\": {TOTAL}");
+        for text in ["no consumer and no target wants", "it takes only order.paid", &total, "\"iban\": \"[hidden]\""] {
+            shows(browser, "event", text).await?;
+        }
+        can_be_read_at_both_widths(browser).await?;
+
+        let refused = shop.publish("order/43", "paid", 410).await?;
+        shows(browser, "problems", "it answered with 410").await?;
+        shop.repair();
+        repair(browser, ("order/43", &refused), "it answered with 410", "Resume target acme").await?;
+        repair(browser, ("42", &rejected), "<i>no such customer", "Retry dead letter").await?;
+        ensure!(run_cli(rig, &["consumers", "pause", "billing"]).await?.code == 0);
+        let paused = shop.publish("order/44", "paid", 0).await?;
+        shows(browser, "way-stream", "sequence 4").await?;
+        repair(browser, ("order/44", &paused), "an operator has paused it", "Resume consumer billing").await?;
+
+        ensure!(browser.run("!document.querySelector('i')").await? == true, "a text has become markup");
+        let complaints = browser.complaints().await?;
+        ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
+        Ok(())
+    };
+    shop.with_worker(Box::pin(test)).await
+}
