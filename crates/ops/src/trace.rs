@@ -8,9 +8,11 @@
 mod content;
 mod effects;
 mod finding;
+mod names;
 mod outbox;
 mod report;
 mod search;
+mod stored;
 mod wanted;
 
 use std::time::Duration;
@@ -23,13 +25,13 @@ use waljet_job::{Reporter, Silent};
 pub use self::content::Content;
 pub use self::effects::{Effects, PassedOver, Step, StepState};
 use self::effects::{Thoroughness, follow};
-pub use self::finding::State;
-use self::finding::{Finding, Stored};
-pub use self::report::{
-    InStream, InTable, Letter, ListedTimer, Listing, Names, Readiness, RelayAnswer, ReplayedCopy, Summary, Trace,
-};
+use self::finding::Finding;
+pub use self::finding::{Letter, State};
+pub use self::names::Names;
+pub use self::report::{InStream, InTable, ListedTimer, Listing, Readiness, RelayAnswer, ReplayedCopy, Summary, Trace};
 use self::search::{Results, open_stream};
 pub use self::search::{SearchRequest, Searched};
+use self::stored::Stored;
 pub use self::wanted::Wanted;
 use crate::problem::why_unread;
 use crate::{Operation, Outcome, Redaction};
@@ -41,7 +43,7 @@ pub enum Found {
     /// The text is the id of an event.
     Event(Box<Trace>),
     /// It is an aggregate.
-    Aggregate(Listing),
+    Aggregate(Box<Listing>),
 }
 
 /// How one event is named.
@@ -72,7 +74,7 @@ pub fn look_up<'a>(config: &'a Config, request: &'a SearchRequest, reporter: &'a
             Some(id) if results.has_the_id() || request.wanted.aggregate().is_none() => {
                 Box::pin(one(config, id, results)).await.map(|trace| Found::Event(Box::new(trace)))
             }
-            _ => Box::pin(all(config, results)).await.map(Found::Aggregate),
+            _ => Box::pin(all(config, results)).await.map(|listing| Found::Aggregate(Box::new(listing))),
         })
     })
 }

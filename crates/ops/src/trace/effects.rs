@@ -13,7 +13,7 @@ use waljet_config::Config;
 
 pub use self::step::{Step, StepState};
 use super::finding::Finding;
-use super::report::Names;
+use super::names::Names;
 use crate::Redaction;
 use crate::consumers::Consumers;
 use crate::consumers::reading::database_name;

@@ -7,10 +7,10 @@ use serde::Serialize;
 use waljet_event::headers;
 use waljet_pipeline::DeadLetterState;
 use waljet_postgres::RowNames;
-use waljet_stream::{Event, Message, PackedHeaders, StreamPosition};
+use waljet_stream::{Event, PackedHeaders};
 
 use super::outbox::OutboxRow;
-use super::report::Letter;
+use super::stored::Stored;
 use crate::dead_letters::is_open;
 use crate::timers::Timer;
 
@@ -57,21 +57,19 @@ impl State {
     }
 }
 
-/// A message without its payload.
-#[derive(Clone, Debug)]
-pub(super) struct Stored {
-    pub(super) position: StreamPosition,
-    pub(super) event: Event,
+/// A dead letter of the relay.
+#[derive(Clone, Debug, Serialize)]
+#[allow(missing_docs, reason = "as in a list of dead letters")]
+pub struct Letter {
+    pub letter: u64,
+    pub state: DeadLetterState,
+    pub reason: String,
+    pub error: String,
 }
 
-impl Stored {
-    pub(super) fn new(message: Message, stream: &str) -> Self {
-        // Even an empty payload would keep the buffer of the connection in memory.
-        Self { position: message.position, event: Event::new(message, stream).detached() }
-    }
-
-    pub(super) fn is_copy(&self) -> bool {
-        self.event.replay().is_some()
+impl Letter {
+    pub(super) fn is_open(&self) -> bool {
+        is_open(self.state)
     }
 }
 

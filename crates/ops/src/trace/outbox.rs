@@ -8,7 +8,7 @@ use waljet_pipeline::EventIds;
 use waljet_postgres::{EventRow, RowSearch, SearchedTable};
 use waljet_relay::{RelayOptions, checkpoint};
 
-use super::finding::Stored;
+use super::stored::Stored;
 
 /// A session that searches all outbox tables.
 #[derive(Debug)]

@@ -6,13 +6,15 @@ use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
-use waljet_pipeline::DeadLetterState;
 use waljet_relay::RelayOptions;
 use waljet_stream::Event;
 
-use super::finding::{Finding, State, Stored, event_of};
-use super::{Content, Effects, Searched};
-use crate::dead_letters::is_open;
+use super::content::Content;
+use super::effects::Effects;
+use super::finding::{Finding, Letter, State, event_of};
+use super::names::Names;
+use super::search::Searched;
+use super::stored::Stored;
 use crate::timers::Timer;
 use crate::{Redaction, running_relay};
 
@@ -79,20 +81,6 @@ pub struct Summary {
     /// How far the consumers and targets are with it.
     #[serde(flatten)]
     pub effects: Effects,
-}
-
-/// What names an event: decoded, and without the columns that `dead_letter.redact` names.
-#[derive(Debug, Serialize)]
-pub struct Names {
-    /// Its id.
-    pub id: String,
-    /// Its type, as workers and targets know it.
-    #[serde(rename = "type")]
-    pub event_type: Option<String>,
-    /// Such as `order/42`.
-    pub aggregate: Option<String>,
-    /// Its tenant.
-    pub tenant_id: Option<String>,
 }
 
 /// A timer, and the event that it will become.
@@ -164,16 +152,6 @@ pub struct Readiness {
     pub hint: Option<String>,
 }
 
-/// A dead letter of the relay.
-#[derive(Clone, Debug, Serialize)]
-#[allow(missing_docs, reason = "as in a list of dead letters")]
-pub struct Letter {
-    pub letter: u64,
-    pub state: DeadLetterState,
-    pub reason: String,
-    pub error: String,
-}
-
 impl Summary {
     /// Describes an event, without its effects.
     pub(super) fn of(finding: &Finding, state: State, redaction: &Redaction) -> Self {
@@ -181,7 +159,7 @@ impl Summary {
         let committed_at = stored.and_then(|stored| stored.event.commit_time()).map(Timestamp);
         let written_at = finding.row.as_ref().and_then(|found| found.row.created_at);
         let mut names = Names::of(&finding.event, redaction);
-        // A row may have been edited, and a message without the headers of its type is known by its subject.
+        // The message decides: a dead letter may have been edited, and without headers the subject is the type.
         if let Some(stored) = stored {
             names.event_type = Names::of(&stored.event, redaction).event_type;
         }
@@ -193,22 +171,6 @@ impl Summary {
             meaning: state.meaning(),
             dead_letter: finding.letter().cloned(),
             effects: Effects::default(),
-        }
-    }
-}
-
-impl Names {
-    pub(super) fn of(event: &Event, redaction: &Redaction) -> Self {
-        let shown = |column, value: Option<Cow<'_, str>>| value.map(|value| redaction.column(column, value));
-        let full_type = Some(event.full_type()).filter(|full_type| !full_type.is_empty());
-        // The type has both columns in it.
-        let column = if redaction.hides("aggregate_type") { "aggregate_type" } else { "event_type" };
-        let aggregate_type = shown("aggregate_type", event.aggregate_type()).map(|kind| kind + "/");
-        Self {
-            id: redaction.column("id", event.original_id()),
-            event_type: shown(column, full_type),
-            aggregate: shown("aggregate_id", event.aggregate_id()).map(|id| aggregate_type.unwrap_or_default() + &id),
-            tenant_id: shown("tenant_id", event.tenant_id()),
         }
     }
 }
@@ -261,11 +223,5 @@ impl RelayAnswer {
             }
             Err(why) => Self { answers: false, reason: Some(why), readiness: None },
         }
-    }
-}
-
-impl Letter {
-    pub(super) fn is_open(&self) -> bool {
-        is_open(self.state)
     }
 }

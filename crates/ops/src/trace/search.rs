@@ -20,9 +20,9 @@ use waljet_relay::RelayOptions;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 pub(super) use self::stream::open_stream;
-use super::finding::{Finding, Findings, Stored, event_of};
+use super::finding::{Finding, Findings, Letter, event_of};
 use super::outbox::{AggregateRows, Outbox};
-use super::report::Letter;
+use super::stored::Stored;
 use super::wanted::Wanted;
 use crate::problem::why_unread;
 use crate::tail::Templates;

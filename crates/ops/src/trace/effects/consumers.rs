@@ -14,7 +14,8 @@ use crate::Redaction;
 use crate::consumers::ConsumerState;
 use crate::consumers::reading::{Reader, connect};
 use crate::overview::{Part, of_durable};
-use crate::trace::finding::{Finding, Stored};
+use crate::trace::finding::Finding;
+use crate::trace::stored::Stored;
 
 /// So many types or subjects of a consumer are named.
 const MOST_NAMED: usize = 10;

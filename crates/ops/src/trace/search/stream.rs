@@ -15,8 +15,9 @@ use waljet_relay::RelayOptions;
 
 use super::{Results, SearchRequest, Searched};
 use crate::tail::Templates;
-use crate::trace::finding::{State, Stored};
+use crate::trace::finding::State;
 use crate::trace::outbox::{Outbox, OutboxRow};
+use crate::trace::stored::Stored;
 
 /// How many messages are read on each side of the place where that of a row is expected: at first, and if it is not
 /// among them. Transactions are not committed in the order of their rows.

@@ -1,0 +1,21 @@
+//! A message that a search has read.
+
+use waljet_stream::{Event, Message, StreamPosition};
+
+/// A message without its payload.
+#[derive(Clone, Debug)]
+pub(super) struct Stored {
+    pub(super) position: StreamPosition,
+    pub(super) event: Event,
+}
+
+impl Stored {
+    pub(super) fn new(message: Message, stream: &str) -> Self {
+        // Even an empty payload would keep the buffer of the connection in memory.
+        Self { position: message.position, event: Event::new(message, stream).detached() }
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        self.event.replay().is_some()
+    }
+}
