@@ -15,11 +15,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tracing::{info, warn};
 use waljet_config::Config;
+use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::{Consumers, PauseRequest};
 use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
+use waljet_ops::error::{CONSUMER, DEAD_LETTER};
 use waljet_ops::process::{self, Process};
-use waljet_ops::targets::Targets;
+use waljet_ops::targets::{TABLES, TARGET, Targets};
 use waljet_ops::{Caller, ExactJson, Outcome, trace};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
@@ -91,8 +93,10 @@ async fn list(State(process): Shared, head: Parts) -> Result<Response, Refused> 
     in_time(async { whose.dead_letters(&process.config).await?.list(Filter::default(), states, LISTED).await }).await
 }
 
-async fn show(State(process): Shared, Path(number): Path<u64>, head: Parts) -> Result<Response, Refused> {
+async fn show(State(process): Shared, Path(number): Path<String>, head: Parts) -> Result<Response, Refused> {
     allow(&process.config, &head.headers)?;
+    let number =
+        number.parse().map_err(|_| bad_request(format!("expected the number of a dead letter, found {number:?}")))?;
     let (whose, request) = (ActionRequest::of(&head.uri), ShowRequest { number, values: true, save: None });
     in_time(async { whose.dead_letters(&process.config).await?.show(request).await }).await
 }
@@ -126,6 +130,9 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
     // Otherwise an action that was meant for one type would be about all.
     if pattern.is_some() && (consumer.is_none() || target.is_some() || !["pause", "resume"].contains(&action)) {
         return Err(bad_request("expected a type only for pause and resume of a consumer"));
+    }
+    if pattern.as_ref().is_some_and(|pattern| pattern.contains('\0')) {
+        return Err(bad_request("expected a type without a NUL character"));
     }
     let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
     let caller = Caller { name: who(by, remote), reason };
@@ -219,16 +226,23 @@ fn who(name: &str, remote: IpAddr) -> String {
 async fn in_time<R: Serialize>(
     operation: impl Future<Output = Result<Outcome<R>, Failure>>,
 ) -> Result<Response, Refused> {
-    let status = StatusCode::SERVICE_UNAVAILABLE;
     let faults = match timeout(PATIENCE, operation).await {
         Ok(Ok(Outcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
         Ok(Ok(Outcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
         Err(_) => Vec::new(),
     };
+    let silence = format!("a server did not answer within {} s", PATIENCE.as_secs());
     Err(faults.into_iter().next().map_or_else(
-        || Refused::request(status, format!("a server did not answer within {} s", PATIENCE.as_secs())),
-        |fault| Refused { status, fault },
+        || Refused::request(StatusCode::SERVICE_UNAVAILABLE, silence),
+        |fault| Refused { status: status_of(&fault), fault },
     ))
+}
+
+/// Status 503 tells a client to try again, which does not help if the request names something that is not there. A
+/// database without the tables of webhooks has no target.
+fn status_of(fault: &Fault) -> StatusCode {
+    let is_not_there = [DEAD_LETTER, CONSUMER, TARGET, TABLES].contains(&fault.code);
+    if is_not_there { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 fn respond(report: &impl Serialize) -> Response {

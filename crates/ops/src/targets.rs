@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 use waljet_config::Config;
-pub use waljet_deliver::error::{CREDENTIALS, EVENT, TARGET};
+pub use waljet_deliver::error::{CREDENTIALS, EVENT, TABLES, TARGET};
 use waljet_deliver::{Attempt, AttemptLog, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
 pub use waljet_deliver::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 use waljet_event::Timestamp;

@@ -31,9 +31,6 @@ const NEXT_DUE: &str = "SELECT date_part('epoch', least(
     (SELECT retry_at FROM waljet.timer WHERE retry_at IS NOT NULL ORDER BY 1 LIMIT 1),
     'infinity')) - date_part('epoch', clock_timestamp()) AS seconds";
 
-/// The SQLSTATE of a text that is no value of its type.
-const INVALID_TEXT: &str = "22P02";
-
 /// Where the timers of a database go.
 #[derive(Clone, Debug)]
 pub struct TimerOptions {
@@ -175,7 +172,7 @@ impl Timers {
             quote_literal(id)
         );
         let rows = match self.control.rows("look for the timer", &sql).await {
-            Err(fault) if ServerError::is_behind(&fault, INVALID_TEXT) => return Ok(None),
+            Err(fault) if ServerError::is_no_such_value(&fault) => return Ok(None),
             rows => rows.map_err(|fault| {
                 let role = quote_ident(&self.control.role);
                 let grants = format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT SELECT ON waljet.timer TO {role};");

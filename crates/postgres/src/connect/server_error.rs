@@ -83,6 +83,13 @@ impl ServerError {
         Self::of(fault).is_some_and(|error| error.sqlstate.starts_with(sqlstate))
     }
 
+    /// Whether a fault says that a text of the statement is no value of its column: it has another form, is out of
+    /// range, or has a character that the database's encoding lacks. So no row has that value.
+    #[must_use]
+    pub fn is_no_such_value(fault: &Fault) -> bool {
+        ["22P02", "22003", "22P05"].into_iter().any(|sqlstate| Self::is_behind(fault, sqlstate))
+    }
+
     /// Whether it reports that the slot waits for a standby.
     pub(crate) fn is_about_standbys(&self) -> bool {
         self.code() == SLOT_WAITS

@@ -13,6 +13,7 @@ use waljet_pipeline::{EventIds, IdDigest, Visible};
 
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
+use crate::connect::server_error::ServerError;
 use crate::error::{CATCH_UP, hint_grant, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;
@@ -278,7 +279,10 @@ pub fn event_row<'a>(options: &'a RowOptions, id: &'a str) -> BoxFuture<'a, Resu
             quote_literal(id)
         );
         let context = format!("look for the event in {}", options.table);
-        let rows = control.rows(&context, &sql).await.map_err(|fault| options.readable(fault))?;
+        let rows = match control.rows(&context, &sql).await {
+            Err(fault) if ServerError::is_no_such_value(&fault) => return Ok(None),
+            rows => rows.map_err(|fault| options.readable(fault))?,
+        };
         Ok(rows.first().map(|row| EventRow {
             id: text(row, "id").to_owned(),
             created_at: created_at(row),

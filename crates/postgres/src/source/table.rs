@@ -34,6 +34,7 @@ use crate::connect::control::{Control, REPEATABLE_READ, optional, text};
 use crate::connect::dial::Stream;
 use crate::connect::identify::identify_with_end;
 use crate::connect::options::ConnectOptions;
+use crate::connect::server_error::ServerError;
 use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;
 use crate::error;
@@ -160,6 +161,15 @@ impl ReplayRows {
             None => format!("FROM {rows}"),
         })
     }
+}
+
+/// PostgreSQL names only the type of a column, and not the flag whose value does not fit it.
+fn explain_misfit(fault: Fault) -> Fault {
+    if !ServerError::is_no_such_value(&fault) {
+        return fault;
+    }
+    let message = "no row can have the id or the aggregate that is named: it does not fit its column".to_owned();
+    Fault { message, ..fault }.hint("--id takes the id of an event, and --aggregate TYPE/ID that of an aggregate")
 }
 
 /// Returns a column or a fixed value as SQL.
@@ -303,7 +313,7 @@ impl TableSource {
             control.set(&[("statement_timeout", "0")]).await?;
             control.begin("start to read", REPEATABLE_READ).await?;
             let role = options.connect.user().to_owned();
-            let rows = count(&control, &parts, &role, REPLAY_TABLE).await?;
+            let rows = count(&control, &parts, &role, REPLAY_TABLE).await.map_err(explain_misfit)?;
             Ok((Self::new(Purpose::Replay, identity, control, role, parts), rows))
         })
     }
