@@ -115,14 +115,14 @@ async fn dev_needs_only_a_database_and_follows_it_when_it_is_dropped_and_migrate
     let worker = worker.named("billing").worker_for("order.*").attempts(1);
     let worker = worker.stop_when(async move { _ = stopped.changed().await }).run(async |tx, event| {
         let order = event.aggregate_id().context("an aggregate")?.into_owned();
-        ensure!(order != "odd", "there is no such customer");
+        ensure!(order != "odd", "there is no such customer: token=abc");
         anyhow::Ok(_ = tx.execute("INSERT INTO invoice VALUES ($1)", &[&order]).await?)
     });
     let day = async {
         let (id, odd) = (project.publish("2").await?, project.publish("odd").await?);
         prints(&dev, &format!("event    outbox.order.created  aggregate=order/2  id={id}")).await?;
         prints(&dev, &format!("worker   billing  order.created  id={id}  done")).await?;
-        prints(&dev, &format!("id={odd}  attempt 1 failed: there is no such customer")).await?;
+        prints(&dev, &format!("id={odd}  attempt 1 failed: there is no such customer: token=[hidden]")).await?;
         prints(&dev, &format!("webhook  acme  order.created  id={id}  delivered")).await?;
         project.invoices("1 2").await?;
 

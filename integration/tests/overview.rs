@@ -76,7 +76,7 @@ impl Shop {
     async fn commit_the_events(&self) -> Result<()> {
         let events = format!(
             r#"INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, tenant_id, payload, headers)
-            SELECT id::uuid, 'order', '<i>' || aggregate, 'created', '<i>tenant', '{{"note": "<i>rush", "iban": "DE7"}}', headers::jsonb
+            SELECT id::uuid, 'order', '<i>' || aggregate, 'created', '<i>tenant', '{{"note": "<i>rush", "iban": "DE7", "n": 1234567890123456789}}', headers::jsonb
             FROM (VALUES ('{GOOD}', 1, '{{"traceparent": "00-{TRACE}-00f067aa0ba902b7-01"}}'),
                 ('{AT_WORKER}', 2, '{{"Note": "<i>gift"}}'),
                 ('{BEHIND_IT}', 2, '{{}}'), ('{AT_TARGET}', 3, '{{}}'),
@@ -276,6 +276,7 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         for text in ["<i>no such customer", "<i>gift", "\"note\": \"<i>rush\"", "\"iban\": \"[hidden]\""] {
             shows(browser, "letter", text).await?;
         }
+        shows(browser, "letter", "\"n\": 1234567890123456789,").await?;
         for (scheme, width) in [("light", 340), ("dark", 340), ("dark", 1200), ("light", 1200)] {
             let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
             browser.call("Emulation.setEmulatedMedia", features).await?;

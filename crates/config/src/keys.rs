@@ -495,8 +495,8 @@ pub const KEYS: &[Key] = &[
         "dead_letter.redact",
         Kind::List,
         "authorization, cookie, password, secret, token",
-        "Names of headers, columns and JSON members whose values `waljet dead-letters show` never prints. Upper and \
-         lower case do not matter.",
+        "Names of headers, columns and JSON members whose values no command, route or page \
+         [shows](security.md#hidden-values). Upper and lower case do not matter.",
     ),
     key(
         "admin.listen",

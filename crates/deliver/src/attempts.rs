@@ -15,6 +15,7 @@
 
 mod page;
 
+use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
@@ -23,11 +24,12 @@ use async_nats::jetstream::Context;
 use async_nats::jetstream::stream::{Config, RawMessageErrorKind, Stream};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
+use waljet_event::headers;
 use waljet_fault::Fault;
 
 pub use self::page::{AttemptPage, AttemptQuery, Cursor};
 use crate::error::ATTEMPTS;
-use crate::message::short;
+use crate::message::is_named;
 use crate::rules::{Reason, TargetId, Time};
 use crate::store::{TargetRow, Targets};
 use crate::stream::Source;
@@ -75,7 +77,12 @@ pub struct Attempt {
 impl Attempt {
     /// Returns whether its event has this id, as it is or as the log has it.
     pub fn is_of(&self, event_id: &str) -> bool {
-        *self.event_id == *event_id || self.event_id == short(event_id)
+        is_named(&self.event_id, event_id)
+    }
+
+    /// Returns the id and the type of its event for a person. The fields have them in ASCII, as they are stored.
+    pub fn id_and_type(&self) -> [Cow<'_, str>; 2] {
+        [&self.event_id, &self.event_type].map(|stored| headers::decoded_start(stored))
     }
 
     fn bytes(&self) -> usize {

@@ -133,6 +133,12 @@ pub(crate) fn short(text: &str) -> Box<str> {
     ascii.get(..LONGEST_TEXT).unwrap_or(&ascii).into()
 }
 
+/// Returns whether an id that [`short`] has made is the one that somebody names: whole, as it is stored, or as it is
+/// shown.
+pub(crate) fn is_named(stored: &str, id: &str) -> bool {
+    stored == id || *stored == *short(id) || headers::decoded_start(stored) == id
+}
+
 /// Returns the envelope, the payload, and the media type that the payload seems to have.
 ///
 /// The payload is copied: it is a part of the connection's buffer, which would stay in memory with it.

@@ -15,7 +15,7 @@ use waljet_stream::reader::{Gap, Position, Stream};
 
 use crate::attempts::AttemptLog;
 use crate::error::{EVENT, STREAM};
-use crate::message::{Memory, Message, short};
+use crate::message::{Memory, Message, is_named, short};
 use crate::registry::{Prepared, Registry};
 use crate::rules::{Sequence, Summary, Time};
 use crate::store::{TargetRow, Targets};
@@ -51,7 +51,7 @@ impl EventResend<'_> {
     pub async fn run(&self, targets: &Targets, source: &Source) -> Result<(), Fault> {
         let mut registry = Registry::new(self.prepared.clone());
         registry.set(self.target.clone());
-        let mut search = Search { id: short(self.event_id), resend: self, registry, stream: source.open().await? };
+        let mut search = Search { resend: self, registry, stream: source.open().await? };
         let found = match search.among_unfinished(targets).await? {
             Some(found) => found,
             None => search.in_stream(targets, source).await?,
@@ -65,8 +65,6 @@ impl EventResend<'_> {
 
 struct Search<'a> {
     resend: &'a EventResend<'a>,
-    /// As the tables and the log have it.
-    id: Box<str>,
     /// It has only this target, and applies its tenant, types and start.
     registry: Registry,
     stream: Stream,
@@ -74,8 +72,7 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn matched(&mut self, event: &Event, (sequence, stored_at): (Sequence, Time)) -> Option<Arc<Summary>> {
-        let stored = short(event.original_id());
-        let has_id = stored == self.id || *stored == *self.resend.event_id;
+        let has_id = is_named(&short(event.original_id()), self.resend.event_id);
         let is_wanted = has_id && !self.registry.matching(event, stored_at).is_empty();
         is_wanted.then(|| Message::new(event, (sequence, stored_at), &Memory::default()).summary.clone())
     }

@@ -48,7 +48,8 @@ impl Source {
         }
     }
 
-    pub(crate) async fn open(&self) -> Result<Stream, Fault> {
+    /// Finds the stream, to read several messages of it.
+    pub async fn open(&self) -> Result<Stream, Fault> {
         Stream::open(self.requests.clone(), &self.stream, &self.subjects).await.map_err(stream_fault)
     }
 

@@ -5,6 +5,7 @@
 mod decide;
 mod edit;
 mod filter;
+mod from_stream;
 mod payload;
 mod show;
 mod store;
@@ -104,16 +105,17 @@ impl<'a> DeadLetters<'a> {
         Box::pin(async move {
             let scope = if states.iter().copied().all(is_open) { Scope::Open } else { Scope::All };
             let (mut letters, mut more) = (Vec::new(), 0);
-            let each = |record: DeadLetterRecord| match filter.takes(&record) && states.contains(&record.letter.state) {
+            let each = |record: DeadLetterRecord| match filter.takes(&record) {
                 true if letters.len() < limit => letters.push(self.summary(&record)),
                 wanted => more += usize::from(wanted),
             };
-            self.store.list(&scope, each).await?;
+            let complete = if filter == Filter::default() { limit } else { usize::MAX };
+            let warning = self.read(&scope, |state| states.contains(&state), complete, each).await?;
             let remark = match more {
                 0 => letters.is_empty().then(|| self.store.none()),
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
             };
-            Ok(Outcome::of(Listing { letters, more }).remarks(remark))
+            Ok(Outcome::of(Listing { letters, more }).remarks(warning).remarks(remark))
         })
     }
 }

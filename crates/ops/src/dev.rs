@@ -23,6 +23,7 @@ use self::admission::{Origin, admit, until_used_by_another};
 use self::database::{Database, Identity, Prepared};
 use self::folder::Folder;
 use self::nats_server::NatsServer;
+use crate::Redaction;
 use crate::deliverer;
 use crate::init::StepReporter;
 use crate::process::{CompanionHandles, Companions, MainPart};
@@ -180,7 +181,8 @@ impl Dev {
             signals.aborting().await;
             trigger.advance();
         };
-        let request = TailRequest { begin, subject: None, aggregate: None, event_type: None, count: None };
+        let redaction = Some(Redaction::of(config));
+        let request = TailRequest { begin, subject: None, aggregate: None, event_type: None, count: None, redaction };
         let mut show = |event: &Event| {
             host.event(event);
             Ok(())

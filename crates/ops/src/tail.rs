@@ -17,6 +17,7 @@ use waljet_relay::RelayOptions;
 
 pub use self::fields::Fields;
 use self::fields::{Templates, header};
+use crate::Redaction;
 use crate::type_filter::names_type;
 
 /// The pause before a lost connection is retried.
@@ -35,6 +36,8 @@ pub struct TailRequest {
     pub event_type: Option<String>,
     /// It ends after this number of events.
     pub count: Option<u64>,
+    /// What is hidden. With `None`, headers and payload stay as they were sent.
+    pub redaction: Option<Redaction>,
 }
 
 /// One event.
@@ -52,7 +55,7 @@ pub struct Event {
     pub replay: Option<String>,
     /// The values of a repeated header are joined with commas.
     headers: BTreeMap<String, String>,
-    /// Unchanged; `None` if it is not UTF-8.
+    /// `None` if it is not UTF-8.
     pub payload: Option<String>,
     payload_base64: Option<String>,
     /// The size of the payload.
@@ -102,7 +105,7 @@ pub fn tail<'a>(
             is_lost = false;
             let fields = templates.read(&message);
             if request.matches(&fields) {
-                each(&Event::new(&message, fields))?;
+                each(&Event::new(&message, fields, request.redaction.as_ref()))?;
                 passed += 1;
             } else if request.lacks_field(&fields) && !std::mem::replace(&mut has_warned, true) {
                 reporter.remark(
@@ -133,20 +136,21 @@ impl TailRequest {
 }
 
 impl Event {
-    /// Describes a message.
-    pub fn new(message: &Arrived, fields: Fields) -> Self {
+    /// Describes a message. Without a redaction, its headers and its payload stay as they were sent.
+    pub fn new(message: &Arrived, fields: Fields, redaction: Option<&Redaction>) -> Self {
         let mut all = BTreeMap::<String, String>::new();
-        for (name, value) in &message.headers {
-            all.entry(name.clone())
-                .and_modify(|before| *before += &format!(", {value}"))
-                .or_insert_with(|| value.clone());
+        for (name, sent) in &message.headers {
+            let value = redaction.map_or_else(|| sent.clone(), |of| of.header(name, &headers::decoded(sent)));
+            all.entry(name.clone()).and_modify(|before| *before += &format!(", {value}")).or_insert(value);
         }
         let own = |name| header(message, name).map(str::to_owned);
-        let payload = std::str::from_utf8(&message.payload).ok().map(str::to_owned);
+        let payload = std::str::from_utf8(&message.payload).ok();
+        let payload =
+            payload.map(|text| redaction.map_or_else(|| text.into(), |of| of.payload_text(text)).into_owned());
         Self {
             sequence: message.sequence,
             subject: message.subject.clone(),
-            fields,
+            fields: redaction.into_iter().fold(fields, Fields::without_hidden),
             commit_time: own(headers::COMMIT_TIME),
             position: own(headers::POSITION).or_else(|| own(headers::REPLAY_POSITION)),
             replay: own(headers::REPLAY),
@@ -166,8 +170,14 @@ mod tests {
     fn events_are_chosen_by_type_and_aggregate() {
         let own = |text: &str| Some(text.to_owned());
         let fields = |event_type| Fields { id: None, aggregate_type: own("a"), aggregate_id: own("4"), event_type };
-        let all =
-            || TailRequest { begin: Begin::Last(0), subject: None, aggregate: None, event_type: None, count: None };
+        let all = || TailRequest {
+            begin: Begin::Last(0),
+            subject: None,
+            aggregate: None,
+            event_type: None,
+            count: None,
+            redaction: None,
+        };
         let by_type = TailRequest { event_type: own("b"), ..all() };
         assert!(by_type.matches(&fields(own("b"))) && !by_type.matches(&fields(own("c"))));
         assert!(by_type.lacks_field(&fields(None)) && !by_type.lacks_field(&fields(own("c"))));

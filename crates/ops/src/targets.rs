@@ -18,7 +18,7 @@ use waljet_job::{Failure, halt};
 
 pub use self::settings_page::{AttemptReport, Attempts, DeadLettersResent, EventResent, TargetState};
 use crate::webhooks::{prepared, source};
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, Outcome, Redaction};
 
 /// The targets of the outbox's database.
 #[derive(Debug)]
@@ -147,11 +147,11 @@ impl<'a> Targets<'a> {
         Box::pin(async move {
             let (row, status) = self.find(name).await?;
             let logged = async { AttemptLog::of(&self.store, self.source().await?, &row).await };
-            let (mut attempts, unread) = match logged.await {
+            let (attempts, unread) = match logged.await {
                 Ok(attempts) => (attempts, None),
                 Err(fault) => (Vec::new(), Some(format!("warning: {}", fault.summary()))),
             };
-            attempts.drain(..attempts.len().saturating_sub(limit));
+            let attempts = attempts[attempts.len().saturating_sub(limit)..].iter().map(|one| self.shown(one)).collect();
             let dead = (status.dead_letters > 0).then(|| {
                 format!("to see the dead letters: waljet dead-letters list {}", shell_option("--target", name))
             });
@@ -188,7 +188,7 @@ impl<'a> Targets<'a> {
                 let why = reason.explain(attempt.status);
                 halt(TARGET, format!("target {name:?} has not accepted the test event: {why}"))
             });
-            Ok(Outcome::of(attempt).missing(refused.into_iter().collect()))
+            Ok(Outcome::of(self.shown(&attempt)).missing(refused.into_iter().collect()))
         })
     }
 
@@ -264,6 +264,13 @@ impl<'a> Targets<'a> {
             found => found?,
         };
         Ok((row.with(options), status))
+    }
+
+    /// Decodes the id and the type of an attempt, and hides values in its answer.
+    fn shown(&self, attempt: &Attempt) -> Attempt {
+        let [event_id, event_type] = attempt.id_and_type().map(Into::into);
+        let response = attempt.response.as_deref().map(|answer| Redaction::of(self.config).text(answer).into());
+        Attempt { event_id, event_type, response, ..*attempt }
     }
 
     fn prepared(&self) -> Result<Arc<Prepared>, Failure> {

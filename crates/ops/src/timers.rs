@@ -14,6 +14,7 @@ pub use waljet_postgres::timers::Timer;
 use waljet_postgres::timers::{Late, MOST_COUNTED, Plan, TimerOptions, Timers};
 
 pub use self::resume::{Resumed, resume};
+use crate::Redaction;
 use crate::cache::{Cache, Reader, Schedule};
 use crate::metrics::{Families, Metric};
 use crate::overview::{Condition, Part, Problem};
@@ -169,7 +170,9 @@ pub(crate) async fn check(config: &Config) -> Option<Check> {
 pub(crate) async fn find(config: &Config, id: &str) -> Result<Option<Timer>, Fault> {
     let Some(options) = config.relay.timers() else { return Ok(None) };
     let timers = Timers::connect(&options).await?;
-    if timers.are_used().await? { timers.find(id).await } else { Ok(None) }
+    let timer = if timers.are_used().await? { timers.find(id).await? } else { None };
+    let shown = |refusal: String| Redaction::of(config).text(&refusal).into_owned();
+    Ok(timer.map(|timer| Timer { refusal: timer.refusal.map(shown), ..timer }))
 }
 
 #[cfg(test)]

@@ -254,4 +254,18 @@ mod tests {
         assert_eq!(keys(&[]), ("outbox.order.created".into(), None));
         assert_eq!(keys(&[("Aggregate-Id", &"x".repeat(5000))]).0.len(), key::LONGEST);
     }
+
+    #[test]
+    fn a_stored_key_gives_back_its_aggregate() {
+        let halves = |of: &str, id: &str| {
+            let sent = [of, id].map(headers::encoded);
+            let key = EventKey::of(&event(&[("Aggregate-Type", &sent[0]), ("Aggregate-Id", &sent[1])]));
+            EventKey::halves(&key.full).unwrap()
+        };
+        for (of, id) in [("order", "a/b"), ("order", "Zo\u{eb}/1"), ("B\u{fc}ro/T\u{fc}r", " a?=/")] {
+            assert_eq!(halves(of, id), (of.to_owned(), id.to_owned()));
+        }
+        let (_, start) = halves("order", &"\u{eb}".repeat(500));
+        assert!(start.len() > 50 && start.chars().all(|character| character == '\u{eb}'), "{start}");
+    }
 }

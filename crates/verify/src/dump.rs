@@ -1,5 +1,5 @@
-//! Reads the output of another relay from a JSON Lines file, such as that of `waljet tail --json`, `kcat -J` or the
-//! `nats` command.
+//! Reads the output of another relay from a JSON Lines file, such as that of `waljet tail --json --raw`, `kcat -J` or
+//! the `nats` command.
 
 mod line;
 #[cfg(test)]

@@ -15,6 +15,7 @@ use waljet_config::error::CONFIG_VALUE;
 use waljet_fault::{Fault, plain_output, plain_text};
 use waljet_job::error::START;
 use waljet_job::{Exit, halt};
+use waljet_ops::Redaction;
 
 use crate::error::PANIC;
 use crate::render::Style;
@@ -30,9 +31,9 @@ pub(crate) fn start(log: &Log) -> Result<(), Fault> {
 }
 
 /// Starts the log of `waljet dev`, and prints the results of workers and webhooks to standard output.
-pub(crate) fn start_with_results(log: &Log) -> Result<(), Fault> {
+pub(crate) fn start_with_results(log: &Log, redaction: Redaction) -> Result<(), Fault> {
     let results = tracing_subscriber::fmt::layer().without_time().with_level(false).with_target(false);
-    let results = results.with_ansi(false).fmt_fields(PlainFields).log_internal_errors(false);
+    let results = results.with_ansi(false).fmt_fields(PlainFields(redaction)).log_internal_errors(false);
     let results = results.with_filter(Targets::new().with_target(waljet_ops::RESULTS, LevelFilter::DEBUG));
     install(lines(log)?.and_then(results))
 }
@@ -42,7 +43,7 @@ fn lines(log: &Log) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault>
     let layer = if is_for_machines(log) {
         layer.with_writer(|| JsonLines).json().flatten_event(true).with_span_list(false).boxed()
     } else {
-        let layer = layer.with_writer(Stderr::default).fmt_fields(PlainFields);
+        let layer = layer.with_writer(Stderr::default).fmt_fields(PlainFields::default());
         layer.with_target(false).with_ansi(Style::of(&io::stderr()) == Style::Colour).boxed()
     };
     Ok(layer.with_filter(filter(log, std::env::var("RUST_LOG").ok())?))
@@ -109,13 +110,14 @@ fn panic_reason<'a>(info: &'a PanicHookInfo<'_>) -> &'a str {
 }
 
 /// Writes the message and the fields of a line of text. Any of them may contain text of users.
-struct PlainFields;
+#[derive(Default)]
+struct PlainFields(Redaction);
 
 impl<'writer> FormatFields<'writer> for PlainFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&plain_text(&text))
+        writer.write_str(&plain_text(&self.0.text(&text)))
     }
 }
 

@@ -104,7 +104,7 @@ impl Examples {
             }
             ["verify", .., "stream:OLD"] => self.event().await.map(|_| command.replace("OLD", STREAM))?,
             ["verify", "--since", since, "--until", until, "--against", file] => {
-                self.terminal.clone().run(&format!("waljet tail --json --count 1 > {file}"))?;
+                self.terminal.clone().run(&format!("waljet tail --json --raw --count 1 > {file}"))?;
                 let now = server_time(&connect(&self.rig.postgres.url()).await?).await?;
                 command.replace(since, "1h").replace(until, &now)
             }

@@ -68,7 +68,7 @@ async fn act(rig: &Rig, action: &str) -> Result<()> {
 
 /// A constraint, a trigger that waits for the commit, and a row with the id of a timer.
 const REFUSING: &str = "ALTER TABLE outbox ADD CONSTRAINT not_7 CHECK (aggregate_id <> '7');
-    CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'a secret value'; END $$;
+    CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'a secret value, token=abc'; END $$;
     CREATE CONSTRAINT TRIGGER not_30 AFTER INSERT ON outbox INITIALLY DEFERRED
         FOR EACH ROW WHEN (NEW.aggregate_id = '30') EXECUTE FUNCTION refuse();
     INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', 'first', 'created');
@@ -96,7 +96,7 @@ async fn a_timer_that_the_outbox_refuses_is_shown_and_tried_again_and_stops_no_o
     ensure!(run_cli(&rig, &hint).await?.out.contains("\nrefused "), "{hint:?}");
     let thirty = value(&shop, "SELECT id FROM waljet.timer WHERE aggregate_id = '30'").await?;
     let traced = run_cli(&rig, &["trace", &thirty]).await?;
-    ensure!(traced.code == 3 && traced.out.contains("a secret value"), "{}", traced.out);
+    ensure!(traced.code == 3 && traced.out.contains("a secret value, token=[hidden]"), "{}", traced.out);
     ensure!(rig.log().contains("timer-refused") && !rig.log().contains("a secret value"), "{}", rig.log());
 
     open.batch_execute("ROLLBACK").await?;

@@ -17,6 +17,7 @@ mod recovery;
 mod requests;
 mod routes;
 mod settings_page;
+mod shown;
 mod streams;
 mod targets;
 mod world;

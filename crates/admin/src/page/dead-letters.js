@@ -92,7 +92,10 @@ async function read(owner, { letter }) {
       Payload: found.payload,
       History: history.join('\n') || '–',
     };
-    const shown = Object.entries(parts).flatMap(([name, value]) => [tag('small', {}, name), tag('pre', {}, value ?? 'null')]);
+    const shown = Object.entries(parts).flatMap(([name, value]) => [
+      tag('small', {}, name),
+      tag('pre', {}, value ?? 'null'),
+    ]);
     fill('letter', tag('h2', {}, `${title}, attempts: ${number(found.attempts)}`), ...shown);
   } catch (error) {
     fill('letter', wrong(messageOf(error)));

@@ -30,8 +30,9 @@ impl AttemptLines {
 
     /// Writes the line, unless there are too many. The answer is not in it: it may have a customer's data.
     pub(super) fn write(&mut self, target: &TargetRow, attempt: &Attempt) {
-        let Attempt { event_id, event_type, attempt, status, reason, latency_ms, .. } = attempt;
-        let (name, event_id, event_type) = (&*target.name, &**event_id, &**event_type);
+        let [event_id, event_type] = attempt.id_and_type();
+        let Attempt { attempt, status, reason, latency_ms, .. } = attempt;
+        let (name, event_id, event_type) = (&*target.name, &*event_id, &*event_type);
         match reason {
             None => info!(name, event_id, event_type, attempt, latency_ms, status, "an event was delivered"),
             Some(reason) if self.has_room(target.id) => {

@@ -8,7 +8,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
 use waljet_postgres::consumers::WaitingEvent;
-use waljet_stream::{Event, StoredHead};
+use waljet_stream::{Event, EventKey, StoredHead};
 
 use super::database::{Database, bytes, decoded, numbers};
 use super::rows::{PAGE, TargetRow};
@@ -40,17 +40,7 @@ struct Row {
 impl Row {
     /// Returns it in the form of a consumer's event, so that the same commands work on both.
     fn into_event(self) -> WaitingEvent {
-        let (aggregate_type, aggregate_id) = self.key.split_once('/').unwrap_or_default();
-        let event_type = self.event_type.strip_prefix(&format!("{aggregate_type}.")).unwrap_or(&self.event_type);
-        let known = [
-            (headers::AGGREGATE_TYPE, aggregate_type),
-            (headers::AGGREGATE_ID, aggregate_id),
-            (headers::EVENT_TYPE, event_type),
-        ];
-        let without_copy = || {
-            let headers = known.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            StoredHead { id: headers::decoded(&self.event_id).into(), subject: String::new(), headers }.to_bytes()
-        };
+        let without_copy = || self.head_of_columns().to_bytes();
         let history = String::from_utf8_lossy(&decoded(&self.history)).trim_end().replace('\n', ",");
         let unsettled = if self.reason.is_some() { DeadLetterState::Retry } else { DeadLetterState::Parked };
         WaitingEvent {
@@ -66,6 +56,19 @@ impl Row {
             changed_at: Timestamp(self.changed_at.0),
             history: HistoryEntry::history(&format!("[{history}]")),
         }
+    }
+
+    /// Returns what the columns say about an event that has no copy. The empty subject shows that.
+    fn head_of_columns(&self) -> StoredHead {
+        let (aggregate_type, aggregate_id) = EventKey::halves(&self.key).unwrap_or_default();
+        let full_type = headers::decoded_start(&self.event_type);
+        let known = [
+            (headers::AGGREGATE_TYPE, &*aggregate_type),
+            (headers::AGGREGATE_ID, &*aggregate_id),
+            (headers::EVENT_TYPE, full_type.strip_prefix(&format!("{aggregate_type}.")).unwrap_or(&full_type)),
+        ];
+        let headers = known.map(|(name, value)| (name.to_owned(), headers::encoded(value).into_owned())).into();
+        StoredHead { id: headers::decoded_start(&self.event_id).into(), subject: String::new(), headers }
     }
 }
 

@@ -4,12 +4,13 @@
 use std::collections::HashMap;
 
 use serde::Deserialize;
-use waljet_event::Timestamp;
+use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 use waljet_postgres::sql::quote_literal;
-use waljet_stream::Event;
+use waljet_stream::{Event, StoredHead};
 
+use super::database::decoded;
 use super::{TargetRow, TargetStatus, Targets};
 use crate::options::Options;
 use crate::rules::{Reason, Time};
@@ -34,7 +35,8 @@ struct Row {
     due: Option<Time>,
     reason: Option<Reason>,
     status: Option<u16>,
-    behind: Option<String>,
+    /// The id and the copied head of the event for which it waits.
+    behind: Option<(String, Option<String>)>,
 }
 
 impl TargetStatus {
@@ -84,7 +86,8 @@ impl Targets {
         let query = format!(
             "SELECT t.id AS target, e.number, e.state, e.attempts, e.due, e.reason, e.status,
                 least(coalesce(d.head, 0), (s.behind ->> 'after')::bigint, CASE WHEN s.target IS NULL THEN 0 END) AS position,
-                (SELECT event_id FROM waljet.target_event WHERE target = t.id AND key = e.key AND sequence < e.sequence
+                (SELECT json_build_array(event_id, encode(head, 'base64'))
+                    FROM waljet.target_event WHERE target = t.id AND key = e.key AND sequence < e.sequence
                     AND state <> 'discarded' AND e.state = 'waiting' ORDER BY sequence LIMIT 1) AS behind
             FROM waljet.target t LEFT JOIN waljet.delivery d ON true LEFT JOIN waljet.target_state s ON s.target = t.id
                 LEFT JOIN waljet.target_event e ON e.target = t.id AND e.sequence = {sequence}
@@ -118,7 +121,13 @@ impl Row {
             attempts: self.attempts.unwrap_or_default(),
             error: self.reason.map(|reason| reason.explain(self.status)),
             due: self.due.map(|due| Timestamp(due.0)),
-            behind: self.behind,
+            behind: self.behind.map(|(id, head)| whole_id(&id, head.as_deref())),
         })
     }
+}
+
+/// The column has only the beginning of a long id, by which no command would find the event.
+fn whole_id(column: &str, head: Option<&str>) -> String {
+    let head = head.and_then(|head| StoredHead::parse(&decoded(head)).ok());
+    head.map_or_else(|| headers::decoded_start(column).into(), |head| head.with_payload("").original_id().to_owned())
 }

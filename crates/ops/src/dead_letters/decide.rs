@@ -96,7 +96,7 @@ impl DeadLetters<'_> {
                     why = format!("this event is number {}, which {}", record.number, self.store.why_not(&record));
                 }
             };
-            self.store.list(&Scope::Open, each).await?;
+            self.read(&Scope::Open, |_| true, usize::MAX, each).await?;
         }
         Ok(why)
     }
@@ -122,13 +122,13 @@ impl DeadLetters<'_> {
             }
             Selection::Matching(filter, effect) => {
                 let mut found = Vec::new();
+                let can_change = |state| self.store.allows(decision, state) && state != DeadLetterState::Parked;
                 let each = |record: DeadLetterRecord| {
-                    let state = record.letter.state;
-                    if filter.takes(&record) && self.store.allows(decision, state) && state != DeadLetterState::Parked {
+                    if filter.takes(&record) {
                         found.push((record.number, Some(record)));
                     }
                 };
-                self.store.list(&Scope::Open, each).await?;
+                self.read(&Scope::Open, can_change, usize::MAX, each).await?;
                 if !found.is_empty() {
                     let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
                     effect.confirm(&format!("{} would be {verb}", counted(&found)))?;
@@ -138,9 +138,10 @@ impl DeadLetters<'_> {
         }
     }
 
-    async fn numbered(&self, numbers: &[u64]) -> Result<BTreeMap<u64, DeadLetterRecord>, Fault> {
+    pub(super) async fn numbered(&self, numbers: &[u64]) -> Result<BTreeMap<u64, DeadLetterRecord>, Fault> {
         let mut found = BTreeMap::new();
-        self.store.list(&Scope::These(numbers.to_vec()), |record| drop(found.insert(record.number, record))).await?;
+        let each = |record: DeadLetterRecord| drop(found.insert(record.number, record));
+        self.read(&Scope::These(numbers.to_vec()), |_| true, usize::MAX, each).await?;
         Ok(found)
     }
 

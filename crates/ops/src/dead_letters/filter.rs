@@ -1,7 +1,7 @@
 //! Conditions that select dead letters.
 
 use bytes::Bytes;
-use waljet_event::Timestamp;
+use waljet_event::{Timestamp, original_id};
 use waljet_pipeline::dead_letter::DeadLetterRecord;
 
 use crate::type_filter::names_type;
@@ -9,7 +9,7 @@ use crate::type_filter::names_type;
 /// Conditions that all have to hold. The default takes everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// The id of the event.
+    /// The id of the event. It also selects the copies that `waljet replay` has made of it.
     pub id: Option<String>,
     /// Aggregate type and id, such as `order/42`.
     pub aggregate: Option<String>,
@@ -28,18 +28,14 @@ pub struct Filter {
 impl Filter {
     pub(super) fn takes(&self, record: &DeadLetterRecord) -> bool {
         let event = &record.letter.event;
-        let is = |wanted: &Option<String>, found: &Option<Bytes>| {
-            wanted.as_ref().is_none_or(|wanted| found.as_deref() == Some(wanted.as_bytes()))
-        };
-        let key = || {
-            let text =
-                |value: &Option<Bytes>| String::from_utf8_lossy(value.as_deref().unwrap_or_default()).into_owned();
-            format!("{}/{}", text(&event.aggregate_type), text(&event.aggregate_id))
-        };
+        // A value that is not UTF-8 is compared as it is shown.
+        let text = |value: &Option<Bytes>| value.as_deref().map(|value| String::from_utf8_lossy(value).into_owned());
+        let has_id = |wanted: &str| text(&event.id).is_some_and(|id| id == wanted || original_id(&id) == wanted);
+        let key = || [&event.aggregate_type, &event.aggregate_id].map(|half| text(half).unwrap_or_default()).join("/");
         let has_type = |wanted| names_type(wanted, event.aggregate_type.as_deref(), event.event_type.as_deref());
-        is(&self.id, &event.id)
+        self.id.as_deref().is_none_or(has_id)
             && self.event_type.as_deref().is_none_or(has_type)
-            && is(&self.tenant, &event.tenant_id)
+            && (self.tenant.is_none() || self.tenant == text(&event.tenant_id))
             && self.aggregate.as_ref().is_none_or(|wanted| *wanted == key())
             && self.code.as_ref().is_none_or(|code| record.letter.reason == *code)
             && self.since.is_none_or(|since| record.letter.at >= since)

@@ -53,7 +53,7 @@ impl DeadLetters<'_> {
     /// Reads one dead letter.
     pub fn show(&self, ShowRequest { number, values, save }: ShowRequest) -> Operation<'_, Details> {
         Box::pin(async move {
-            let record = self.store.one(number).await?;
+            let record = self.numbered(&[number]).await?.remove(&number).ok_or_else(|| self.store.missing(number))?;
             let payload = if values || save.is_some() { self.store.payload(number).await? } else { None };
             let mut saved = None;
             if let Some(file) = save {

@@ -28,7 +28,7 @@ const NO_POSITION: Position =
     Position { history: History { system_id: 0, timeline: 0 }, commit_lsn: Lsn::ZERO, ordinal: 0 };
 
 /// A row that cannot be read is listed without values, so that it can be discarded.
-fn head_of(waiting: &WaitingEvent) -> StoredHead {
+pub(super) fn head_of(waiting: &WaitingEvent) -> StoredHead {
     StoredHead::parse(&waiting.head).unwrap_or_default()
 }
 

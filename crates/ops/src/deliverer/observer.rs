@@ -113,12 +113,13 @@ impl Observer for ProcessObserver {
         of_try[usize::from(request.attempt.reason.is_some())].inc();
         if let Some((traces, (parent, traceparent))) = self.traces.as_ref().zip(request.trace) {
             let Ended { target, attempt, .. } = request;
+            let [event_id, _] = attempt.id_and_type();
             traces.end_request(Request {
                 parent,
                 traceparent,
                 target: &target.name,
                 host: target.host(),
-                event_id: &attempt.event_id,
+                event_id: &event_id,
                 attempt: attempt.attempt.into(),
                 at: waljet_event::Timestamp(attempt.at.0),
                 latency_ms: attempt.latency_ms,
@@ -135,5 +136,6 @@ fn line(Ended { target, attempt, .. }: &Ended<'_>) -> String {
         None => "delivered".to_owned(),
         Some(reason) => format!("attempt {} failed: {}", attempt.attempt, reason.explain(attempt.status)),
     };
-    format!("webhook  {}  {}  id={}  {result}", target.name, attempt.event_type, attempt.event_id)
+    let [id, event_type] = attempt.id_and_type();
+    format!("webhook  {}  {event_type}  id={id}  {result}", target.name)
 }

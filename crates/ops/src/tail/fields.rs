@@ -3,8 +3,9 @@
 use percent_encoding::percent_decode_str;
 use waljet_event::headers;
 use waljet_jetstream::Arrived;
-
 use waljet_relay::RelayOptions;
+
+use crate::Redaction;
 
 /// The templates of subjects, each as its tokens.
 pub(super) struct Templates(Vec<Vec<String>>);
@@ -67,6 +68,16 @@ impl Fields {
             Some(kind) => format!("{kind}/{id}"),
             None => id.clone(),
         })
+    }
+
+    pub(super) fn without_hidden(self, redaction: &Redaction) -> Self {
+        let shown = |name, value: Option<String>| value.map(|value| redaction.column(name, value));
+        Self {
+            id: shown("id", self.id),
+            aggregate_type: shown("aggregate_type", self.aggregate_type),
+            aggregate_id: shown("aggregate_id", self.aggregate_id),
+            event_type: shown("event_type", self.event_type),
+        }
     }
 }
 

@@ -106,7 +106,7 @@ impl<'a> Targets<'a> {
             let page = query.select(AttemptLog::of(&self.store, self.source().await?, &row).await?);
             let cursor = page.cursor.map(|cursor| cursor.to_string());
             let more = cursor.as_ref().map(|cursor| format!("for older attempts, add: --cursor {cursor}"));
-            let attempts = page.attempts.into_iter().map(Into::into).collect();
+            let attempts = page.attempts.iter().map(|attempt| self.shown(attempt).into()).collect();
             Ok(Outcome::of(Attempts { attempts, cursor }).remarks(more))
         })
     }

@@ -1,7 +1,7 @@
 //! How far a consumer is with one event. A success leaves no row, so it follows from the position.
 
 use tokio_postgres::Row;
-use waljet_event::Timestamp;
+use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 
 use super::waiting::IS_HELD_UP;
@@ -81,6 +81,6 @@ fn progress(row: &Row) -> Result<EventProgress, tokio_postgres::Error> {
         attempts: row.try_get::<_, i32>("attempts")?.cast_unsigned(),
         error: row.try_get("reason")?,
         due: row.try_get::<_, Option<i64>>("due")?.map(Timestamp::from_unix_micros),
-        behind: row.try_get("behind")?,
+        behind: row.try_get::<_, Option<&str>>("behind")?.map(|id| headers::decoded(id).into_owned()),
     }))
 }

@@ -35,6 +35,17 @@ impl EventKey {
         let full = shortened(&[&*headers::encoded(aggregate_type), &without_type].concat());
         Self { full, without_type: Some(without_type) }
     }
+
+    /// Reads aggregate type and id from a key that a database has stored, as far as it has them.
+    #[must_use]
+    pub fn halves(key: &str) -> Option<(String, String)> {
+        // An encoded type may contain a slash, and has a question mark only at its ends.
+        let end_of_word = key.find("?=/").map(|at| at + "?=".len()).filter(|end| headers::is_word(&key[..*end]));
+        let slash = end_of_word.or_else(|| key.find('/'))?;
+        // The key encodes the values of headers, which are encoded already.
+        let decoded = |half| headers::decoded_start(&headers::decoded_start(half)).into_owned();
+        Some((decoded(&key[..slash]), decoded(&key[slash + 1..])))
+    }
 }
 
 fn shortened(ascii: &str) -> Arc<str> {

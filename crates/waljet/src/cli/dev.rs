@@ -8,6 +8,7 @@ use waljet_config::Config;
 use waljet_config::secret::printable_urls;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure};
+use waljet_ops::Redaction;
 use waljet_ops::dev::{Dev, Host};
 use waljet_ops::process::{CompanionHandles, MainPart};
 use waljet_ops::tail::Event;
@@ -20,7 +21,8 @@ use crate::telemetry;
 /// Runs the command.
 pub(crate) fn run(global: &Global) -> Result<Exit, Failure> {
     let dev = Dev::open(global.inputs())?;
-    telemetry::start_with_results(&dev.config.log).map_err(|fault| Failure::usage([fault]))?;
+    telemetry::start_with_results(&dev.config.log, Redaction::of(&dev.config))
+        .map_err(|fault| Failure::usage([fault]))?;
     until_stopped(async |shutdown| dev.run(shutdown, &Terminal).await).map(|()| Exit::Done)
 }
 

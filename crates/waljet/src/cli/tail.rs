@@ -8,6 +8,7 @@ use waljet_event::Timestamp;
 use waljet_jetstream::Begin;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
+use waljet_ops::Redaction;
 use waljet_ops::tail::{Event, TailRequest, tail};
 
 use super::{Global, time, until_stopped};
@@ -38,6 +39,9 @@ pub(crate) struct Tail {
     /// Stop after this number of events
     #[arg(long, value_name = "EVENTS", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
+    /// Print payload and headers as they were sent, also the values that `dead_letter.redact` names
+    #[arg(long)]
+    raw: bool,
     /// Print JSON: one object a line
     #[arg(long)]
     json: bool,
@@ -59,6 +63,7 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
         aggregate: args.aggregate.clone(),
         event_type: args.event_type.clone(),
         count: args.count,
+        redaction: (!args.raw).then(|| Redaction::of(&config)),
     };
     if io::stderr().is_terminal() {
         note(&format!("following stream {:?}; press Ctrl-C to stop", config.relay.stream.stream));
@@ -114,21 +119,37 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line_on_which_nothing_acts_on_the_terminal() {
-        let shown = line(&Event::new(&message(b"{\"a\": 1}\r\n\x1b[31m\xe2\x80\xaex"), fields(None)));
+        let shown = line(&Event::new(&message(b"{\"a\": 1}\r\n\x1b[31m\xe2\x80\xaex"), fields(None), None));
         assert_eq!(shown, "outbox.a.b  aggregate=a/\\u{1b}[2J4  id=7  {\"a\": 1}\\r\\n\\u{1b}[31m\\u{202e}x\n");
-        assert!(line(&Event::new(&message(b"\xff\x00"), fields(None))).ends_with("  (2 B of binary data)\n"));
+        assert!(line(&Event::new(&message(b"\xff\x00"), fields(None), None)).ends_with("  (2 B of binary data)\n"));
         assert!(
-            line(&Event::new(&message("é".repeat(1001).as_bytes()), fields(None))).ends_with("é… (2.0 KiB in all)\n")
+            line(&Event::new(&message("é".repeat(1001).as_bytes()), fields(None), None))
+                .ends_with("é… (2.0 KiB in all)\n")
         );
     }
 
     #[test]
     fn json_has_the_payload_as_it_was_sent() {
-        let text = json!(Event::new(&message(b"{ \"a\":1.10 }"), fields(Some("b"))));
+        let text = json!(Event::new(&message(b"{ \"a\":1.10 }"), fields(Some("b")), None));
         assert_eq!((&text["payload"], &text["payload_base64"]), (&json!("{ \"a\":1.10 }"), &Value::Null));
         assert_eq!((&text["headers"]["A"], &text["commit_time"]), (&json!("1, 2"), &json!("t")));
-        let binary = json!(Event::new(&message(b"\xff"), fields(None)));
+        let binary = json!(Event::new(&message(b"\xff"), fields(None), None));
         assert_eq!((&binary["payload"], &binary["payload_base64"]), (&Value::Null, &json!("/w==")));
+    }
+
+    #[test]
+    fn headers_are_decoded_and_values_are_hidden_unless_the_message_is_wanted_as_it_was_sent() {
+        let file = "[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"a\", \"aggregate_id\"]";
+        let mut sent = message(b"{ \"a\":1, \"b\":1.10 }");
+        sent.headers.push(("Tenant-Id".to_owned(), "=?UTF-8?Q?Zo=C3=AB?=".to_owned()));
+        let shown = |redaction| {
+            let event = json!(Event::new(&sent, fields(None), redaction));
+            json!([event["payload"], event["headers"]["A"], event["headers"]["Tenant-Id"], event["aggregate_id"]])
+        };
+        let expected = json!(["{ \"a\":\"[hidden]\", \"b\":1.10 }", "[hidden], [hidden]", "Zoë", "[hidden]"]);
+        let redaction = Redaction::of(&waljet_config::parsed(file));
+        assert_eq!(shown(Some(&redaction)), expected);
+        assert_eq!(shown(None), json!(["{ \"a\":1, \"b\":1.10 }", "1, 2", "=?UTF-8?Q?Zo=C3=AB?=", "\u{1b}[2J4"]));
     }
 
     #[test]

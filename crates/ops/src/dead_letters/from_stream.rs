@@ -1,0 +1,78 @@
+//! Completes the events of a target that have no copy in the database.
+//!
+//! Only an event that has failed gets a copy. The row of one that waits behind it has no tenant and no headers, and its
+//! id may be cut off. The stream has all of that.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::timeout;
+use waljet_config::Config;
+use waljet_deliver::error::{REFUSED, STREAM};
+use waljet_fault::Fault;
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_postgres::consumers::WaitingEvent;
+use waljet_stream::StoredHead;
+use waljet_stream::reader::{Position, Stream};
+
+use super::waiting::{head_of, record};
+use super::{DeadLetters, Store};
+use crate::webhooks::source;
+
+/// How many messages are read at once. Each comes with its payload.
+const AT_ONCE: usize = 16;
+/// How long NATS may take to connect. The rows are listed without it, and the page waits only a little longer.
+const CONNECT_TIME: Duration = Duration::from_secs(3);
+
+impl DeadLetters<'_> {
+    /// Reads the dead letters in the states that are wanted, in the order of their numbers. The first `complete` of
+    /// them have all their fields. Returns a warning if some of these lack fields.
+    pub(super) async fn read(
+        &self,
+        scope: &Scope,
+        is_wanted: impl Fn(DeadLetterState) -> bool,
+        complete: usize,
+        mut each: impl FnMut(DeadLetterRecord),
+    ) -> Result<Option<String>, Fault> {
+        let Store::Target(targets, target) = &self.store else {
+            let each = |record: DeadLetterRecord| {
+                if is_wanted(record.letter.state) {
+                    each(record);
+                }
+            };
+            return self.store.list(scope, each).await.map(|()| None);
+        };
+        // A target is blocked when it has `dead_letter.max_events` open rows, so they fit in memory.
+        let mut events = Vec::new();
+        targets.events(target, scope, |event| events.extend(is_wanted(event.state).then_some(event))).await?;
+        let without_copy = events.iter_mut().take(complete).filter(|event| head_of(event).subject.is_empty()).collect();
+        let unread = Box::pin(read_heads(self.config, without_copy)).await.err();
+        events.into_iter().map(|event| record(event, REFUSED)).for_each(each);
+        let warning = "warning: events that have not failed themselves lack their tenant, so --tenant misses them";
+        Ok(unread.map(|fault| format!("{warning}: {}", fault.summary())))
+    }
+}
+
+/// An event that the stream does not have any more stays as it is.
+async fn read_heads(config: &Config, mut events: Vec<&mut WaitingEvent>) -> Result<(), Fault> {
+    if events.is_empty() {
+        return Ok(());
+    }
+    let silent = |_| Fault::new(STREAM, format!("NATS did not answer within {} s", CONNECT_TIME.as_secs()));
+    let stream = timeout(CONNECT_TIME, async { source(config).await?.open().await }).await.map_err(silent)??;
+    for some in events.chunks_mut(AT_ONCE) {
+        let reads: Vec<_> = some.iter_mut().map(|event| read_head(&stream, event)).collect();
+        try_join_all(reads).await?;
+    }
+    Ok(())
+}
+
+async fn read_head(stream: &Stream, event: &mut WaitingEvent) -> Result<(), Fault> {
+    if let Some(sequence) = event.sequence
+        && let Some(message) = stream.event(Position { sequence, stored_at: event.stored_at.0 }).await?
+    {
+        event.head = StoredHead::of(&message).to_bytes();
+    }
+    Ok(())
+}
