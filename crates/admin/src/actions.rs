@@ -1,5 +1,5 @@
-//! What people can do over HTTP with `admin.token`: look up an event, read, retry and discard dead letters, pause and
-//! resume the relay, a consumer or a target.
+//! What people can do over HTTP with `admin.token`: read, retry and discard dead letters, pause and resume the relay,
+//! a consumer or a target.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,16 +12,17 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::time::timeout;
 use tracing::{info, warn};
 use waljet_config::Config;
+use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::{Consumers, PauseRequest};
 use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
+use waljet_ops::error::{CONSUMER, DEAD_LETTER};
 use waljet_ops::process::{self, Process};
-use waljet_ops::targets::Targets;
-use waljet_ops::{Caller, Outcome, trace};
+use waljet_ops::targets::{TABLES, TARGET, Targets};
+use waljet_ops::{Caller, ExactJson, Outcome};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
 
@@ -73,16 +74,9 @@ struct ActionRequest {
 /// Routes the paths that need the token.
 pub(super) fn routes() -> Router<Arc<Process>> {
     Router::new()
-        .route("/event", get(event))
         .route("/dead-letters", get(list))
         .route("/dead-letters/{number}", get(show))
         .route("/actions/{action}", post(act))
-}
-
-async fn event(State(process): Shared, head: Parts) -> Result<Response, Refused> {
-    allow(&process.config, &head.headers)?;
-    let id = parameter(&head.uri, "id").ok_or_else(|| bad_request("expected the parameter id"))?;
-    in_time(trace::trace(&process.config, &id, None)).await
 }
 
 /// Lists what waits for an operator. Rows' ids and keys are in it, so it needs the token, too.
@@ -92,8 +86,10 @@ async fn list(State(process): Shared, head: Parts) -> Result<Response, Refused> 
     in_time(async { whose.dead_letters(&process.config).await?.list(Filter::default(), states, LISTED).await }).await
 }
 
-async fn show(State(process): Shared, Path(number): Path<u64>, head: Parts) -> Result<Response, Refused> {
+async fn show(State(process): Shared, Path(number): Path<String>, head: Parts) -> Result<Response, Refused> {
     allow(&process.config, &head.headers)?;
+    let number =
+        number.parse().map_err(|_| bad_request(format!("expected the number of a dead letter, found {number:?}")))?;
     let (whose, request) = (ActionRequest::of(&head.uri), ShowRequest { number, values: true, save: None });
     in_time(async { whose.dead_letters(&process.config).await?.show(request).await }).await
 }
@@ -127,6 +123,9 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
     // Otherwise an action that was meant for one type would be about all.
     if pattern.is_some() && (consumer.is_none() || target.is_some() || !["pause", "resume"].contains(&action)) {
         return Err(bad_request("expected a type only for pause and resume of a consumer"));
+    }
+    if pattern.as_ref().is_some_and(|pattern| pattern.contains('\0')) {
+        return Err(bad_request("expected a type without a NUL character"));
     }
     let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
     let caller = Caller { name: who(by, remote), reason };
@@ -184,7 +183,7 @@ impl ActionRequest {
 }
 
 /// Checks that the caller has the token.
-fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
+pub(super) fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
     let Some(token) = &config.admin_token else {
         let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
         let fault = fault.hint("set admin.token_file, or admin.token, and start the process again");
@@ -217,21 +216,28 @@ fn who(name: &str, remote: IpAddr) -> String {
 }
 
 /// Waits for an operation while the connection of the request is still open.
-async fn in_time<R: Serialize>(
+pub(super) async fn in_time<R: Serialize>(
     operation: impl Future<Output = Result<Outcome<R>, Failure>>,
 ) -> Result<Response, Refused> {
-    let status = StatusCode::SERVICE_UNAVAILABLE;
     let faults = match timeout(PATIENCE, operation).await {
         Ok(Ok(Outcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
         Ok(Ok(Outcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
         Err(_) => Vec::new(),
     };
+    let silence = format!("a server did not answer within {} s", PATIENCE.as_secs());
     Err(faults.into_iter().next().map_or_else(
-        || Refused::request(status, format!("a server did not answer within {} s", PATIENCE.as_secs())),
-        |fault| Refused { status, fault },
+        || Refused::request(StatusCode::SERVICE_UNAVAILABLE, silence),
+        |fault| Refused { status: status_of(&fault), fault },
     ))
 }
 
+/// Status 503 tells a client to try again, which does not help if the request names something that is not there. A
+/// database without the tables of webhooks has no target.
+fn status_of(fault: &Fault) -> StatusCode {
+    let is_not_there = [DEAD_LETTER, CONSUMER, TARGET, TABLES].contains(&fault.code);
+    if is_not_there { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE }
+}
+
 fn respond(report: &impl Serialize) -> Response {
-    answer(StatusCode::OK, JSON, format!("{}\n", json!(report)))
+    answer(StatusCode::OK, JSON, format!("{}\n", ExactJson::of(report)))
 }

@@ -21,7 +21,7 @@ use crate::rules::{Sequence, Summary, Time};
 /// bytes.
 const NOT_IN_ID: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b':');
 /// The most bytes of an id or a type in the database and in the log of attempts.
-const LONGEST_TEXT: usize = 200;
+pub(crate) const LONGEST_TEXT: usize = 200;
 /// A longer value is not sent as a header: servers refuse requests with large headers.
 const LONGEST_HEADER: usize = 1000;
 /// The memory of a message besides its body, roughly.
@@ -131,6 +131,12 @@ fn header_value(text: &str) -> Option<HeaderValue> {
 pub(crate) fn short(text: &str) -> Box<str> {
     let ascii = headers::encoded(text);
     ascii.get(..LONGEST_TEXT).unwrap_or(&ascii).into()
+}
+
+/// Returns whether an id that [`short`] has made is the one that somebody names: whole, as it is stored, or as it is
+/// shown.
+pub(crate) fn is_named(stored: &str, id: &str) -> bool {
+    stored == id || *stored == *short(id) || headers::decoded_start(stored) == id
 }
 
 /// Returns the envelope, the payload, and the media type that the payload seems to have.

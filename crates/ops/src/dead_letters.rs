@@ -5,6 +5,7 @@
 mod decide;
 mod edit;
 mod filter;
+mod from_stream;
 mod payload;
 mod show;
 mod store;
@@ -22,11 +23,10 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 pub use self::decide::{Decisions, LetterResult, Selection};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
-pub(crate) use self::show::redacted;
 pub use self::show::{Details, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, location};
-use crate::{Caller, Operation, Outcome};
+use crate::{Caller, Operation, Outcome, Redaction};
 
 /// Whose dead letters are meant.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +43,7 @@ pub enum Owner<'a> {
 pub struct DeadLetters<'a> {
     config: &'a Config,
     store: Store,
+    redaction: Redaction,
 }
 
 /// Some dead letters, in the order of their numbers.
@@ -95,7 +96,7 @@ impl<'a> DeadLetters<'a> {
                     Store::Target(targets.clone(), targets.named(name).await?.0)
                 }
             };
-            Ok(Outcome::of(Self { config, store }))
+            Ok(Outcome::of(Self { config, store, redaction: Redaction::of(config) }))
         })
     }
 
@@ -104,16 +105,17 @@ impl<'a> DeadLetters<'a> {
         Box::pin(async move {
             let scope = if states.iter().copied().all(is_open) { Scope::Open } else { Scope::All };
             let (mut letters, mut more) = (Vec::new(), 0);
-            let each = |record: DeadLetterRecord| match filter.takes(&record) && states.contains(&record.letter.state) {
+            let each = |record: DeadLetterRecord| match filter.takes(&record) {
                 true if letters.len() < limit => letters.push(self.summary(&record)),
                 wanted => more += usize::from(wanted),
             };
-            self.store.list(&scope, each).await?;
+            let complete = if filter == Filter::default() { limit } else { usize::MAX };
+            let warning = self.read(&scope, |state| states.contains(&state), complete, each).await?;
             let remark = match more {
                 0 => letters.is_empty().then(|| self.store.none()),
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
             };
-            Ok(Outcome::of(Listing { letters, more }).remarks(remark))
+            Ok(Outcome::of(Listing { letters, more }).remarks(warning).remarks(remark))
         })
     }
 }

@@ -91,6 +91,7 @@ impl Examples {
     /// Creates what a command refers to, and puts in its id, position or number.
     async fn adapted(&self, command: &str) -> Result<String> {
         Ok(match command.split(' ').skip(1).collect::<Vec<_>>()[..] {
+            ["trace", "order/42" | "--aggregate", ..] => self.event().await.map(|_| command.to_owned())?,
             ["trace", id, ..] => command.replace(id, &self.event().await?),
             ["replay", "--from-lsn", from, "--to-lsn", to, ..] => {
                 let command = command.replace(from, &wal_end(&self.rig).await?);
@@ -104,7 +105,7 @@ impl Examples {
             }
             ["verify", .., "stream:OLD"] => self.event().await.map(|_| command.replace("OLD", STREAM))?,
             ["verify", "--since", since, "--until", until, "--against", file] => {
-                self.terminal.clone().run(&format!("waljet tail --json --count 1 > {file}"))?;
+                self.terminal.clone().run(&format!("waljet tail --json --raw --count 1 > {file}"))?;
                 let now = server_time(&connect(&self.rig.postgres.url()).await?).await?;
                 command.replace(since, "1h").replace(until, &now)
             }

@@ -3,11 +3,12 @@
 use percent_encoding::percent_decode_str;
 use waljet_event::headers;
 use waljet_jetstream::Arrived;
-
 use waljet_relay::RelayOptions;
 
+use crate::Redaction;
+
 /// The templates of subjects, each as its tokens.
-pub(super) struct Templates(Vec<Vec<String>>);
+pub(crate) struct Templates(Vec<Vec<String>>);
 
 /// What is known of the event in a message.
 #[derive(Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -21,7 +22,7 @@ pub struct Fields {
 
 impl Templates {
     /// Reads the templates from the configuration.
-    pub(super) fn new(config: &RelayOptions) -> Self {
+    pub(crate) fn new(config: &RelayOptions) -> Self {
         let own = config.tables().map(|(_, name)| config.route.template_of(&name.to_string()).to_string());
         let mut all: Vec<Vec<String>> = own.chain([config.route.to_string()]).map(|text| tokens(&text)).collect();
         all.dedup();
@@ -29,7 +30,7 @@ impl Templates {
     }
 
     /// Reads a field from a subject, with the first template that matches the subject.
-    fn field(&self, subject: &str, field: &str) -> Option<String> {
+    pub(crate) fn field(&self, subject: &str, field: &str) -> Option<String> {
         let parts: Vec<&str> = subject.split('.').collect();
         let fits = |template: &&Vec<String>| {
             let same = |(token, part): (&String, &&str)| token.contains('{') || token == part;
@@ -67,6 +68,16 @@ impl Fields {
             Some(kind) => format!("{kind}/{id}"),
             None => id.clone(),
         })
+    }
+
+    pub(super) fn without_hidden(self, redaction: &Redaction) -> Self {
+        let shown = |name, value: Option<String>| value.map(|value| redaction.column(name, value));
+        Self {
+            id: shown("id", self.id),
+            aggregate_type: shown("aggregate_type", self.aggregate_type),
+            aggregate_id: shown("aggregate_id", self.aggregate_id),
+            event_type: shown("event_type", self.event_type),
+        }
     }
 }
 
