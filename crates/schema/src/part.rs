@@ -40,6 +40,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0021_claim_names",
     "0022_limits",
     "0024_consumer_streams",
+    "0025_fence_without_row_lock",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -58,6 +59,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0022_limits.up.sql"),
     "\n",
     include_str!("../migrations/0024_consumer_streams.up.sql"),
+    "\n",
+    include_str!("../migrations/0025_fence_without_row_lock.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

@@ -5,6 +5,7 @@ mod batches;
 mod commands;
 mod databases;
 mod declarations;
+mod fence;
 mod guard;
 mod hints;
 mod limits;
