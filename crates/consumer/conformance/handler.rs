@@ -29,6 +29,7 @@ pub(crate) struct Handler {
     rate: Option<String>,
     max_running: Option<usize>,
     per: Option<String>,
+    group: Option<usize>,
     pub(crate) batch: Option<usize>,
     pub(crate) transaction: Option<bool>,
     #[serde(default)]
@@ -73,6 +74,9 @@ impl Handler {
         }
         if let Some(calls) = self.max_running {
             consumer = consumer.max_running(calls);
+        }
+        if let Some(size) = self.group {
+            consumer = consumer.group(size);
         }
         if self.per.is_some() { consumer.per_tenant() } else { consumer }
     }

@@ -83,6 +83,15 @@
 //!
 //! If a batch fails, its events come again one by one, and only those failures count as attempts.
 //!
+//! # Groups
+//!
+//! With [`group`](Consumer::group), the handler of `run` stays as it is, but up to so many ready events of one tenant
+//! share a claim and a commit. Each call has its own time limit. If one fails, its event comes again singly, and the
+//! others come in new groups, so a handler that has succeeded can run again.
+//!
+//! Use it for a handler that only writes to the database, and takes a few milliseconds. Locks are held until the end
+//! of the group, and its events share `SET LOCAL`, `now()` and deferred constraints.
+//!
 //! # When a handler fails
 //!
 //! The transaction is rolled back, and the event is tried again after 0.1 seconds, then after 0.2 seconds, and so on.

@@ -25,6 +25,8 @@ pub(crate) const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(30 * 86_400
 pub(crate) const REVISION_WITH_SILENCE: u32 = 2;
 /// The one that has added limits, `retry_for_ms`, `retry_later` and `recall`.
 pub(crate) const REVISION_WITH_LIMITS: u32 = 3;
+/// The one that has added `group`, and `event` in an answer.
+pub(crate) const REVISION_WITH_GROUPS: u32 = 4;
 
 /// What a worker sends.
 #[derive(Debug, Deserialize, Serialize)]
@@ -52,6 +54,8 @@ pub(crate) struct Handler {
     pub(crate) types: Vec<String>,
     pub(crate) timeout_ms: Option<u64>,
     pub(crate) batch: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) group: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,11 +85,14 @@ pub(crate) struct Answer {
     pub(crate) retry_after_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) pause: bool,
+    /// The index of the event at which a group has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) event: Option<usize>,
 }
 
 impl Answer {
     pub(crate) fn new(task: String, outcome: Outcome, reason: Option<String>) -> Self {
-        Self { task, outcome, reason, sqlstate: None, retry_after_ms: None, pause: false }
+        Self { task, outcome, reason, sqlstate: None, retry_after_ms: None, pause: false, event: None }
     }
 }
 
@@ -175,7 +182,7 @@ impl Request<'_> {
         if types > MOST {
             return Err(format!("the handlers have {types} types, expected at most {MOST}"));
         }
-        for Handler { timeout_ms, batch, max_running, .. } in &self.handlers {
+        for Handler { timeout_ms, batch, group, rate, max_running, .. } in &self.handlers {
             if let Some(calls) = max_running.filter(|calls| !(1..=MOST_RUNNING).contains(calls)) {
                 return Err(format!("max_running is {calls}, expected 1 to {MOST_RUNNING}"));
             }
@@ -185,6 +192,12 @@ impl Request<'_> {
             if let Some(batch) = batch.filter(|batch| !(1..=MOST).contains(batch)) {
                 return Err(format!("batch is {batch}, expected 1 to {MOST}"));
             }
+            if let Some(group) = group.filter(|group| !(1..=MOST).contains(group)) {
+                return Err(format!("group is {group}, expected 1 to {MOST}"));
+            }
+            if group.is_some() && (*batch > Some(1) || rate.is_some() || max_running.is_some()) {
+                return Err("a handler has group, expected none of batch, rate and max_running beside it".to_owned());
+            }
         }
         Ok(())
     }
@@ -193,7 +206,7 @@ impl Request<'_> {
     pub(crate) fn remove_limits(&mut self) {
         (self.retry_for_ms, self.attempts, self.fair) = (None, None, false);
         for handler in &mut self.handlers {
-            (handler.rate, handler.max_running, handler.per) = (None, None, None);
+            (handler.rate, handler.max_running, handler.per, handler.group) = (None, None, None, None);
         }
         for answer in self.answers.iter_mut().filter(|answer| answer.outcome == Outcome::RetryLater) {
             answer.outcome = Outcome::Failed;
@@ -248,6 +261,11 @@ mod tests {
         assert!(with(r#", "batch": 0"#).unwrap_err().contains("batch is 0"));
         assert!(with(r#", "timeout_ms": 86400001"#).unwrap_err().contains("timeout_ms"));
         assert_eq!(with(r#", "rate": "10/s", "max_running": 4, "per": "tenant", "name": "mail""#), Ok(()));
+        assert_eq!(with(r#", "group": 1000, "batch": 1, "per": "tenant""#), Ok(()));
+        assert!(with(r#", "group": 1001"#).unwrap_err().contains("group is 1001"));
+        for other in [r#""batch": 2"#, r#""rate": "1/s""#, r#""max_running": 1"#] {
+            assert!(with(&format!(r#", "group": 2, {other}"#)).unwrap_err().contains("has group"), "{other}");
+        }
         assert!(with(r#", "rate": "0/s""#).unwrap_err().contains("expected a rate such as"));
         assert!(with(r#", "max_running": 0"#).unwrap_err().contains("max_running is 0"));
         assert!(with(r#", "per": "customer""#).unwrap_err().contains("expected `tenant`"));

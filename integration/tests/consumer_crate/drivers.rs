@@ -114,7 +114,7 @@ async fn calls_with_sqlx_survive_a_crash_of_the_database_without_an_attempt() ->
         world.postgres.start_again().await?;
         world.all_effects().await
     };
-    beside(consuming, crash).await?;
+    beside(Box::pin(consuming), crash).await?;
     world.check().await
 }
 

@@ -183,6 +183,10 @@ async fn own_transactions_have_the_inbox_too_and_wrong_settings_are_refused() ->
         (worker(&shop, pool.clone()).await?.another_handler("a.b").inbox().events().await.map(drop), "first handler"),
         (worker(&shop, pool.clone()).await?.run_batches(0, async |_, _| anyhow::Ok(())).await, "is 0, expected 1 to"),
         (worker(&shop, pool.clone()).await?.run_batches(1001, async |_, _| anyhow::Ok(())).await, "1 to 1000"),
+        (owner().await?.group(5).run(async |_, _| anyhow::Ok(())).await, "worker_for"),
+        (worker(&shop, pool.clone()).await?.group(0).run(async |_, _| anyhow::Ok(())).await, "`group` is 0"),
+        (worker(&shop, pool.clone()).await?.group(5).rate("1/s").run(async |_, _| anyhow::Ok(())).await, "has `group`"),
+        (worker(&shop, pool.clone()).await?.group(5).events().await.map(drop), "expected `run`"),
     ] {
         let error = ended.err().context(expected)?;
         ensure!(error.code() == SETTINGS && error.to_string().contains(expected), "{error}");

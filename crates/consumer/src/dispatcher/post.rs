@@ -14,14 +14,15 @@ use waljet_fault::Fault;
 use waljet_stream::Event;
 
 use super::rules::{
-    Answer, Assignment, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions, stable_hash,
+    Answer, Answered, Assignment, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions, stable_hash,
 };
 use super::size_limit::SizeLimit;
 use crate::error::BROKER;
 use crate::owner::database::Issuer;
 use crate::owner::rules::{Failure, Retries, Work};
 use crate::protocol::{
-    self, EventHead, LONGEST_RETRY_AFTER, Outcome, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, Reply, Task,
+    self, EventHead, LONGEST_RETRY_AFTER, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE,
+    Reply, Task,
 };
 use crate::sql::{is_conflict_state, is_temporary_state};
 
@@ -85,7 +86,7 @@ impl Post {
             requests.push(client.subscribe(subject).await.map_err(failed)?);
         }
         let (task_prefix, size_limit) = (format!("{:x}-", issuer.token as u32), SizeLimit::default());
-        let revision = if issuer.owned.has_limits { REVISION_WITH_LIMITS } else { REVISION_WITH_SILENCE };
+        let revision = if issuer.owned.has_limits { REVISION_WITH_GROUPS } else { REVISION_WITH_SILENCE };
         Ok(Self {
             client,
             issuer,
@@ -219,6 +220,8 @@ pub(super) fn read_request(body: &[u8], task_prefix: &str, revision: u32) -> Res
     }
     let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
     let label = |task: &str| u64::from_str_radix(task.split('-').nth(2)?, 16).ok();
+    let answered =
+        |sent: protocol::Answer| Some(Answered { task: number(&sent.task)?, event: sent.event, answer: answer(sent) });
     let patience = request
         .retry_for_ms
         .map(|ms| Patience { retry_for: Duration::from_millis(ms), attempts: request.attempts.unwrap_or(u32::MAX) });
@@ -228,17 +231,17 @@ pub(super) fn read_request(body: &[u8], task_prefix: &str, revision: u32) -> Res
         concurrency: request.concurrency,
         options: WorkerOptions { handlers, max_silence, is_fair, patience },
         working: request.working.iter().map(|task| Listed { number: number(task), label: label(task) }).collect(),
-        answers: request.answers.into_iter().filter_map(|sent| Some((number(&sent.task)?, answer(sent)))).collect(),
+        answers: request.answers.into_iter().filter_map(answered).collect(),
     };
     Ok((request.worker.into_owned(), heard))
 }
 
 fn handler(handler: protocol::Handler) -> Handler {
-    let protocol::Handler { types, timeout_ms, batch, name, rate, max_running, per } = handler;
+    let protocol::Handler { types, timeout_ms, batch, group, name, rate, max_running, per } = handler;
     let timeout = timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis);
-    let plain = Handler::new(types, timeout, batch.unwrap_or(1));
+    let plain = Handler::new(types, timeout, group.or(batch).unwrap_or(1));
     let quota = Quota { rate, max_running, is_per_tenant: per.is_some() };
-    Handler { gate: name.map_or(plain.gate, |name| stable_hash(&name)), quota, ..plain }
+    Handler { gate: name.map_or(plain.gate, |name| stable_hash(&name)), quota, has_groups: group.is_some(), ..plain }
 }
 
 fn signal(message: &Message) -> Option<Mail> {

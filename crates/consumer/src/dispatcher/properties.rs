@@ -10,7 +10,7 @@ use super::post::read_request;
 use super::rules::{Assignment, Beginning, Dispatch, Handler, Request, WorkerAddress};
 use crate::owner::database::{Declaration, DeclaredType, OperatorPauses};
 use crate::owner::rules::{Arrived, Flow, Limits, Opened, Place, Position, Retries, Time};
-use crate::protocol::REVISION_WITH_LIMITS;
+use crate::protocol::REVISION_WITH_GROUPS;
 
 /// The stream has this many events. Each one's message is its sequence, and the aggregates take turns.
 const EVENTS: u64 = 12;
@@ -39,7 +39,7 @@ pub fn check(lines: &[u8]) -> u64 {
                     committed.extend(task.events.iter().map(|work| work.place));
                 }
             }
-            let Ok((_, request)) = read_request(body, "t-", REVISION_WITH_LIMITS) else { continue };
+            let Ok((_, request)) = read_request(body, "t-", REVISION_WITH_GROUPS) else { continue };
             check_limits(&request);
             handlers.insert(
                 address.clone(),

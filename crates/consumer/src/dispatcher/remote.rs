@@ -11,7 +11,7 @@ use waljet_stream::{Broker, Event};
 
 use super::post::{Mail, Post};
 use super::results::ResultLog;
-use super::rules::{Answer, Beat, CAUSES_OF_SILENCE, Dispatch};
+use super::rules::{Answer, Answered, Beat, CAUSES_OF_SILENCE, Dispatch};
 use super::scout::Scout;
 use super::{HandlerReport, Hindrance, Report, Role};
 use crate::error::SETTINGS;
@@ -85,7 +85,7 @@ impl RemoteWorkers {
                     .iter()
                     .filter_map(|task| task.number)
                     .for_each(|task| self.post.size_limit.confirmed(task));
-                for (task, answer) in &request.answers {
+                for Answered { task, answer, .. } in &request.answers {
                     self.post.size_limit.confirmed(*task);
                     self.results.answered(*task, answer);
                     if let Answer::Failed(_, reason) = answer {

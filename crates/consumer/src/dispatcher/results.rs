@@ -55,9 +55,12 @@ fn lines(events: &[(String, u32)], answer: &Answer) -> Vec<String> {
         }
         ([(event, _)], Answer::Failed(Failure::Conflict, reason)) => vec![format!("{event}  comes again: {reason}")],
         ([(event, attempt)], Answer::Failed(_, reason)) => vec![format!("{event}  attempt {attempt} failed: {reason}")],
-        // It is not known yet which event is to blame.
+        // Only a try in a transaction of its own shows that an event is to blame.
         (_, Answer::Failed(_, reason)) => {
-            vec![format!("a batch of {} events failed, which counts against none of them: {reason}", events.len())]
+            vec![format!(
+                "{} events in one transaction failed, which counts against none of them: {reason}",
+                events.len()
+            )]
         }
     }
 }
@@ -70,7 +73,10 @@ mod tests {
     fn the_failure_of_a_batch_blames_none_of_its_events() {
         let (events, rejected) =
             ([("a".to_owned(), 1), ("b".to_owned(), 1)], Answer::Failed(Failure::Rejected, "no".into()));
-        assert_eq!(lines(&events, &rejected), ["a batch of 2 events failed, which counts against none of them: no"]);
+        assert_eq!(
+            lines(&events, &rejected),
+            ["2 events in one transaction failed, which counts against none of them: no"]
+        );
         assert_eq!(lines(&events[..1], &rejected), ["a  rejected: no"]);
         assert_eq!(lines(&events, &Answer::Done), ["a  done", "b  done"]);
     }

@@ -4,7 +4,7 @@
 //! stream ──► intake ──► Flow ── assignment ──► worker ── answer, or silence ──► database ── verdict ──► Flow
 //! ```
 //!
-//! A *task* is one event, or a batch, for one transaction of a worker. It comes with a *ticket*, a text that the worker
+//! A *task* is one event, a batch or a group, for one transaction of a worker. It comes with a *ticket*, a text that the worker
 //! passes to `waljet.claim` in that transaction. The claim records the events as done, and fails if one is done
 //! already. Two things keep each event to one effect, whatever a worker does:
 //!
@@ -18,6 +18,7 @@
 mod assignment;
 mod census;
 mod choice;
+mod company;
 mod demand;
 mod gate;
 mod handlers;
@@ -61,8 +62,8 @@ pub(crate) type Beat = u64;
 const MOST_KEPT_ROWS: usize = 10_000;
 /// The database takes the number of a task as an `integer`.
 const MOST_TASKS: u64 = 2_000_000_000;
-/// What a task may take beyond twice its handler's time. A worker may wait 10 s for a claim, and a handler without a
-/// transaction needs two of them.
+/// What a task may take beyond its handler's time for each call and for the commit. A worker may wait 10 s for a claim,
+/// and a handler without a transaction needs two of them.
 const MARGIN: Beat = 25;
 
 /// What a worker says.
@@ -72,7 +73,16 @@ pub(crate) struct Request {
     pub(crate) options: WorkerOptions,
     /// The tasks that it has not answered.
     pub(crate) working: Vec<Listed>,
-    pub(crate) answers: Vec<(u64, Answer)>,
+    pub(crate) answers: Vec<Answered>,
+}
+
+/// What a worker says about one task.
+#[derive(Debug)]
+pub(crate) struct Answered {
+    pub(crate) task: u64,
+    pub(crate) answer: Answer,
+    /// The index of the event at which a group has failed.
+    pub(crate) event: Option<usize>,
 }
 
 /// What the id of a task says.
@@ -100,6 +110,9 @@ struct Task {
     number: u64,
     address: WorkerAddress,
     runs: Vec<Run>,
+    /// Whether its handler is called for each event, and at which of them its worker says that it has failed.
+    is_group: bool,
+    failed_event: Option<usize>,
     /// Whether its event may have ended another worker: see [`FailureHistory::is_suspect`].
     is_suspect: bool,
     /// Its handler, and what it counts for there.
@@ -116,6 +129,18 @@ struct Task {
     sent: Beat,
     /// When its worker last said that it has it.
     listed: Beat,
+}
+
+impl Task {
+    /// Returns all its events.
+    fn places(&self) -> impl Iterator<Item = Place> {
+        self.runs.iter().flat_map(|run| &run.places).copied()
+    }
+
+    /// Returns how often its handler is called.
+    fn calls(&self) -> u32 {
+        if self.is_group { self.places().count() as u32 } else { 1 }
+    }
 }
 
 /// The events that a task has of one aggregate: the first ones of its lane, in order.
@@ -300,8 +325,9 @@ impl<M> Dispatch<M> {
             }
         }
         let mut finished = 0;
-        for (number, answer) in request.answers {
-            if self.tasks.get(&number).is_some_and(|task| task.address == *address) {
+        for Answered { task: number, answer, event } in request.answers {
+            if let Some(task) = self.tasks.get_mut(&number).filter(|task| task.address == *address) {
+                task.failed_event = event.filter(|event| task.is_group && *event < task.places().count());
                 finished += usize::from(answer == Answer::Done);
                 self.end(number, answer);
             }
@@ -367,7 +393,9 @@ impl<M> Dispatch<M> {
         } else if worker.heard.saturating_sub(task.listed) > HEARTBEAT || has_ended {
             // The task or its answer got lost, or it arrived after its worker had ended.
             Some(Answer::Returned)
-        } else if self.beat - task.sent > 2 * task.timeout.as_secs() + MARGIN + worker.extra_silence() {
+        } else if self.beat - task.sent
+            > (task.timeout * (task.calls() + 1)).as_secs() + MARGIN + worker.extra_silence()
+        {
             // The task may have spent a whole silence in its worker's socket.
             Some(Answer::timed_out(task.timeout))
         } else {

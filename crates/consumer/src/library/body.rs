@@ -17,11 +17,13 @@ pub(super) trait Body<Tx> {
     async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed>;
 }
 
+/// Returns what a handler gets in its call with this index. `None` after its last call.
+pub(super) type Input<T> = fn(&Delivery, usize) -> Option<&T>;
+
 /// Runs the handler of `run` or `run_batches`.
 pub(super) struct Apply<'a, F, T: ?Sized> {
     pub(super) handler: &'a F,
-    /// Returns what the handler gets.
-    pub(super) input: fn(&Delivery) -> &T,
+    pub(super) input: Input<T>,
 }
 
 impl<Tx, F, T: ?Sized, E> Body<Tx> for Apply<'_, F, T>
@@ -31,7 +33,14 @@ where
 {
     async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed> {
         let Self { handler, input } = self;
-        handlers.handle(async { handler(tx, input(delivery)).await }, delivery).await.map(|()| End::Commit)
+        let mut call = 0;
+        while let Some(argument) = input(delivery, call) {
+            if let Err(failed) = handlers.handle(async { handler(tx, argument).await }, delivery).await {
+                return Err(Failed { call: Some(call), ..failed });
+            }
+            call += 1;
+        }
+        Ok(End::Commit)
     }
 }
 

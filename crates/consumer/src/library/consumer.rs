@@ -25,7 +25,7 @@ use super::worker::declaration::Declarer;
 use super::worker::team::{Member, Team};
 use super::worker::{Options, Worker};
 use super::{hints, local};
-use crate::error::Error;
+use crate::error::{Error, SETTINGS};
 use crate::owner::database::Abandoned;
 use crate::owner::keeper::Keeper;
 use crate::owner::rules::{Limits, Retries};
@@ -62,6 +62,7 @@ pub struct Consumer<P> {
     subjects: Vec<String>,
     types: Vec<String>,
     batch: Option<usize>,
+    group: Option<usize>,
     has_inbox: bool,
     max_silence: Option<Duration>,
     handler_limits: HandlerLimits,
@@ -94,6 +95,7 @@ impl<P: Pool + Clone> Consumer<P> {
             subjects: Vec::new(),
             types: Vec::new(),
             batch: None,
+            group: None,
             has_inbox: false,
             max_silence: None,
             handler_limits: HandlerLimits::default(),
@@ -163,6 +165,15 @@ impl<P: Pool + Clone> Consumer<P> {
             .worker_for(event_type)
     }
 
+    /// Lets up to `size` events of a [worker](Self::worker_for) share a transaction of `run`, at most 1,000. The handler
+    /// is still called for one event at a time. See [groups](crate#groups) for when that helps.
+    ///
+    /// It needs the dispatcher of waljet 0.3.0 or later. With an older one, the worker ends with an error.
+    pub fn group(mut self, size: usize) -> Self {
+        self.group = Some(size);
+        self
+    }
+
     /// Sets for how long a [worker](Self::worker_for) keeps its events while its process is blocked or frozen: from
     /// 6 s, which is the default, to an hour. The events of a worker that has died wait just as long.
     ///
@@ -188,7 +199,7 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 
     /// Sets how many events are processed at the same time, each of another aggregate. 16 unless set. Each needs a
-    /// connection of the pool, and the consumer keeps one more for itself. A batch takes one lane.
+    /// connection of the pool, and the consumer keeps one more for itself. A batch or a group takes one lane.
     pub fn lanes(mut self, lanes: usize) -> Self {
         self.limits.lanes = lanes;
         self
@@ -266,7 +277,7 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 
     pub(crate) fn handlers(&self) -> Handlers<P> {
-        Handlers::new(self.pool.clone(), self.timeout, self.claims.clone())
+        Handlers::new(self.pool.clone(), self.timeout, self.group.is_some(), self.claims.clone())
     }
 
     /// Returns the events, for services that open their own transactions.
@@ -302,6 +313,15 @@ impl<P: Pool + Clone> Consumer<P> {
     /// A setting is missing, there is no such stream, or the database refuses what the crate needs. A worker waits here
     /// for a database that is unavailable.
     pub async fn events(self) -> Result<Events, Error> {
+        if self.group.is_some() {
+            let wrong = "a handler with `group` begins with `run_batches`, `call` or `events`, expected `run`";
+            return Err(Fault::new(SETTINGS, wrong).into());
+        }
+        self.begin().await
+    }
+
+    /// Like [`Self::events`], for a caller that knows what to do with a group.
+    pub(crate) async fn begin(self) -> Result<Events, Error> {
         self.check()?;
         // A further handler does not know the worker's lanes. Room in a queue takes no memory until it is used.
         let lanes = if self.team.is_first() { self.limits.lanes } else { MOST_LANES };
@@ -345,6 +365,7 @@ impl<P: Pool + Clone> Consumer<P> {
             types: self.types,
             timeout_ms,
             batch: Some(self.batch.unwrap_or(1)),
+            group: self.group,
             ..self.handler_limits.read()?
         };
         let Some(members) = self.team.join(Member { handler, deliveries }).await? else { return Ok(None) };

@@ -211,6 +211,23 @@ impl Delivery {
         }
     }
 
+    /// Returns the event for one call of a handler of `run`.
+    pub(crate) fn each_event(&self, call: usize) -> Option<&Event> {
+        self.batch().get(call)
+    }
+
+    /// Returns the events for the only call of a handler of `run_batches`.
+    pub(crate) fn all_events(&self, call: usize) -> Option<&[Event]> {
+        (call == 0).then(|| self.batch())
+    }
+
+    /// Lets the answer say at which call of its handler a group has failed.
+    pub(crate) fn blame(&mut self, call: usize) {
+        if let Source::Dispatcher { task, .. } = &mut self.source {
+            task.blame(call);
+        }
+    }
+
     /// Returns whether no other process can have got the event yet, as far as this one can know.
     pub(crate) fn is_owned(&self) -> bool {
         match &self.source {
@@ -240,7 +257,8 @@ fn answer(task: &mut Task, outcome: Outcome) -> Answer {
         Outcome::TakenOver => (Failure::Worker, "the ticket was refused".to_owned()),
         Outcome::Failed(failure, reason) => (failure, reason),
     };
-    let with = |outcome| Answer::new(id, outcome, Some(reason.chars().take(LONGEST_REASON).collect()));
+    let (reason, event) = (Some(reason.chars().take(LONGEST_REASON).collect()), task.failed_event);
+    let with = |outcome| Answer { event, ..Answer::new(id, outcome, reason) };
     match failure {
         Failure::Event => with(protocol::Outcome::Failed),
         // Only if the handler has run can the event have caused the server's failure.

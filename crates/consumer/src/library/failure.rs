@@ -128,11 +128,13 @@ pub(crate) struct Failed {
     pub(super) state: Option<String>,
     /// Whether a time limit has passed. A statement may then still run, so the connection is of no further use.
     pub(super) has_hung: bool,
+    /// Which call of the handler has failed, if one has. Only a group has more than one.
+    pub(super) call: Option<usize>,
 }
 
 impl Failed {
     pub(super) fn new(failure: Failure, reason: impl Into<String>) -> Self {
-        Self { failure, reason: reason.into(), state: None, has_hung: false }
+        Self { failure, reason: reason.into(), state: None, has_hung: false, call: None }
     }
 
     pub(super) fn hung(failure: Failure, reason: impl Into<String>) -> Self {

@@ -47,6 +47,8 @@ pub(crate) struct Handlers<P> {
     pub(super) pool: P,
     /// How long one of them may take.
     limit: Duration,
+    /// Whether several of them can share a transaction.
+    has_groups: bool,
     /// The first connection decides it for all.
     guard: OnceLock<Guard>,
     claims: Arc<ClaimLog>,
@@ -55,8 +57,8 @@ pub(crate) struct Handlers<P> {
 }
 
 impl<P: Pool> Handlers<P> {
-    pub(super) fn new(pool: P, limit: Duration, claims: Arc<ClaimLog>) -> Self {
-        Self { pool, limit, guard: OnceLock::new(), claims, lingering: Mutex::default() }
+    pub(super) fn new(pool: P, limit: Duration, has_groups: bool, claims: Arc<ClaimLog>) -> Self {
+        Self { pool, limit, has_groups, guard: OnceLock::new(), claims, lingering: Mutex::default() }
     }
 
     /// Gives each event to `process`, many at once, until the consumer ends.
@@ -236,10 +238,15 @@ impl<P: Pool> Handlers<P> {
     }
 
     /// Reports the result of an attempt.
-    pub(super) fn report(&self, delivery: Delivery, ended: Result<End, Failed>) {
+    pub(super) fn report(&self, mut delivery: Delivery, ended: Result<End, Failed>) {
         let Err(failed) = ended else { return delivery.done() };
+        let call = failed.call.filter(|_| self.has_groups);
+        if let Some(call) = call {
+            delivery.blame(call);
+        }
         log(|| {
-            let (event, batch, reason) = (delivery.id(), delivery.batch().len(), &failed.reason);
+            let event = call.and_then(|call| delivery.each_event(call)).unwrap_or(delivery.event()).id();
+            let (batch, reason) = (delivery.batch().len(), &failed.reason);
             if matches!(failed.failure, Failure::RetryLater { .. }) {
                 tracing::debug!(event, batch, reason, "the event comes again later");
             } else if failed.failure != Failure::Worker {

@@ -10,7 +10,7 @@ use waljet_stream::{Event, PackedHeaders};
 use crate::protocol;
 use crate::sql::{SqlError, Transaction};
 
-/// One event or a batch, for one transaction.
+/// One event, a batch or a group, for one transaction.
 pub(crate) struct Task {
     pub(crate) id: String,
     /// The index of its handler.
@@ -18,8 +18,10 @@ pub(crate) struct Task {
     /// It is safe in SQL, and there is at least one event: [`protocol::Reply::decode`] has checked both.
     ticket: String,
     events: Vec<Event>,
-    /// How many of the first events are for the handler.
-    new: usize,
+    /// The first events are for the handler. For each of them, this has the index that it had in the reply.
+    new: Vec<usize>,
+    /// That index, for the event at which a group has failed.
+    pub(crate) failed_event: Option<usize>,
     /// The consumer's name, if it keeps the ids of its events.
     inbox_name: Option<Arc<str>>,
     /// Whether its transaction has come as far as the handler.
@@ -35,7 +37,8 @@ impl Task {
         };
         let events: Vec<_> = task.events.into_iter().map(with_payload).collect();
         let protocol::Task { id, handler, ticket, .. } = task;
-        Self { id, handler, ticket, new: events.len(), events, inbox_name, has_reached_handler: false }
+        let new = (0..events.len()).collect();
+        Self { id, handler, ticket, new, failed_event: None, events, inbox_name, has_reached_handler: false }
     }
 
     pub(crate) fn first_event(&self) -> &Event {
@@ -44,7 +47,12 @@ impl Task {
 
     /// Returns the events that the inbox did not know, in their order.
     pub(crate) fn new_events(&self) -> &[Event] {
-        &self.events[..self.new]
+        &self.events[..self.new.len()]
+    }
+
+    /// Notes at which of the new events a group has failed.
+    pub(crate) fn blame(&mut self, event: usize) {
+        self.failed_event = self.new.get(event).copied();
     }
 
     /// Returns the statement that claims all events. Without parameters, it can share a round trip with `BEGIN`.
@@ -61,16 +69,16 @@ impl Task {
             if rows.len() != self.events.len() {
                 return Err(SqlError::unexpected());
             }
-            self.new = 0;
+            self.new.clear();
             for (index, row) in rows.iter().enumerate() {
                 if row.get(0)? {
-                    self.events.swap(self.new, index);
-                    self.new += 1;
+                    self.events.swap(self.new.len(), index);
+                    self.new.push(index);
                 }
             }
         }
         self.has_reached_handler = true;
-        Ok(self.new > 0)
+        Ok(!self.new.is_empty())
     }
 }
 

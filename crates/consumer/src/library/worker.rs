@@ -23,7 +23,8 @@ use crate::error::{BROKER, SETTINGS};
 use crate::owner::service::stopped;
 use crate::owner::session::ready;
 use crate::protocol::{
-    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, Reply, Request,
+    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE,
+    Reply, Request,
 };
 use crate::sql::SqlError;
 use crate::ticks::ticks;
@@ -60,6 +61,7 @@ impl Options {
             ("rate", any(|handler| handler.rate.is_some()), REVISION_WITH_LIMITS),
             ("max_running", any(|handler| handler.max_running.is_some()), REVISION_WITH_LIMITS),
             ("per_tenant", any(|handler| handler.per.is_some()), REVISION_WITH_LIMITS),
+            ("group", any(|handler| handler.group.is_some()), REVISION_WITH_GROUPS),
         ];
         options.into_iter().find(|(_, is_set, since)| *is_set && revision < *since).map(|(name, ..)| name)
     }
@@ -123,7 +125,7 @@ impl Worker {
             asked: Instant::now(),
             heard: Some(Instant::now()),
             is_alone: false,
-            revision: REVISION_WITH_LIMITS,
+            revision: REVISION_WITH_GROUPS,
             has_warned_of_retry_later: false,
             fault: None,
         })

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use super::database::{Claim, Database, Transaction};
 use super::stream::Message;
 use crate::dispatcher::rules::{
-    Answer, Assignment, Handler, Label, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
+    Answer, Answered, Assignment, Handler, Label, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
 };
 use crate::owner::rules::Failure;
 
@@ -25,6 +25,7 @@ pub(super) enum Incident {
     FalseFailure,
     CommittedAfterTimeout,
     CommittedBatch,
+    CommittedGroup,
     RefusedAsDone,
     RefusedAsStale,
     TransactionEnded,
@@ -45,6 +46,7 @@ struct Task {
     label: Option<Label>,
     claims: Vec<Transaction>,
     events: Vec<(usize, u32)>,
+    is_group: bool,
     is_claimed: bool,
     /// It has timed out and was answered, but its thread still runs.
     is_abandoned: bool,
@@ -94,7 +96,8 @@ impl Crew {
                 max_running: (random.u8(..6) == 0).then(|| random.usize(1..3)),
                 is_per_tenant: random.u8(..8) == 0,
             };
-            let handler = Handler { quota, ..Handler::new(vec![pattern.to_owned()], timeout, random.usize(1..5)) };
+            let handler = Handler::new(vec![pattern.to_owned()], timeout, random.usize(1..5));
+            let handler = Handler { quota, has_groups: !quota.is_limited() && random.bool(), ..handler };
             handlers.extend((random.u8(..5) < 3).then_some(handler));
         }
         let max_silence = Duration::from_secs([6, 6, 6, 20, 20, 60][random.usize(..6)]);
@@ -149,7 +152,11 @@ impl Crew {
         let listed = |task: &Task| Listed { number: number(task.id), label: task.label };
         let mut requests = Vec::new();
         for worker in self.workers.iter_mut().filter(|worker| !worker.is_frozen) {
-            let answers = take(&mut worker.answers).into_iter().filter_map(|(id, answer)| Some((number(id)?, answer)));
+            // The event that an answer names may be the wrong one, or none of its task.
+            let answered = |(id, answer)| {
+                Some(Answered { task: number(id)?, answer, event: random.bool().then(|| random.usize(..4)) })
+            };
+            let answers = take(&mut worker.answers).into_iter().filter_map(answered);
             let request = Request {
                 concurrency: worker.concurrency,
                 options: worker.options.clone(),
@@ -172,6 +179,7 @@ impl Crew {
         };
         let (Assignment { task, events, .. }, handler) = (assignment, &worker.options.handlers[assignment.handler]);
         assert!(events.len() <= handler.batch);
+        assert!(!handler.has_groups || events.iter().all(|work| work.message.tenant == events[0].message.tenant));
         assert!(events.iter().all(|work| waljet_event::matches_pattern(&handler.types[0], &work.kind)));
         if !self.is_calm && random.u8(..40) == 0 {
             self.incidents.push(Incident::LostMessage);
@@ -183,6 +191,7 @@ impl Crew {
             label: assignment.label,
             claims: events.iter().map(|work| Transaction { epoch, task: *task, place: work.place }).collect(),
             events: events.iter().filter_map(|work| work.message.event).collect(),
+            is_group: handler.has_groups,
             is_claimed: false,
             is_abandoned: false,
         });
@@ -251,7 +260,8 @@ impl Task {
             return failed(Failure::Server);
         }
         incidents.extend(self.is_abandoned.then_some(Incident::CommittedAfterTimeout));
-        incidents.extend((self.events.len() > 1).then_some(Incident::CommittedBatch));
+        let kind = if self.is_group { Incident::CommittedGroup } else { Incident::CommittedBatch };
+        incidents.extend((self.events.len() > 1).then_some(kind));
         incidents.extend((dice == 7).then_some(Incident::FalseFailure));
         if dice == 7 { failed(Failure::Rejected) } else { Some(Answer::Done) }
     }

@@ -1,5 +1,6 @@
 //! Cases with workers that chance finds too seldom, or whose result is more than "once and in order".
 
+mod groups;
 mod silence;
 
 use std::collections::HashSet;

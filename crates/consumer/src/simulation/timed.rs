@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::database::{Claim, Database, Transaction};
 use super::stream::{Message, Stream};
 use crate::dispatcher::rules::{
-    Answer, Assignment, Dispatch, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
+    Answer, Answered, Assignment, Dispatch, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
 };
 use crate::owner::database::{Census, DeclaredType};
 use crate::owner::rules::{Failure, Flow, Limits, Retries, Time};
@@ -267,7 +267,7 @@ impl Service {
                 concurrency: worker.concurrency,
                 options: worker.options.clone(),
                 working: worker.running.iter().chain(&worker.queue).map(listed).collect(),
-                answers: answers.map(|(_, task, answer)| (task, answer)).collect(),
+                answers: answers.map(|(_, task, answer)| Answered { task, answer, event: None }).collect(),
             };
             owner.rules.hear(&mut owner.flow, &worker.address, request, self.now);
         }

@@ -1,7 +1,8 @@
 //! Which event starts next.
 //!
 //! The handler with the fewest running tasks goes first, so a slow one cannot take all places of the workers. It gets a
-//! task only while its [gate](super::gate) is open. [`super::choice`] then finds a worker.
+//! task only while its [gate](super::gate) is open. [`super::choice`] then finds a worker, and
+//! [`super::company`] adds the events that share its transaction.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -13,7 +14,7 @@ use super::gate::{ALL_TENANTS, CounterId, Gate, Trial};
 use super::handover::SETTLING;
 use super::workers::{Offer, Route};
 use super::{Beat, Dispatch, GateId, Label, Run, Task, WorkerAddress};
-use crate::owner::rules::{Flow, Item, Queue, Tenant, Time, Work};
+use crate::owner::rules::{Flow, Queue, Tenant, Time, Work};
 
 /// How long an event waits in memory for a worker with its type, as in a restart.
 const RESTART: Beat = 3;
@@ -154,43 +155,6 @@ impl<M> Dispatch<M> {
         None
     }
 
-    /// Starts the first event of a lane. For a batch, it adds those that follow, and those of other lanes.
-    fn start_runs(
-        &self,
-        flow: &mut Flow<M>,
-        key: &Arc<str>,
-        (route, offer): (&Route, &Offer),
-        (queues, bytes): (&[Queue], usize),
-    ) -> Vec<Vec<Work<M>>> {
-        let is_single = |flow: &Flow<M>, key: &str| {
-            self.failure_histories.contains_key(key) || flow.first(key).is_none_or(|first| first.is_single)
-        };
-        let gate = self.gates.get(&route.gate).filter(|gate| !gate.outage.is_down());
-        let (Some(gate), Some(worker), Some(first)) = (gate, self.workers.all.get(&offer.address), flow.first(key))
-        else {
-            return vec![flow.start_run(key, 1)];
-        };
-        if offer.batch == 1 || is_single(flow, key) {
-            return vec![flow.start_run(key, 1)];
-        }
-        // A call counts for one tenant.
-        let own_tenant = first.tenant.clone();
-        let has_tenant = |tenant: &Tenant| !gate.quota.is_per_tenant || *tenant == own_tenant;
-        let has_type = |kind: &str| worker.handler(kind) == Some(offer.handler) && !self.is_paused(kind);
-        let belongs = |item: &Item<M>| has_type(&item.kind) && has_tenant(&item.tenant);
-        let mut room = Room { events: offer.batch, bytes };
-        let mut runs = vec![flow.start_run(key, room.take(flow.events_of(key), belongs).max(1))];
-        for queue in queues.iter().filter(|queue| has_type(&queue.kind)) {
-            let lanes = flow.ready_lanes_of(queue, has_tenant).filter(|key| !is_single(flow, key));
-            let lanes = lanes.take_while(|key| !route.must_store || flow.first(key).is_some_and(Item::is_stored));
-            let taken = lanes.map(|key| (key.clone(), room.take(flow.events_of(key), belongs)));
-            for (key, events) in taken.take_while(|(_, events)| *events > 0).collect::<Vec<_>>() {
-                runs.push(flow.start_run(&key, events));
-            }
-        }
-        runs
-    }
-
     /// Gives events that have started to a worker.
     fn open_task(&mut self, flow: &mut Flow<M>, runs: Vec<Vec<Work<M>>>, id: GateId, offer: &Offer) -> Assignment<M> {
         self.last_task += 1;
@@ -202,6 +166,7 @@ impl<M> Dispatch<M> {
             number: self.last_task,
             address: address.clone(),
             runs: runs.iter().filter_map(run).collect(),
+            is_group: offer.has_groups,
             gate: id,
             timeout,
             started: self.now,
@@ -275,35 +240,4 @@ impl<'a> GateView<'a> {
 /// Returns the earlier of two times, of which each may be missing.
 fn earlier(one: Option<Time>, other: Option<Time>) -> Option<Time> {
     one.into_iter().chain(other).min()
-}
-
-/// What still fits into a batch.
-struct Room {
-    events: usize,
-    bytes: usize,
-}
-
-impl Room {
-    /// Returns how many of the first events of a lane join the batch.
-    fn take<'a, M: 'a>(
-        &mut self,
-        events: impl Iterator<Item = &'a Item<M>>,
-        belongs: impl Fn(&Item<M>) -> bool,
-    ) -> usize {
-        let mut taken = 0;
-        for item in events.take(self.events) {
-            if item.size > self.bytes {
-                // Nothing else fits beside an event that is too large.
-                self.events = 0;
-                return taken;
-            }
-            if item.is_single || !belongs(item) {
-                break;
-            }
-            self.bytes -= item.size;
-            taken += 1;
-        }
-        self.events -= taken;
-        taken
-    }
 }

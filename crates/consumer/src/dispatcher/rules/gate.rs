@@ -52,7 +52,7 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    pub(super) fn is_limited(self) -> bool {
+    pub(crate) fn is_limited(self) -> bool {
         self.rate.is_some() || self.max_running.is_some()
     }
 

@@ -1,6 +1,6 @@
 //! What the end of a task means for its events: each is done, starts again, or has failed.
 //!
-//! A task is one event, or a batch, that a worker processes in one transaction. It ends with an [`Answer`], but the
+//! A task is one event, a batch or a group, that a worker processes in one transaction. It ends with an [`Answer`], but the
 //! answer may be wrong: a worker can say "done" after a rollback, or die just after its commit. So the database decides
 //! whether an event is done, and the answer only explains why it is not. [`Dispatch::begin_check`] says which events
 //! the database has to be asked about, and [`Dispatch::finish_check`] takes the result.
@@ -13,7 +13,8 @@
 //! | --- | --- |
 //! | the database has the first events as done | they leave the lane, whatever the answer; any others start again |
 //! | the task was returned | its events start again at once |
-//! | a batch has failed, and one of its events may be the cause | its events start again singly, to find the one at fault |
+//! | a group has failed at one of its events | that event starts again singly, and the others in new groups |
+//! | several events have failed, and any of them may be the cause | its events start again singly, to find the one at fault |
 //! | anything else | the first event has failed: see [`Dispatch::fail`] |
 //!
 //! [`Failure::Worker`] means that the worker is at fault and not the event, for example because it has no database.
@@ -115,22 +116,55 @@ impl<M> Dispatch<M> {
             let is_batch = task.places().nth(1).is_some();
             let blames_no_event =
                 matches!(answer, Answer::Failed(Failure::Worker | Failure::Conflict | Failure::RetryLater { .. }, _));
+            // The index of the event at which a group has failed, counted from the first event of the current run.
+            let mut culprit = task.failed_event.filter(|_| is_batch && matches!(answer, Answer::Failed(..)));
+            let has_culprit = culprit.is_some();
             for Run { key, places } in &task.runs {
                 let done = places.iter().take_while(|place| is_done(place)).count();
                 if done > 0 {
                     self.succeeded += done as u64;
                     self.failure_histories.remove(key);
                     flow.succeeded(key, done);
+                    self.postpone_if_wanted(flow, key);
                 } else if answer == Answer::Returned {
                     flow.start_again(key);
+                } else if has_culprit {
+                    self.regroup(flow, key, culprit, &answer);
                 } else if is_batch && !blames_no_event {
                     flow.split_run(key);
                     flow.start_again(key);
                 } else {
                     self.fail(flow, key, &task, &answer);
                 }
+                culprit = culprit.and_then(|index| index.checked_sub(places.len()));
             }
         }
+    }
+
+    /// Lets a lane go on after its group has failed. `culprit` is the index of the event at which it has, counted from
+    /// this lane's first event. It is `None` if that event was in an earlier lane.
+    ///
+    /// The failure is no attempt, because another event of the group may have caused it. A wish for a later try counts,
+    /// since the event must not come again before its time.
+    fn regroup(&mut self, flow: &mut Flow<M>, key: &Arc<str>, culprit: Option<usize>, answer: &Answer) {
+        if let Some(index) = culprit {
+            let postponement = match answer {
+                Answer::Failed(wish @ Failure::RetryLater { .. }, reason) => Some(Setback::new(*wish, reason.clone())),
+                _ => None,
+            };
+            flow.note_rollback(key, index);
+            flow.single_out(key, index, postponement);
+        }
+        if !self.postpone_if_wanted(flow, key) {
+            flow.start_again(key);
+        }
+    }
+
+    /// Follows the wish for a later try that the first event of a lane has made in a group. Returns whether it has one.
+    fn postpone_if_wanted(&mut self, flow: &mut Flow<M>, key: &Arc<str>) -> bool {
+        let Some(postponement) = flow.take_postponement(key) else { return false };
+        self.set_back(flow, key, postponement, false);
+        true
     }
 
     /// Remembers that the worker may still be at this task: it may claim its ticket late, or have a transaction open.
@@ -187,8 +221,7 @@ impl<M> Dispatch<M> {
     /// [`Failure::Rejected`]. It counts [`Failure::Server`] only if that keeps happening while other events succeed,
     /// and the other failures never.
     fn fail(&mut self, flow: &mut Flow<M>, key: &Arc<str>, task: &Task, answer: &Answer) {
-        let Some(first) = flow.first(key) else { return };
-        let (kind, record) = (first.kind.clone(), first.tries.record);
+        let Some(record) = flow.first(key).map(|first| first.tries.record) else { return };
         let (failure, reason) = match answer {
             Answer::Failed(failure @ (Failure::Conflict | Failure::RetryLater { .. }), reason) => {
                 (*failure, reason.clone())
@@ -207,7 +240,13 @@ impl<M> Dispatch<M> {
                 self.close(task.gate);
             }
         }
-        let is_dead = flow.failed(key, Setback { failure, reason, took: task.took, is_outage }, self.now);
+        self.set_back(flow, key, Setback { failure, reason, took: task.took, is_outage }, has_handler_failed);
+    }
+
+    /// Lets the flow plan the next try of a lane's first event, and counts the failure for the status.
+    fn set_back(&mut self, flow: &mut Flow<M>, key: &Arc<str>, setback: Setback, has_handler_failed: bool) {
+        let Some(kind) = flow.first(key).map(|first| first.kind.clone()) else { return };
+        let is_dead = flow.failed(key, setback, self.now);
         if is_dead {
             // If an operator retries the event, it begins without a history.
             self.failure_histories.remove(key);
@@ -262,12 +301,5 @@ impl FailureHistory {
         self.failed_at.insert(0, worker.clone());
         self.failed_at.truncate(REMEMBERED_WORKERS);
         self.first_offered = None;
-    }
-}
-
-impl Task {
-    /// Returns all its events.
-    fn places(&self) -> impl Iterator<Item = Place> {
-        self.runs.iter().flat_map(|run| &run.places).copied()
     }
 }

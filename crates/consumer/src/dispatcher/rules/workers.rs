@@ -41,6 +41,8 @@ pub(crate) struct Handler {
     pub(crate) timeout: Duration,
     /// The most events of a task.
     pub(crate) batch: usize,
+    /// Whether they are a group: the handler is called for each of them, and not once for all.
+    pub(crate) has_groups: bool,
     /// Handlers with the same name have the same gate, and so share their limits.
     pub(crate) gate: GateId,
     pub(crate) quota: Quota,
@@ -49,7 +51,7 @@ pub(crate) struct Handler {
 impl Handler {
     /// Returns one without limits, which is known by its types.
     pub(crate) fn new(types: Vec<String>, timeout: Duration, batch: usize) -> Self {
-        Self { gate: stable_hash(&types.join(", ")), types, timeout, batch, quota: Quota::default() }
+        Self { gate: stable_hash(&types.join(", ")), types, timeout, batch, has_groups: false, quota: Quota::default() }
     }
 }
 
@@ -87,6 +89,7 @@ pub(super) struct Offer {
     pub(super) handler: usize,
     pub(super) timeout: Duration,
     pub(super) batch: usize,
+    pub(super) has_groups: bool,
 }
 
 #[derive(Debug, Default)]
@@ -165,7 +168,12 @@ impl Worker {
 
     /// Returns whether it would start a further task at once.
     pub(super) fn has_free_place(&self, beat: Beat, now: Time) -> bool {
-        self.load(beat, now).is_some_and(|load| load < 1000)
+        self.free_places(beat, now) > 0
+    }
+
+    /// Returns how many further tasks it would start at once.
+    pub(super) fn free_places(&self, beat: Beat, now: Time) -> usize {
+        self.load(beat, now).map_or(0, |_| self.concurrency.saturating_sub(self.tasks + self.other_tasks))
     }
 
     pub(super) fn has_finished_a_task(&mut self, now: Time) {
@@ -274,6 +282,7 @@ impl Workers {
                 handler: index,
                 timeout: handler.timeout,
                 batch: handler.batch,
+                has_groups: handler.has_groups,
             });
             must_store |= handler.timeout.max(worker.options.max_silence) > SLOW;
             handlers.push(handler);

@@ -20,6 +20,7 @@ impl<P> Consumer<P> {
         let retry_for = self.limits.retries.retry_for;
         let needs_worker = has_limits
             || self.batch.is_some()
+            || self.group.is_some()
             || self.has_inbox
             || self.max_silence.is_some()
             || self.team.has_others();
@@ -34,13 +35,17 @@ impl<P> Consumer<P> {
         } else if reads_stream && !self.types.is_empty() {
             "a worker does not read the stream, expected none of `subject`, `replay`, `accept_gap`".to_owned()
         } else if self.types.is_empty() && needs_worker {
-            "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair` and limits, expected \
-             for example `.worker_for(\"order.*\")`"
+            "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair`, `group` and limits, \
+             expected for example `.worker_for(\"order.*\")`"
                 .to_owned()
         } else if let Some(time) = self.max_silence.filter(|time| !(DEFAULT_SILENCE..=LONGEST_SILENCE).contains(time)) {
             format!("`max_silence` is {time:?}, expected {DEFAULT_SILENCE:?} to an hour")
         } else if let Some(size) = self.batch.filter(|size| !(1..=MOST).contains(size)) {
             format!("the size of `run_batches` is {size}, expected 1 to {MOST}")
+        } else if let Some(size) = self.group.filter(|size| !(1..=MOST).contains(size)) {
+            format!("`group` is {size}, expected 1 to {MOST}")
+        } else if self.group.is_some() && self.handler_limits.counts_calls() {
+            "a handler with `rate` or `max_running` has `group`, expected one event in each transaction".to_owned()
         } else if !names_stream && self.types.is_empty() {
             "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
         } else if !(1..=MOST_LANES).contains(&self.limits.lanes) {

@@ -19,6 +19,10 @@ impl HandlerLimits {
         *self != Self::default()
     }
 
+    pub(super) fn counts_calls(&self) -> bool {
+        self.rate.is_some() || self.max_running.is_some()
+    }
+
     /// Returns a handler that has only these limits, or says which of them is invalid.
     pub(super) fn read(&self) -> Result<Handler, Fault> {
         let parse = |text: &String| {

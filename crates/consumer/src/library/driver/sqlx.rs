@@ -9,7 +9,7 @@ use sqlx::{Connection as _, Executor, PgConnection, PgPool, Postgres, Row as _, 
 use waljet_stream::Event;
 
 use crate::error::Error;
-use crate::library::body::{Apply, Body, Store, Trial};
+use crate::library::body::{Apply, Body, Input, Store, Trial};
 use crate::library::claim::Tries;
 use crate::library::consumer::Consumer;
 use crate::library::delivery::Delivery;
@@ -43,7 +43,8 @@ impl Consumer<PgPool> {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let (handlers, handler) = (&self.handlers(), &handler);
-        handlers.each(self.events().await?, |delivery| apply(handlers, handler, Delivery::event, delivery)).await
+        let events = self.begin().await?;
+        handlers.each(events, |delivery| apply(handlers, handler, Delivery::each_event, delivery)).await
     }
 
     /// Like `run`, for a [worker](Self::worker_for) that gets [batches](crate#batches): up to `size` events for one
@@ -70,7 +71,7 @@ impl Consumer<PgPool> {
     {
         let (handlers, handler) = (&self.handlers(), &handler);
         let events = self.with_batches(size).events().await?;
-        handlers.each(events, |delivery| apply(handlers, handler, Delivery::batch, delivery)).await
+        handlers.each(events, |delivery| apply(handlers, handler, Delivery::all_events, delivery)).await
     }
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
@@ -111,13 +112,8 @@ impl Consumer<PgPool> {
     }
 }
 
-/// `input` returns what the handler gets.
-async fn apply<T: ?Sized, F, E>(
-    handlers: &Handlers<PgPool>,
-    handler: &F,
-    input: fn(&Delivery) -> &T,
-    mut delivery: Delivery,
-) where
+async fn apply<T: ?Sized, F, E>(handlers: &Handlers<PgPool>, handler: &F, input: Input<T>, mut delivery: Delivery)
+where
     F: AsyncFn(&mut Transaction<'_, Postgres>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {

@@ -11,7 +11,7 @@ use waljet_stream::Event;
 
 use self::pool::{Database, Pooled};
 use crate::error::Error;
-use crate::library::body::{Apply, Body, Store, Trial};
+use crate::library::body::{Apply, Body, Input, Store, Trial};
 use crate::library::claim::Tries;
 use crate::library::consumer::Consumer;
 use crate::library::delivery::Delivery;
@@ -45,7 +45,8 @@ impl Consumer<Database> {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let (handlers, handler) = (&self.handlers(), &handler);
-        handlers.each(self.events().await?, |delivery| apply(handlers, handler, Delivery::event, delivery)).await
+        let events = self.begin().await?;
+        handlers.each(events, |delivery| apply(handlers, handler, Delivery::each_event, delivery)).await
     }
 
     /// Like `run`, for a [worker](Self::worker_for) that gets [batches](crate#batches): up to `size` events for one
@@ -72,7 +73,7 @@ impl Consumer<Database> {
     {
         let (handlers, handler) = (&self.handlers(), &handler);
         let events = self.with_batches(size).events().await?;
-        handlers.each(events, |delivery| apply(handlers, handler, Delivery::batch, delivery)).await
+        handlers.each(events, |delivery| apply(handlers, handler, Delivery::all_events, delivery)).await
     }
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
@@ -113,13 +114,8 @@ impl Consumer<Database> {
     }
 }
 
-/// `input` returns what the handler gets.
-async fn apply<T: ?Sized, F, E>(
-    handlers: &Handlers<Database>,
-    handler: &F,
-    input: fn(&Delivery) -> &T,
-    mut delivery: Delivery,
-) where
+async fn apply<T: ?Sized, F, E>(handlers: &Handlers<Database>, handler: &F, input: Input<T>, mut delivery: Delivery)
+where
     F: AsyncFn(&mut Transaction<'_>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
@@ -139,7 +135,7 @@ async fn apply<T: ?Sized, F, E>(
 async fn apply_on_one_connection<T: ?Sized, F, E>(
     handlers: &Handlers<Database>,
     handler: &F,
-    input: fn(&Delivery) -> &T,
+    input: Input<T>,
     mut delivery: Delivery,
     tries: &mut Tries,
 ) -> Option<(Delivery, Failed)>

@@ -8,6 +8,7 @@
 mod backlog;
 mod loading;
 mod room;
+mod sharing;
 mod storage;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -24,7 +25,7 @@ use super::queues::Queues;
 use super::recent::Recent;
 use super::retry::{Moment, Next};
 use super::window::Window;
-use super::{Arrived, Place, Position, Retries, Setback, Time, Tries, Waiting};
+use super::{Arrived, Place, Position, Retries, Setback, Time, Waiting};
 
 /// With so many bytes of events in memory, nothing more is read.
 const QUEUED_BYTES: usize = 32 << 20;
@@ -246,8 +247,7 @@ impl<M> Flow<M> {
             return;
         }
         let lane = self.lanes.entry(key.clone()).or_insert_with(|| Lane::new(self.turns.last()));
-        let (place, tries) = (Place::Stream(position), Tries::default());
-        lane.events.push_back(Item { place, kind, tenant, size, message, tries, reason: None, is_single: false });
+        lane.events.push_back(Item::new(Place::Stream(position), kind, tenant, size, message));
         if lane.state == State::Idle {
             self.make_ready(&key);
         }
@@ -313,13 +313,6 @@ impl<M> Flow<M> {
         self.loaded -= started;
         self.running += run.len();
         run
-    }
-
-    /// Lets none of the running events of a lane be in a batch again.
-    pub(crate) fn split_run(&mut self, key: &str) {
-        if let Some(Lane { state: State::Running(run), events, .. }) = self.lanes.get_mut(key) {
-            events.iter_mut().take(*run).for_each(|item| item.is_single = true);
-        }
     }
 
     /// The effects of so many of the running events of a lane are committed. The others start again, without an

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Position, Record, Tenant, Tried, Tries};
+use super::{Position, Record, Setback, Tenant, Tried, Tries};
 
 /// Where an event is, which also tells how the database records that the event is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -76,11 +76,31 @@ pub(crate) struct Item<M> {
     pub(crate) tries: Tries,
     /// Why its last try in this process has had no effect.
     pub(super) reason: Option<String>,
-    /// It was in a batch that failed.
+    /// It gets a transaction of its own, because it may have made a batch or a group fail.
     pub(crate) is_single: bool,
+    /// How often its handler has run in a group that has then failed at a later event.
+    pub(super) rollbacks: u8,
+    /// Its handler has asked for a later try, in a group with earlier events of its lane. Those come first.
+    pub(super) postponement: Option<Box<Setback>>,
 }
 
 impl<M> Item<M> {
+    pub(super) fn new(place: Place, kind: Arc<str>, tenant: Tenant, size: usize, message: Arc<M>) -> Self {
+        let tries = Tries::default();
+        Self {
+            place,
+            kind,
+            tenant,
+            size,
+            message,
+            tries,
+            reason: None,
+            is_single: false,
+            rollbacks: 0,
+            postponement: None,
+        }
+    }
+
     pub(crate) fn is_stored(&self) -> bool {
         matches!(self.place, Place::Stored(_))
     }
@@ -144,6 +164,6 @@ pub(super) struct Held {
     pub(super) load_again: bool,
     /// Its first event could start, and waits for its turn in the database.
     pub(super) is_in_backlog: bool,
-    /// That event was in a batch that failed.
+    /// That event gets a transaction of its own.
     pub(super) is_single: bool,
 }

@@ -41,6 +41,10 @@ impl Queues {
         self.0.values().map(BTreeMap::len).sum()
     }
 
+    pub(super) fn len_of(&self, queue: &Queue) -> usize {
+        self.0.get(queue).map_or(0, BTreeMap::len)
+    }
+
     pub(super) fn names(&self) -> impl Iterator<Item = &Queue> {
         self.0.keys()
     }

@@ -90,6 +90,11 @@ impl<M> Flow<M> {
         self.ready.names().cloned().collect()
     }
 
+    /// Returns how many lanes of a queue are in memory.
+    pub(crate) fn ready_lanes_in(&self, queue: &Queue) -> usize {
+        self.ready.len_of(queue)
+    }
+
     /// Returns all queues.
     pub(crate) fn waiting_queues(&self) -> Vec<Queue> {
         self.waiting.names().cloned().collect()

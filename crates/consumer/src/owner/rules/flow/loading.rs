@@ -140,6 +140,6 @@ impl<M> Flow<M> {
 }
 
 fn item<M>(StoredEvent { row, record, kind, tenant, size, message }: StoredEvent<M>) -> Item<M> {
-    let (place, tries) = (Place::Stored(row), Tries::stored(record));
-    Item { place, kind, tenant, size, message, tries, reason: None, is_single: record.attempts > 0 }
+    let untried = Item::new(Place::Stored(row), kind, tenant, size, message);
+    Item { tries: Tries::stored(record), is_single: record.attempts > 0, ..untried }
 }
