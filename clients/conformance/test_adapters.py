@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import signal
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import datetime
@@ -16,6 +17,10 @@ from rig.provider import providing
 from rig.service import Service
 
 ATTEMPTS = 3
+
+# What a handler can do wrong, each with the feature that a program needs for it.
+MISDEEDS = {deed: deed for deed in ("fail", "swallow", "unawaited", "close", "unprintable")}
+MISDEEDS |= {"commit": "guard", "rollback": "guard"}
 
 
 @pytest.fixture(scope="module")
@@ -38,6 +43,11 @@ def attempts(consumer: Consumer, *events: Event) -> list[int]:
     effects = consumer.wait_for_effects(*events)
     assert [effect.event_id for effect in effects] == [event.id for event in events]
     return [effect.attempt for effect in effects]
+
+
+def group_sizes(consumer: Consumer, *events: Event) -> list[int]:
+    """Returns how many of these events have taken effect in each transaction."""
+    return list(Counter(effect.transaction for effect in consumer.wait_for_effects(*events)).values())
 
 
 def test_aggregates_run_in_parallel_and_each_in_its_order(shared: Consumer) -> None:
@@ -80,9 +90,9 @@ def test_an_event_has_its_fields(shared: Consumer, program: Program) -> None:
     assert json.loads(shared.wait_for_effects(bare)[0].seen or "")["tenant_id"] is None
 
 
-@pytest.mark.parametrize("deed", ["fail", "swallow", "commit", "rollback", "unawaited", "close", "unprintable"])
+@pytest.mark.parametrize("deed", MISDEEDS)
 def test_an_attempt_that_goes_wrong_commits_nothing(shared: Consumer, program: Program, deed: str) -> None:
-    needs(program, "guard" if deed in ("commit", "rollback") else deed)
+    needs(program, MISDEEDS[deed])
     events = Event(deed, {"do": deed, "times": 1}), Event(deed)
     shared.publish(*events)
     assert attempts(shared, *events) == [2, 1]
@@ -208,14 +218,8 @@ def test_a_payload_that_does_not_fit_its_type_is_a_dead_letter_at_once(shared: C
 
 def test_a_batch_keeps_the_order_and_only_its_bad_event_fails(shared: Consumer, program: Program) -> None:
     needs(program, "batch")
-    # While the first event is held, the others become ready.
-    gate = shared.gate()
-    first = Event("bulk", {"hold": str(gate)})
     events = [Event("bulk", {"do": "fail", "times": 1} if n == 50 else {}, "bulk") for n in range(60)]
-    marker = Event("after-bulk")
-    shared.publish(first, *events, marker)
-    shared.wait_for_effects(marker)
-    gate.touch()
+    shared.publish_ready(*events)
     assert attempts(shared, *events) == [1] * 50 + [2] + [1] * 9
     assert max(effect.batch for effect in shared.effects(*events)) == 20
 
@@ -224,17 +228,62 @@ def test_a_batch_keeps_the_order_and_only_its_bad_event_fails(shared: Consumer, 
     assert shared.wait_for_effects(alone)[0].batch == 1
 
 
+def test_a_group_has_one_tenant_and_each_event_its_own_context(shared: Consumer, program: Program) -> None:
+    needs(program, "group")
+    events = [Event("group", {"context": True}, "grouped", "a" if n < 25 else "b") for n in range(28)]
+    shared.publish_ready(*events)
+    assert attempts(shared, *events) == [1] * 28
+    assert group_sizes(shared, *events) == [20, 5, 3]
+    if "around" not in program.lacks:
+        assert [effect.seen for effect in shared.effects(*events)] == [event.tenant_id for event in events]
+
+
+@pytest.mark.parametrize(
+    "deed", [pytest.param(deed, marks=[pytest.mark.long] * (deed not in ("fail", "rollback"))) for deed in MISDEEDS]
+)
+def test_of_a_group_only_the_event_that_goes_wrong_fails(shared: Consumer, program: Program, deed: str) -> None:
+    needs(program, "group")
+    needs(program, MISDEEDS[deed])
+    events = [Event(f"group-{deed}", {"do": deed, "times": 1} if n == 2 else {}, "grouped") for n in range(6)]
+    shared.publish_ready(*events)
+    assert attempts(shared, *events) == [1, 1, 2, 1, 1, 1]
+    # Some drivers show the other mistakes only at the next statement.
+    if deed in ("fail", "unprintable", "unawaited"):
+        assert group_sizes(shared, *events) == [2, 1, 3]
+
+
+@pytest.mark.long
+def test_each_event_of_a_group_has_its_own_time_limit(shared: Consumer, program: Program) -> None:
+    needs(program, "group")
+    needs(program, "timeout")
+    gate = shared.gate()
+    slow = [Event("slow-group", {"sleep": 1.1}, "hurried-group") for _ in range(3)]
+    late = [Event("late-group", {"hold": str(gate), "times": 1} if n == 2 else {}, "hurried-group") for n in range(3)]
+    shared.publish_ready(*slow, *late)
+    assert group_sizes(shared, *slow) == [3]
+    assert attempts(shared, *late) == [1, 1, 2] and group_sizes(shared, *late) == [2, 1]
+    gate.touch()
+
+
 def test_the_inbox_skips_known_events_and_sigterm_lets_handlers_finish(consumer: Consumer, program: Program) -> None:
     """Behind PgBouncer, if there is one."""
     inbox = "inbox" not in program.lacks
     worker = consumer.start(program, pooler="WALJET_PGBOUNCER" in os.environ, inbox=inbox)
     kinds = ["plain", *(["bulk"] if "batch" not in program.lacks else [])]
     kinds += ["mail"] if "no-transaction" not in program.lacks else []
+    kinds += ["grouped"] if "group" not in program.lacks else []
     events = [Event(f"a-{n % 7}", {"answer": True}, kinds[n // 30 % len(kinds)]) for n in range(120)]
     known = events[:100:9] if inbox else []
+    # In this group, the second call is for the third event. Only that one may have to wait.
+    group = [Event("group", data, "grouped") for data in ({}, {}, {"do": "later", "after": 3600})]
+    has_group = inbox and not {"group", "limits"} & program.lacks
+    if has_group:
+        known.append(group[0])
     for event in known:
         consumer.service.sql("SELECT waljet.first_time_exact(%s, %s)", [consumer.name, event.id])
-    new = [event for event in events if event not in known]
+    if has_group:
+        consumer.publish_ready(*group)
+    new = [event for event in consumer.published + events if event not in [*known, group[2]]]
     gate = consumer.gate()
     running, behind = Event("last", {"hold": str(gate)}), Event("last")
     consumer.publish(*events, running, behind)
@@ -249,4 +298,4 @@ def test_the_inbox_skips_known_events_and_sigterm_lets_handlers_finish(consumer:
     assert consumer.faults([*new, running]) == {}
     if inbox:
         marked = consumer.service.sql("SELECT count(*) FROM waljet.inbox WHERE consumer = %s", [consumer.name])
-        assert marked == [(len(events) + 1,)]
+        assert marked == [(len(new) + len(known) + 1,)]

@@ -91,11 +91,15 @@ def play(consumer: Consumer, plan: Plan) -> None:
     assert {worker.stop() for worker in consumer.workers} <= {0, -signal.SIGTERM}
     assert consumer.faults(expected) == {}
     calls = consumer.calls()
-    harmless = [event for event in expected if event.event_type != "bulk" and "do" not in event.data]
+    harmless = [event for event in expected if event.event_type in ("plain", "mail") and "do" not in event.data]
     interrupted = sum(calls[event.id] > 1 for event in harmless)
     assert interrupted, "no fault has met a running handler"
+    grouped = consumer.effects(*(event for event in expected if event.event_type == "grouped"))
+    transactions = len({effect.transaction for effect in grouped})
+    assert transactions < len(grouped), "no events have formed a group"
     print(f"{len(consumer.published) - warm_up - 1} events, {len(consumer.workers)} workers, {plan.faults}:")
     print(f"0 lost, duplicated or reordered; faults made {interrupted} handlers run again")
+    print(f"{len(grouped)} events of the handler with groups took {transactions} transactions")
 
 
 def wait_until_all_work(consumer: Consumer) -> None:
@@ -108,7 +112,7 @@ def wait_until_all_work(consumer: Consumer) -> None:
 
 
 def random_event(dice: random.Random) -> Event:
-    kind = dice.choices(["plain", "bulk", "mail"], [6, 3, 1])[0]
+    kind = dice.choices(["plain", "bulk", "grouped", "mail"], [4, 2, 3, 1])[0]
     data: dict[str, object] = {"answer": True, "sleep": round(dice.uniform(0, 0.1), 3)}
     if dice.random() < 0.02:
         data |= {"do": "fail" if kind == "mail" else dice.choice(["fail", "swallow"]), "times": 1}

@@ -26,6 +26,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "rate": {"limits": {"paced": {"rate": "10/s"}}},
     "max_running": {"limits": {"paced": {"max_running": 4}}},
     "per": {"limits": {"paced": {"per": "tenant"}}},
+    "group": {"limits": {"paced": {"group": 20}}},
     "fair": {"fair": True},
     "retry_for": {"retry_for": 60},
 }
@@ -95,7 +96,10 @@ def test_a_pause_holds_back_the_other_events_of_its_handler(fleet: Fleet) -> Non
 
 @pytest.mark.parametrize(
     ("option", "revision"),
-    [("rate", 2), *(pytest.param(option, 1 + (option != "rate"), marks=pytest.mark.long) for option in OPTIONS)],
+    [
+        ("rate", 2),
+        *(pytest.param(option, {"rate": 1, "group": 3}.get(option, 2), marks=pytest.mark.long) for option in OPTIONS),
+    ],
 )
 def test_a_worker_with_such_an_option_refuses_an_older_dispatcher(
     service: Service, able: list[Program], other_nats: str, option: str, revision: int

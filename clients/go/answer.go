@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -35,6 +36,10 @@ func (a *attempt[Tx]) answer(ctx context.Context, err error) protocol.Answer {
 	answer.Reason = fmt.Sprintf("%.*s", longestReason, answer.Reason)
 
 	first := a.events[0]
+	if current := a.current.Load(); current != nil {
+		index := slices.IndexFunc(a.events, func(event Envelope) bool { return event.ID == current.ID })
+		first, answer.Event = *current, &index
+	}
 	log := a.consumer.log.With("type", first.Type, "id", first.ID, "reason", answer.Reason)
 	if len(a.events) > 1 {
 		log = log.With("events", len(a.events))

@@ -46,22 +46,53 @@ type attempt[Tx any] struct {
 	// awaited has the cause for giving up while the attempt waits for the database.
 	awaited      atomic.Pointer[error]
 	hasCommitted atomic.Bool
+	// current is the event of a group whose handler is running or has failed.
+	current atomic.Pointer[Envelope]
 }
 
 // run returns the error of the handler or of the database. All its transactions end with ctx.
 func (a *attempt[Tx]) run(ctx context.Context) error {
 	// The methods of a handler's error can panic, too.
 	return recovering(func() error {
+		if a.handler.group != 0 && len(a.events) > 1 {
+			return a.transact(ctx, func(events []Envelope, tx Tx) error { return a.callForEach(ctx, events, tx) })
+		}
 		return inSpan(ctx, a.consumer.name, a.events, func(ctx context.Context) error {
 			if a.handler.withTx == nil {
 				return a.runWithoutTx(ctx)
 			}
 			return a.transact(ctx, func(events []Envelope, tx Tx) error {
-				return a.call(ctx, Call[Tx]{Events: events, Tx: tx}, func(ctx context.Context) error {
-					return a.handler.withTx(ctx, events, tx)
-				})
+				return a.callWithTx(ctx, events, tx)
 			})
 		})
+	})
+}
+
+// callForEach gives each event of a group its own span and its own loan of the transaction. So a mistake belongs to the
+// event that has made it.
+func (a *attempt[Tx]) callForEach(ctx context.Context, events []Envelope, shared Tx) error {
+	for n := range events {
+		a.current.Store(&events[n])
+		one := events[n : n+1 : n+1]
+		err := inSpan(ctx, a.consumer.name, one, func(ctx context.Context) error {
+			tx, takeBack := a.consumer.database.Share(shared, a.consumer.log)
+			err := a.callWithTx(ctx, one, tx)
+			if mistake := takeBack(); err == nil {
+				return mistake
+			}
+			return err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	a.current.Store(nil)
+	return nil
+}
+
+func (a *attempt[Tx]) callWithTx(ctx context.Context, events []Envelope, tx Tx) error {
+	return a.call(ctx, Call[Tx]{Events: events, Tx: tx}, func(ctx context.Context) error {
+		return a.handler.withTx(ctx, events, tx)
 	})
 }
 

@@ -41,7 +41,7 @@ func (c *consumer[Tx]) request() protocol.Request {
 		h := route.handler
 		offer := protocol.Offer{
 			Types: []string{route.pattern}, TimeoutMS: h.timeout.Milliseconds(), Batch: h.batch,
-			Rate: h.rate, MaxRunning: h.maxRunning,
+			Group: h.group, Rate: h.rate, MaxRunning: h.maxRunning,
 		}
 		if len(h.types) > 1 {
 			offer.Name = h.name()

@@ -89,7 +89,7 @@ func (s *stage) reply(reply protocol.Reply) {
 }
 
 func (s *stage) give(tasks ...protocol.Task) {
-	s.reply(protocol.Reply{Revision: protocol.RevisionOfLimits, Tasks: tasks})
+	s.reply(protocol.Reply{Revision: protocol.RevisionOfGroups, Tasks: tasks})
 }
 
 func task(id string, handler int) protocol.Task {
@@ -140,10 +140,11 @@ type fakeDatabase struct {
 func (*fakeDatabase) Begin(context.Context, adapter.Plan) (adapter.Transaction[noTx], error) {
 	return noTx{}, nil
 }
-func (*fakeDatabase) Lend(tx noTx, _ *slog.Logger) (noTx, func() error) { return tx, tx.Commit }
-func (d *fakeDatabase) Statements(noTx) adapter.Statements              { return d }
-func (*fakeDatabase) Pool() (size, inUse int)                           { return 0, 0 }
-func (*fakeDatabase) Exec(context.Context, string, ...any) error        { return nil }
+func (*fakeDatabase) Lend(tx noTx, _ *slog.Logger) (noTx, func() error)  { return tx, tx.Commit }
+func (*fakeDatabase) Share(tx noTx, _ *slog.Logger) (noTx, func() error) { return tx, tx.Commit }
+func (d *fakeDatabase) Statements(noTx) adapter.Statements               { return d }
+func (*fakeDatabase) Pool() (size, inUse int)                            { return 0, 0 }
+func (*fakeDatabase) Exec(context.Context, string, ...any) error         { return nil }
 
 func (d *fakeDatabase) Text(_ context.Context, _ string, args ...any) (string, error) {
 	d.mu.Lock()

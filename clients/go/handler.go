@@ -70,6 +70,9 @@ func (h *handler[Tx]) configure(options []HandlerOption, existing []route[Tx]) e
 	for _, option := range options {
 		mistakes = append(mistakes, option.applyToHandler(&h.handlerSettings))
 	}
+	if h.group != 0 && (h.withTx == nil || h.batch > 1 || h.rate != "" || h.maxRunning != 0) {
+		mistakes = append(mistakes, errors.New("it has Group, which is only for a handler of On without Rate and MaxRunning"))
+	}
 	for n, pattern := range h.types {
 		mistakes = append(mistakes, checkText("the type", pattern, 255))
 		isTaken := slices.ContainsFunc(existing, func(r route[Tx]) bool { return r.pattern == pattern })

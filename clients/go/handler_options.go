@@ -19,6 +19,7 @@ type Option interface {
 type handlerSettings struct {
 	types       []string
 	batch       int
+	group       int
 	timeout     time.Duration
 	rate        string
 	maxRunning  int
@@ -50,6 +51,16 @@ func AlsoOn(eventTypes ...string) HandlerOption {
 	return handlerOption(func(s *handlerSettings) error {
 		s.types = append(s.types, eventTypes...)
 		return nil
+	})
+}
+
+// Group lets up to size ready events of one tenant share a transaction, at most 1,000. The handler of [On] still gets
+// one event, with its own context, span and time limit. That is much faster for a short handler. But locks are held
+// longer, and if one event fails, those before it are rolled back, and their handlers run again.
+func Group(size int) HandlerOption {
+	return handlerOption(func(s *handlerSettings) error {
+		s.group = size
+		return checkRange("Group", size, 1, 1000)
 	})
 }
 

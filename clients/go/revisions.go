@@ -36,6 +36,7 @@ func newRevisions(settings workerSettings, offers []protocol.Offer, log *slog.Lo
 	for _, offer := range offers {
 		note("Rate", offer.Rate != "", protocol.RevisionOfLimits)
 		note("MaxRunning", offer.MaxRunning != 0, protocol.RevisionOfLimits)
+		note("Group", offer.Group != 0, protocol.RevisionOfGroups)
 		note("PerTenant", offer.Per != "", protocol.RevisionOfLimits)
 	}
 	return &revisions{log: log, needs: needs, retriesDefault: settings.retryFor == 0 && settings.attempts == 0}

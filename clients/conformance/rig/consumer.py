@@ -20,6 +20,8 @@ HANDLERS: dict[str, tuple[dict[str, object], set[str]]] = {
     "hurried": ({"timeout": 1}, {"timeout"}),
     "mail": ({"transaction": False}, {"no-transaction"}),
     "bulk": ({"batch": 20}, {"batch"}),
+    "grouped": ({"group": 20}, {"group"}),
+    "hurried-group": ({"group": 20, "timeout": 3}, {"group", "timeout"}),
     "typed": ({"typed": True}, {"typed"}),
 }
 
@@ -49,6 +51,7 @@ class Effect(NamedTuple):
     attempt: int
     batch: int
     seen: str | None
+    transaction: str
 
 
 class DeadLetter(NamedTuple):
@@ -114,15 +117,22 @@ class Consumer:
             [self.name, json.dumps([asdict(event) for event in events])],
         )
 
+    def publish_ready(self, *events: Event) -> None:
+        """Lets the events of each aggregate become ready at once, so that they can share a task."""
+        gate, marker = self.gate(), Event(f"marker-{next(_numbers)}")
+        aggregates = {event.aggregate_id for event in events}
+        self.publish(*(Event(aggregate, {"hold": str(gate)}) for aggregate in aggregates), *events, marker)
+        self.wait_for_effects(marker)
+        gate.touch()
+
     def gate(self) -> Path:
         """Returns a path for `hold`. The handler continues when the test touches it."""
         return self.service.folder / f"gate-{next(_numbers)}"
 
     def effects(self, *events: Event) -> list[Effect]:
         """Returns those of these events, or all, in their order."""
-        rows = self.service.sql(
-            "SELECT event_id, worker, attempt, batch, seen FROM effect WHERE consumer = %s ORDER BY n", [self.name]
-        )
+        query = "SELECT event_id, worker, attempt, batch, seen, xmin::text FROM effect WHERE consumer = %s ORDER BY n"
+        rows = self.service.sql(query, [self.name])
         ids = {event.id for event in events}
         return [Effect(*row) for row in rows if not ids or row[0] in ids]
 

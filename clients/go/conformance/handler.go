@@ -38,7 +38,8 @@ func (unprintable) SQLState() string { panic(unprintable{}) }
 func wrap[Tx any](ctx context.Context, call waljet.Call[Tx], next func(context.Context) error) error {
 	first := call.Events[0]
 	if len(call.Events) == 1 && first.TenantID != "" {
-		ctx = context.WithValue(ctx, tenantKey{}, first.TenantID)
+		earlier, _ := ctx.Value(tenantKey{}).(string)
+		ctx = context.WithValue(ctx, tenantKey{}, earlier+first.TenantID)
 	}
 	if next(ctx) != nil {
 		fmt.Println("around", first.ID)

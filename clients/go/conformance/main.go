@@ -31,7 +31,7 @@ type workerOptions struct {
 type handlerOptions struct {
 	On, Rate, Per string
 	Transaction   *bool
-	Batch         int
+	Batch, Group  int
 	Typed         bool
 	Timeout       seconds
 	MaxRunning    int `json:"max_running"`
@@ -108,6 +108,7 @@ func (o handlerOptions) list() []waljet.HandlerOption {
 	return chosen([]choice[waljet.HandlerOption]{
 		{o.Rate != "", waljet.Rate(starts, units[unit])},
 		{o.MaxRunning != 0, waljet.MaxRunning(o.MaxRunning)},
+		{o.Group != 0, waljet.Group(o.Group)},
 		{o.Per == "tenant", waljet.PerTenant()},
 		{o.Timeout != 0, waljet.Timeout(o.Timeout.duration())},
 	})

@@ -47,6 +47,10 @@ func (database) Lend(tx pgx.Tx, log *slog.Logger) (pgx.Tx, func() error) {
 	return &lentTx{Tx: tx, loan: loan}, loan.end
 }
 
+func (d database) Share(tx pgx.Tx, log *slog.Logger) (pgx.Tx, func() error) {
+	return d.Lend(tx, log)
+}
+
 func (database) Statements(tx pgx.Tx) adapter.Statements {
 	return statements{tx}
 }

@@ -74,6 +74,11 @@ func (*database) Lend(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
 	}
 }
 
+// Share leaves a handler's mistake to the next statement, which fails the group.
+func (*database) Share(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
+	return tx, func() error { return nil }
+}
+
 func (*database) Statements(tx *sql.Tx) adapter.Statements {
 	return statements{tx}
 }

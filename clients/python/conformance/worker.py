@@ -244,7 +244,7 @@ async def handle_async(argument: Event | list[Event], tx: Any = None) -> None:
 def wrapping(argument: Event | list[Event]) -> Iterator[None]:
     event = argument[0] if isinstance(argument, list) else argument
     if event is argument and event.tenant_id:
-        TENANT.set(event.tenant_id)
+        TENANT.set((TENANT.get() or "") + event.tenant_id)
     try:
         yield
     except Exception:

@@ -33,4 +33,4 @@ def test_the_app_migrates_and_then_has_no_changes(empty_url: str) -> None:
 
 @pytest.mark.parametrize("variables", [{}, pytest.param({"POOL": "1"}, marks=pytest.mark.long)])
 def test_the_shops_own_tests_pass(empty_url: str, variables: dict[str, str]) -> None:
-    assert "Ran 10 tests" in manage(empty_url, "test", "billing", **variables)
+    assert "Ran 11 tests" in manage(empty_url, "test", "billing", **variables)

@@ -59,6 +59,7 @@ interface HandlerSettings {
   on: string;
   transaction?: boolean;
   batch?: number;
+  group?: number;
   timeout?: number;
   typed?: boolean;
   rate?: string;
@@ -93,7 +94,7 @@ export async function work<Tx>(library: Library<Tx>): Promise<void> {
     logger: { info: console.error, warn: console.error, error: console.error },
   });
   worker.around(wrap);
-  for (const { on, transaction, batch, timeout, typed, rate, max_running: maxRunning, per } of handlers) {
+  for (const { on, transaction, batch, group, timeout, typed, rate, max_running: maxRunning, per } of handlers) {
     const common = { timeout: milliseconds(timeout), schema: typed ? WITH_TOTAL : undefined, rate, maxRunning, per };
     if (transaction === false) {
       worker.on<Orders>(on, (event) => handleWithoutTransaction(library, event), { ...common, transaction });
@@ -103,7 +104,7 @@ export async function work<Tx>(library: Library<Tx>): Promise<void> {
       };
       worker.on<Orders>(on, handleAll, { ...common, batch });
     } else {
-      worker.on<Orders>(on, (event, tx) => handle(library, event, tx, 1), common);
+      worker.on<Orders>(on, (event, tx) => handle(library, event, tx, 1), { ...common, group });
     }
   }
   if (process.env.WORKER_SERVER !== undefined) createServer().listen(0, "127.0.0.1");
@@ -152,7 +153,7 @@ async function handleWithoutTransaction<Tx>(
 
 async function wrap(event: Event | Event[], call: () => Promise<unknown>): Promise<void> {
   if (Array.isArray(event)) return void (await call());
-  if (event.tenantId) tenant.enterWith(event.tenantId);
+  if (event.tenantId) tenant.enterWith((tenant.getStore() ?? "") + event.tenantId);
   try {
     await call();
   } catch {

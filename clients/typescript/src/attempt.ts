@@ -1,4 +1,4 @@
-/** One call of a handler, with its transactions and time limits. Workers and `waljet/testing` share this code. */
+/** The calls of a handler for one task, with their transactions and time limits. `waljet/testing` uses it, too. */
 
 import { AsyncResource } from "node:async_hooks";
 import { callWrapped, type Wrapper } from "./around.js";
@@ -6,6 +6,7 @@ import type { Database, PoolUsage, Work } from "./database.js";
 import { explainAborted } from "./driver.js";
 import { ConnectionLost, findCause, isPoolTimeout, NotClaimed, SQLSTATE, sqlstate, TimedOut } from "./errors.js";
 import { type ActiveEvent, activate, type Event, type EventWithoutTransaction } from "./event.js";
+import { Guard } from "./guard.js";
 import type { Handler } from "./handlers.js";
 import type { Claim } from "./protocol.js";
 import { checkPayloads } from "./schema.js";
@@ -18,6 +19,8 @@ export interface Surroundings<Tx> {
   wrapper: Wrapper<Tx> | undefined;
   /** Is told that a claim has succeeded. */
   onClaimed?(): void;
+  /** Runs `work` in the span of these events. */
+  traced: (events: readonly Event[], work: () => Promise<void>) => Promise<void>;
 }
 
 /** Unlike SET TRANSACTION, it has a row, which some libraries expect. */
@@ -34,6 +37,7 @@ export class Attempt<Tx> {
   readonly #limit = new TimeLimit();
   #isCommitted = false;
   #unfinished: Promise<unknown> | undefined;
+  #current: Event | undefined;
 
   constructor(surroundings: Surroundings<Tx>, handler: Handler, events: readonly Event[], claim: Claim) {
     this.#surroundings = surroundings;
@@ -52,17 +56,44 @@ export class Attempt<Tx> {
     return this.#unfinished;
   }
 
+  /** In a group, the event whose handler is running or has failed. */
+  get current(): Event | undefined {
+    return this.#current;
+  }
+
+  get #isGroup(): boolean {
+    return this.#handler.group !== undefined && this.#events.length > 1;
+  }
+
   /** Returns when the events are committed. It throws at the time limit, even if the handler or the database hangs. */
   async run(): Promise<void> {
     try {
-      if (!this.#handler.transaction) return await this.#runWithoutTransaction();
-      await this.#commit((tx, events) => {
-        const active = events.map((event) => activate(event, this.#limit));
-        return this.#call(this.#handler.batch ? active : (active[0] as ActiveEvent), tx);
-      });
+      if (this.#isGroup) await this.#commit((tx, events) => this.#callForEach(events, tx));
+      else await this.#surroundings.traced(this.#events, () => this.#runWithOneCall());
     } finally {
       this.#limit.clear();
     }
+  }
+
+  #runWithOneCall(): Promise<void> {
+    if (!this.#handler.transaction) return this.#runWithoutTransaction();
+    return this.#commit((tx, events) => {
+      const active = events.map((event) => activate(event, this.#limit));
+      return this.#call(this.#handler.batch ? active : (active[0] as ActiveEvent), tx);
+    });
+  }
+
+  /** Each event of a group has its own time, span and guard. So a mistake belongs to the event that has made it. */
+  async #callForEach(events: readonly Event[], shared: Tx): Promise<void> {
+    const { database, traced } = this.#surroundings;
+    for (const event of events) {
+      this.#startHandlerClock();
+      this.#current = event;
+      const guard = new Guard();
+      const call = () => this.#call(activate(event, this.#limit), database.guarded?.(shared, guard) ?? shared);
+      await traced([event], () => this.#limit.race(guard.watch(call)));
+    }
+    this.#current = undefined;
   }
 
   async #runWithoutTransaction(): Promise<void> {
@@ -126,7 +157,8 @@ export class Attempt<Tx> {
   async #transact<T>(first: string, work: Work<Tx, T>): Promise<T> {
     const limit = this.#limit;
     // Our own limits have to come first, because they know which part is late.
-    const plan = { first, timeout: 2 * (OPEN_LIMIT + this.#handler.timeout) + 1000, signal: limit };
+    const calls = this.#isGroup ? this.#events.length : 1;
+    const plan = { first, timeout: 2 * OPEN_LIMIT + (calls + 1) * this.#handler.timeout + 1000, signal: limit };
     let isOpen = false;
     const limitedWork: Work<Tx, T> = async (tx, rows, beforeCommit) => {
       isOpen = true;

@@ -9,7 +9,7 @@ export interface Database<Tx> {
   check?(): Promise<string | undefined>;
   /** Tells how full the pool is, so that the worker can explain a timeout. */
   poolUsage?(): PoolUsage | undefined;
-  /** Returns a view of a test's own transaction, whose statements pass the guard. `waljet/testing` calls it. */
+  /** Returns a view of a transaction, whose statements pass the guard: for each event of a group, and in tests. */
   guarded?(tx: Tx, guard: Guard): Tx;
   /** Closes idle connections when a worker has stopped, since they would keep the process from ending. */
   closeIdle?(): Promise<void>;

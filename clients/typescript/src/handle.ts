@@ -1,7 +1,7 @@
 /** Runs a worker's handlers in a test. */
 
 import { AsyncResource } from "node:async_hooks";
-import { Attempt } from "./attempt.js";
+import { Attempt, type Surroundings } from "./attempt.js";
 import type { Event } from "./event.js";
 import type { Handler } from "./handlers.js";
 import { Savepoints } from "./savepoints.js";
@@ -20,7 +20,11 @@ export async function handle<Tx>(worker: Worker<Tx>, events: readonly Event[], t
   const refusal = tx ? undefined : await worker.database.check?.();
   if (refusal) throw new Error(refusal);
   const savepoints = tx ? new Savepoints(worker.database, tx) : undefined;
-  const surroundings = { database: savepoints ?? worker.database, wrapper: worker.wrapper };
+  const surroundings: Surroundings<Tx> = {
+    database: savepoints ?? worker.database,
+    wrapper: worker.wrapper,
+    traced: (_, work) => work(),
+  };
   const context = new AsyncResource("waljet.test");
   for (const [handler, batch] of tasks(worker.handlers.list(), events)) {
     const attempt = new Attempt(surroundings, handler, batch, NO_CLAIM);

@@ -10,6 +10,11 @@ export interface HandlerOptions<Data = unknown, RateText extends string = string
   transaction?: boolean | undefined;
   /** The handler gets a list of up to so many events, for one transaction. At most 1,000. */
   batch?: number | undefined;
+  /**
+   * The handler still gets one event, but up to so many ready events share a transaction. That is much faster for a
+   * short handler. If one fails, those before it are rolled back, and their handlers run again. At most 1,000.
+   */
+  group?: number | undefined;
   /** A schema of zod, valibot or the like. `event.data` is its output. A payload that does not fit is a dead letter. */
   schema?: Schema<Data> | undefined;
   /** The handler starts at most so often, in all workers together, such as `"10/s"`, `"600/min"` or `"100/h"`. */
@@ -28,6 +33,7 @@ export interface Handler {
   timeout: number;
   transaction: boolean;
   batch: number | undefined;
+  group: number | undefined;
   schema: Schema | undefined;
   rate: string | undefined;
   maxRunning: number | undefined;
@@ -46,6 +52,7 @@ export class Handlers {
 
   add(types: readonly string[], run: Handler["run"], options: HandlerOptions & { timeout: number }): void {
     const { timeout, transaction = true, batch, schema, rate = null, maxRunning = null, per = null } = options;
+    const group = options.group ?? null;
     if (types.length === 0 || types.some((type) => typeof type !== "string" || type === "")) {
       throw new TypeError(`the types are ${JSON.stringify(types)}, expected one such as "order.created" or "order.*"`);
     }
@@ -59,6 +66,11 @@ export class Handlers {
     if (typeof run !== "function") throw new TypeError(`the handler of ${types} is no function: options come last`);
     if (batch !== undefined && !transaction) throw new TypeError(`a batch of ${types} needs a transaction`);
     if (per !== null && per !== "tenant") throw new TypeError(`option per is ${describe(per)}, expected "tenant"`);
+    const [rival] = Object.entries({ "transaction: false": !transaction, batch, rate, maxRunning }).filter(
+      ([, set]) => set,
+    );
+    if (group !== null && rival)
+      throw new TypeError(`${types} has both group and ${rival[0]}, expected only one of them`);
     const taken = types.find((type) => this.types().includes(type));
     if (taken) throw new Error(`type ${taken} has a handler already: another consumer can have a second one`);
 
@@ -68,6 +80,7 @@ export class Handlers {
       transaction,
       timeout: checkLimit("timeout", timeout),
       batch: batch === undefined ? undefined : checkLimit("batch", batch),
+      group: group === null ? undefined : checkLimit("group", group),
       schema: schema === undefined ? undefined : checkSchema(schema),
       rate: rate === null ? undefined : checkRate(rate),
       maxRunning: maxRunning === null ? undefined : checkLimit("maxRunning", maxRunning),

@@ -15,6 +15,7 @@ export const DEFAULT_ATTEMPTS = 15;
 const LIMITS = {
   concurrency: ["a whole number", 1, 1000],
   batch: ["a whole number", 1, 1000],
+  group: ["a whole number", 1, 1000],
   attempts: ["a whole number", 1, 2 ** 31 - 1],
   maxRunning: ["a whole number", 1, 1_000_000],
   retryFor: ["milliseconds", 1, 365 * 24 * HOUR],

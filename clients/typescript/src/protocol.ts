@@ -21,7 +21,7 @@ export interface Identity {
   attempts: number | undefined;
 }
 
-interface HandlerEntry extends Pick<Handler, "types" | "name" | "rate" | "per"> {
+interface HandlerEntry extends Pick<Handler, "types" | "name" | "group" | "rate" | "per"> {
   timeout_ms: number;
   batch: number;
   max_running: number | undefined;
@@ -39,8 +39,8 @@ export function identityOf(worker: string, handlers: readonly Handler[], terms: 
   const { maxSilence, fair, retryFor, attempts } = terms;
   return {
     worker,
-    handlers: handlers.map(({ types, name, timeout, batch = 1, rate, maxRunning, per }) => {
-      return { types, name, timeout_ms: timeout, batch, rate, max_running: maxRunning, per };
+    handlers: handlers.map(({ types, name, timeout, batch = 1, group, rate, maxRunning, per }) => {
+      return { types, name, timeout_ms: timeout, batch, group, rate, max_running: maxRunning, per };
     }),
     max_silence_ms: maxSilence,
     fair: fair || undefined,
@@ -57,6 +57,8 @@ export interface Answer {
   sqlstate?: string | undefined;
   retry_after_ms?: number;
   pause?: boolean;
+  /** The index of the event at which a group has failed. */
+  event?: number | undefined;
 }
 
 export interface Reply<E = Event> {
@@ -69,7 +71,7 @@ export interface Reply<E = Event> {
   error?: string;
 }
 
-/** One event, or a batch, for one transaction. */
+/** One event, a batch or a group, for one transaction. */
 export interface Task<E = Event> {
   id: string;
   ticket: string;

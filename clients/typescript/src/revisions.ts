@@ -4,8 +4,9 @@ import type { Handler } from "./handlers.js";
 import type { Log } from "./log.js";
 import type { Reply, Terms } from "./protocol.js";
 
-/** The revisions of the protocol that have added `max_silence_ms`, and limits and retries. */
-const [WITH_SILENCE, WITH_LIMITS] = [2, 3];
+/** The revisions of the protocol that have added `max_silence_ms`, limits and retries, and `group`. */
+const [WITH_SILENCE, WITH_LIMITS, WITH_GROUPS] = [2, 3, 4];
+const NEEDED: Record<string, number> = { maxSilence: WITH_SILENCE, group: WITH_GROUPS };
 
 const UPGRADE = "upgrade the dispatcher, and run `waljet init --consumer` for this database";
 
@@ -16,13 +17,15 @@ export class Revisions {
   readonly #log: Log;
   readonly #warnings = new Set<string>();
   /** The revision of the latest reply. */
-  #current = WITH_LIMITS;
+  #current = WITH_GROUPS;
 
   constructor({ maxSilence, fair, retryFor, attempts }: Terms, handlers: readonly Handler[], log: Log) {
-    const limits = handlers.flatMap(({ rate, maxRunning, per }) => Object.entries({ rate, maxRunning, per }));
+    const limits = handlers.flatMap(({ rate, maxRunning, per, group }) =>
+      Object.entries({ rate, maxRunning, per, group }),
+    );
     this.#needs = [...Object.entries({ fair, retryFor, maxSilence }), ...limits]
       .filter(([, value]) => value)
-      .map(([option]) => [option, option === "maxSilence" ? WITH_SILENCE : WITH_LIMITS]);
+      .map(([option]) => [option, NEEDED[option] ?? WITH_LIMITS]);
     this.#hasDefaultRetries = !retryFor && !attempts;
     this.#log = log;
   }
@@ -30,14 +33,15 @@ export class Revisions {
   /** Returns why the worker must not run the tasks of this reply, if there is a reason. */
   refusal({ revision = 1 }: Reply): Error | undefined {
     this.#current = revision;
-    if (revision >= WITH_LIMITS) return undefined;
+    if (revision >= WITH_GROUPS) return undefined;
     const [option] = this.#needs.find(([, needed]) => needed > revision) ?? [];
     if (option) {
       return new Error(
         `option ${option} needs a dispatcher of waljet 0.3.0 or later: ${UPGRADE}, or remove the option`,
       );
     }
-    if (this.#hasDefaultRetries) this.#warnOnce("a failing event is a dead letter after 15 attempts, not after 3 days");
+    if (revision < WITH_LIMITS && this.#hasDefaultRetries)
+      this.#warnOnce("a failing event is a dead letter after 15 attempts, not after 3 days");
     return undefined;
   }
 

@@ -28,16 +28,21 @@ export interface Result {
 /** Never throws. It returns at the time limit, even if the handler or the database does not. */
 export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task: Task): Promise<Result> {
   const { name, database, wrapper, log, claims } = consumer;
-  const surroundings = { database, wrapper, onClaimed: () => claims.succeeded() };
+  const surroundings: Surroundings<Tx> = {
+    database,
+    wrapper,
+    onClaimed: () => claims.succeeded(),
+    traced: (events, work) => traced(name, events, work),
+  };
   const attempt = new Attempt(surroundings, handler, task.events, claimOf(task, consumer));
   let answer: Answer = { task: task.id, outcome: "done" };
   try {
-    await traced(name, task.events, () => attempt.run());
+    await attempt.run();
   } catch (error) {
     if (attempt.isCommitted) {
       logErrorAfterCommit(log, task, error);
     } else {
-      answer = answerFor(task, error);
+      answer = { ...answerFor(task, error), event: attempt.current && task.events.indexOf(attempt.current) };
       if (answer.outcome === "returned") claims.failed(error);
       else if (answer.outcome !== "retry_later") logFailure(log, task, answer, error);
     }
@@ -68,10 +73,14 @@ function asOwnFault(answer: Answer): Answer {
 }
 
 function logFailure(log: Log, { events }: Task, answer: Answer, error: unknown): void {
-  const [{ id, type, attempt }] = events as [Event];
-  const what = events.length > 1 ? `a batch of ${events.length} events` : `event ${id} (${type}, attempt ${attempt})`;
   const stack = answer.outcome === "failed" ? stackLines(error) : "";
-  log.warn(`${what}: ${answer.outcome.replace("_", " ")}: ${answer.reason}${stack}`);
+  log.warn(`${nameOf(events, answer)}: ${answer.outcome.replace("_", " ")}: ${answer.reason}${stack}`);
+}
+
+function nameOf(events: Event[], { event }: Answer): string {
+  const { id, type, attempt } = events[event ?? 0] as Event;
+  if (event !== undefined) return `event ${id} (${type}, in a group of ${events.length})`;
+  return events.length > 1 ? `${events.length} events in one transaction` : `event ${id} (${type}, attempt ${attempt})`;
 }
 
 function logErrorAfterCommit(log: Log, { events }: Task, error: unknown): void {

@@ -47,7 +47,7 @@ export interface WorkerOptions {
 const OPTIONS = "stream concurrency nats retryFor attempts fair timeout maxSilence start inbox logger signals".split(
   " ",
 );
-const HANDLER_OPTIONS = "timeout schema batch transaction rate maxRunning per".split(" ");
+const HANDLER_OPTIONS = "timeout schema batch group transaction rate maxRunning per".split(" ");
 
 type Types = string | readonly string[];
 
@@ -90,13 +90,13 @@ export class Worker<Tx> {
   on<Data = unknown, RateText extends string = string>(
     types: Types,
     handler: (events: ActiveEvent<Data>[], tx: Tx) => unknown,
-    options: HandlerOptions<Data, RateText> & { batch: number; transaction?: true },
+    options: HandlerOptions<Data, RateText> & { batch: number; group?: undefined; transaction?: true },
   ): this;
   /** Adds a handler for calls to other services. It runs at least once for each event, without a transaction. */
   on<Data = unknown, RateText extends string = string>(
     types: Types,
     handler: (event: EventWithoutTransaction<Tx, Data>) => unknown,
-    options: HandlerOptions<Data, RateText> & { batch?: undefined; transaction: false },
+    options: HandlerOptions<Data, RateText> & { batch?: undefined; group?: undefined; transaction: false },
   ): this;
   /**
    * Adds a handler. What it writes through `tx` takes effect once. If it throws, the event is tried again later.

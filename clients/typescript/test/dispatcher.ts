@@ -32,6 +32,7 @@ export interface Answer {
   sqlstate?: string;
   retry_after_ms?: number;
   pause?: boolean;
+  event?: number;
 }
 
 interface Request {
@@ -66,7 +67,7 @@ export class Dispatcher<Tx> {
   readonly log: string[] = [];
   readonly worker: Worker<Tx>;
   /** What its replies say. A dispatcher of waljet 0.2.0 names no revision. */
-  revision: number | undefined = 3;
+  revision: number | undefined = 4;
   readonly #nats: NatsConnection;
 
   /** Runs `body` with a worker that has no handlers yet, and stops that afterwards. */

@@ -65,14 +65,15 @@ test("a worker runs nothing for a dispatcher that would ignore one of its limits
     [{}, { rate: "1/s" }],
     [{}, { maxRunning: 1 }],
     [{}, { per: "tenant" }],
+    [{}, { group: 20 }],
   ];
-  for (const [options, { rate, maxRunning, per }] of cases) {
+  for (const [options, { rate, maxRunning, per, group }] of cases) {
     await withWorker(t, options, async (dispatcher) => {
-      const [option] = Object.keys(JSON.parse(JSON.stringify({ ...options, rate, maxRunning, per })));
-      const ended = dispatcher.worker.on("order.created", nothing, { rate, maxRunning, per }).run();
+      const [option] = Object.keys(JSON.parse(JSON.stringify({ ...options, rate, maxRunning, per, group })));
+      const ended = dispatcher.worker.on("order.created", nothing, { rate, maxRunning, per, group }).run();
       const refused = assert.rejects(ended, new RegExp(`option ${option} needs .*waljet 0\\.3\\.0.*waljet init`));
       await until("it asks", () => dispatcher.requests.length);
-      dispatcher.revision = 2;
+      dispatcher.revision = group ? 3 : 2;
       assert.equal((await dispatcher.run("order.created")).outcome, "returned");
       await refused;
     });

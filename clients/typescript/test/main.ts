@@ -9,6 +9,7 @@ import "./options.js";
 import "./testing.js";
 import "./timers.js";
 import "./tasks.js";
+import "./groups.js";
 import "./late.js";
 import "./around.js";
 import "./connections.js";

@@ -31,12 +31,14 @@ test("a trace continues from the producer through the handler into the next even
     dispatcher.worker.on("order.created", (_, tx) => publish(tx, "invoice.sent", 1));
     dispatcher.worker.on("order.paid", () => assert.fail("as planned"), { batch: 10 });
     dispatcher.worker.on("order.sent", () => Promise.reject(new RetryLater(1)));
+    dispatcher.worker.on("order.lost", () => {}, { group: 10 });
     await dispatcher.start();
     await dispatcher.run("1", "order.created", [{ headers }]);
     await dispatcher.run("2", "order.paid", [{ headers }, {}, { headers }]);
     await dispatcher.run("order.sent");
+    await dispatcher.run("3", "order.lost", [{ headers }, {}]);
   });
-  const [single, batch, later] = exporter.getFinishedSpans();
+  const [single, batch, later, ...group] = exporter.getFinishedSpans();
   assert.deepEqual([single?.name, single?.parentSpanContext?.spanId], ["process order.created", spanId]);
   assert.deepEqual(await sql(library.url, "SELECT headers FROM outbox WHERE aggregate_type = 'invoice'"), [
     { headers: { traceparent: `00-${traceId}-${single?.spanContext().spanId}-01` } },
@@ -44,4 +46,8 @@ test("a trace continues from the producer through the handler into the next even
   const links = batch?.links.map((link) => link.context.spanId);
   assert.deepEqual([links, batch?.status.code], [[spanId, spanId], SpanStatusCode.ERROR]);
   assert.equal(later?.status.code, SpanStatusCode.UNSET);
+  assert.deepEqual(
+    group.map((span) => span.parentSpanContext?.spanId),
+    [spanId, undefined],
+  );
 });

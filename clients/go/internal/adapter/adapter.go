@@ -16,6 +16,9 @@ type Database[Tx any] interface {
 	// Lend prepares the transaction of a test for one call of a handler. takeBack reports the handler's mistake.
 	Lend(tx Tx, log *slog.Logger) (lent Tx, takeBack func() error)
 
+	// Share is like Lend for one event of a group, and sends no statement.
+	Share(tx Tx, log *slog.Logger) (lent Tx, takeBack func() error)
+
 	// Statements runs the library's own statements in tx.
 	Statements(tx Tx) Statements
 

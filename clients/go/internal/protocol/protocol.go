@@ -13,6 +13,7 @@ import (
 const (
 	RevisionOfSilence = 2
 	RevisionOfLimits  = 3
+	RevisionOfGroups  = 4
 )
 
 // A Request asks for tasks, and carries the answers to earlier ones.
@@ -34,6 +35,7 @@ type Offer struct {
 	Name       string   `json:"name,omitempty"`
 	TimeoutMS  int64    `json:"timeout_ms"`
 	Batch      int      `json:"batch"`
+	Group      int      `json:"group,omitempty"`
 	Rate       string   `json:"rate,omitempty"`
 	MaxRunning int      `json:"max_running,omitempty"`
 	Per        string   `json:"per,omitempty"`
@@ -47,6 +49,8 @@ type Answer struct {
 	SQLState     string  `json:"sqlstate,omitempty"`
 	RetryAfterMS *int64  `json:"retry_after_ms,omitempty"`
 	Pause        bool    `json:"pause,omitempty"`
+	// Event is the index of the event at which a group has failed.
+	Event *int `json:"event,omitempty"`
 }
 
 // An Outcome is the kind of an answer.

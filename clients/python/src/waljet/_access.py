@@ -4,8 +4,10 @@ The steps of a task are written once, as a coroutine. For a `def`, that coroutin
 It then never has to wait for an event loop, so the handler's thread can run it to its end with `complete`.
 """
 
-from collections.abc import Callable, Coroutine
+import types
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -24,6 +26,22 @@ def complete(steps: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("a step for a handler with def has waited for an event loop")
 
 
+@types.coroutine
+def in_context(context: Context, steps: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
+    """Awaits a coroutine with other context variables. A task of asyncio could do so only in an event loop."""
+    resume: Callable[[Any], Any] = steps.send
+    value: Any = None
+    while True:
+        try:
+            awaited = context.run(resume, value)
+        except StopIteration:
+            return
+        try:
+            resume, value = steps.send, (yield awaited)
+        except BaseException as error:
+            resume, value = steps.throw, error
+
+
 @dataclass(slots=True)
 class Access:
     database: Adapter
@@ -34,6 +52,12 @@ class Access:
 
     async def execute(self, tx: Any, sql: str) -> Any:
         return await self.database.execute_async(tx, sql) if self.asynchronous else self.database.execute(tx, sql)
+
+    async def flush_writes(self, tx: Any) -> None:
+        if self.asynchronous:
+            await self.database.flush_writes_async(tx)
+        else:
+            self.database.flush_writes(tx)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,13 @@
 
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -61,8 +67,12 @@ class Adapter:
     def claim_async(self, sql: str) -> AbstractAsyncContextManager[Any]:
         return _claim_async(self, sql)
 
+    def for_one_event(self, tx: Any) -> AbstractContextManager[Any]:
+        """Surrounds each call in a group, and gives its `tx`. Override it to keep one event's state from the next."""
+        return nullcontext(tx)
+
     def flush_writes(self, tx: Any) -> None:
-        """Sends the writes that an ORM has kept back, so that the wrapper of `Worker.around` sees their errors."""
+        """Sends the writes that an ORM has kept back, so that their errors belong to the handler that made them."""
 
     async def flush_writes_async(self, tx: Any) -> None:
         pass

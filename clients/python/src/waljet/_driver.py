@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 # The states of a transaction in libpq.
-IDLE, ACTIVE = 0, 1
+IDLE, ACTIVE, IN_TRANSACTION, FAILED = 0, 1, 2, 3
 
 # Without them, a server that has vanished holds a thread for hours.
 LIBPQ_DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 30, "tcp_user_timeout": 60_000}
@@ -22,11 +22,16 @@ def is_outside_of_transaction(driver: Any) -> bool:
     return hasattr(driver, "info") and bool(driver.info.transaction_status == IDLE)
 
 
-def is_busy(driver: Any) -> bool:
-    """Returns whether a statement is running. asyncpg does not say so, but refuses a second statement."""
+def transaction_state(driver: Any) -> int | None:
+    """Returns one of the states of libpq, or None for asyncpg."""
     # Each event asks this. psycopg 3 has the state in `pgconn`, whereas its `info` is a new object each time.
     state = getattr(driver, "pgconn", None) or getattr(driver, "info", None)
-    return state is not None and bool(state.transaction_status == ACTIVE)
+    return None if state is None else int(state.transaction_status)
+
+
+def is_busy(driver: Any) -> bool:
+    """Returns whether a statement is running. asyncpg does not say so, but refuses a second statement."""
+    return transaction_state(driver) == ACTIVE
 
 
 def was_closed_on_purpose(driver: Any) -> bool:

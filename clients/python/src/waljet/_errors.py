@@ -10,6 +10,7 @@ from contextlib import suppress
 from ._retry_later import RetryLater
 
 ENDED = "the handler has ended its transaction; remove that, the worker commits when the handler returns"
+CAUGHT = "the handler has caught an error of SQL, which ends the transaction; put a savepoint around the statement"
 UNFINISHED = (
     "the handler has returned before all its statements had ended; await each statement, and wait for each task or "
     "thread that uses tx"

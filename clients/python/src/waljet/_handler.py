@@ -19,6 +19,7 @@ class Handler:
     asynchronous: bool
     transaction: bool
     batch: int | None
+    group: int | None
     timeout: float
     limits: Limits
 

@@ -56,6 +56,8 @@ def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> 
 
 def _offer(handler: Handler) -> dict[str, object]:
     offer = {"types": [handler.pattern], "timeout_ms": round(handler.timeout * 1000), "batch": handler.batch or 1}
+    if handler.group:
+        offer["group"] = handler.group
     return offer | handler.limits.given() | ({"name": handler.name} if handler.name != handler.pattern else {})
 
 

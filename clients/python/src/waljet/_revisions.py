@@ -11,7 +11,7 @@ from ._settings import DEFAULT_SILENCE, Settings
 from ._task import Answer
 
 # The revisions of the protocol that have added these features.
-SILENCE, LIMITS = 2, 3
+SILENCE, LIMITS, GROUPS = 2, 3, 4
 
 UPGRADE = "upgrade all dispatchers to waljet 0.3.0, and run `waljet init` for this database"
 OLD_DEFAULT = (
@@ -24,9 +24,11 @@ OLD_RETRY_LATER = f"the dispatcher does not know RetryLater, so it counts an att
 class Revisions:
     def __init__(self, settings: Settings, handlers: Sequence[Handler]) -> None:
         self._settings = settings
-        self._current = LIMITS
+        self._current = GROUPS
         self._warnings: set[str] = set()
         self._needs = {option: LIMITS for handler in handlers for option in handler.limits.given()}
+        if any(handler.group for handler in handlers):
+            self._needs["group"] = GROUPS
         if settings.fair:
             self._needs["fair"] = LIMITS
         if settings.retries.retry_for is not None:
@@ -37,11 +39,11 @@ class Revisions:
     def check_reply(self, revision: int) -> WorkerError | None:
         """Returns the error with which the worker has to end, if it cannot work with this dispatcher."""
         self._current = revision
-        if revision >= LIMITS:
+        if revision >= GROUPS:
             return None
         if unknown := [option for option, needed in self._needs.items() if revision < needed]:
             return self._refusal(unknown)
-        if self._settings.retries.is_default:
+        if revision < LIMITS and self._settings.retries.is_default:
             self._warn_once(OLD_DEFAULT)
         return None
 

@@ -7,13 +7,24 @@ import math
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
 from dataclasses import dataclass
 
 from . import _tracing, _watch
-from ._access import Access, Block, Claim
+from ._access import Access, Block, Claim, in_context
 from ._adapter import ALREADY_CLAIMED, Adapter, literal
 from ._claims import ClaimHealth
-from ._errors import ENDED, LONGEST_REASON, UNFINISHED, ConnectionLost, describe, postponement, rejection, sqlstate
+from ._errors import (
+    CAUGHT,
+    ENDED,
+    LONGEST_REASON,
+    UNFINISHED,
+    ConnectionLost,
+    describe,
+    postponement,
+    rejection,
+    sqlstate,
+)
 from ._event import Event
 from ._handler import Handler
 from ._log import log
@@ -27,10 +38,7 @@ DATABASE_PATIENCE = 10.0
 READ_ONLY = "SELECT set_config('transaction_read_only', 'on', true)"
 
 # What these codes mean if the statement before the commit gets them.
-AT_COMMIT = {
-    "25P02": "the handler has caught an error of SQL, which ends the transaction; put a savepoint around the statement",
-    "34000": ENDED,
-}
+AT_COMMIT = {"25P02": CAUGHT, "34000": ENDED}
 HANDLER_HAS_COMMITTED = "WJ003"
 # The dispatcher takes this code for a standby, and counts no attempt. But a standby would have refused the claim.
 READ_ONLY_TRANSACTION = "25006"
@@ -82,6 +90,8 @@ class Task:
         self._open_readings = 0
         self._claim_error: BaseException | None = None
         self._pool_hint = ""
+        # In a group, the event whose handler is running or has failed.
+        self._current: Event | None = None
 
     async def run(self) -> Answer:
         """Never raises. Call it in a context that only this task has."""
@@ -94,6 +104,8 @@ class Task:
     async def attempt(self) -> None:
         """Raises what the handler or the database has raised."""
         _watch.begin(self._watch)
+        if self.handler.group and len(self._events) > 1:
+            return await self._attempt_group()
         with _tracing.span(self._consumer.name, self._events):
             if self.handler.transaction:
                 async with self._claim() as (tx, events):
@@ -121,6 +133,26 @@ class Task:
 
     def open_reading(self) -> Block:
         return Block(self._access, self._reading())
+
+    async def _attempt_group(self) -> None:
+        async with self._claim() as (tx, events):
+            for event in events:
+                if self.abandoned:
+                    raise _Leave
+                self.deadline = time.monotonic() + self.handler.timeout
+                self._current = event
+                await in_context(copy_context(), self._call_in_group(event, tx))
+            self._current = None
+
+    async def _call_in_group(self, event: Event, shared: object) -> None:
+        """Makes the checks of a commit at once, so that a mistake belongs to this event."""
+        with _tracing.span(self._consumer.name, [event]), self._consumer.database.for_one_event(shared) as tx:
+            self._watch.follow(tx)
+            await self.handler.call([event], tx)
+            if await self._has_unfinished_statements():
+                raise RuntimeError(UNFINISHED)
+            self._watch.check_transaction()
+            await self._access.flush_writes(tx)
 
     async def _attempt_without_transaction(self) -> None:
         # If the event cannot be claimed, it comes again. Without this trial, a handler would send a mail each time.
@@ -202,12 +234,15 @@ class Task:
         if "Timeout" in type(error).__name__:
             self._pool_hint = self._hint_for_full_pool()
 
-    async def _cut_off_unfinished_statements(self) -> bool:
-        """Returns whether there were any. After a rollback, one could be committed with the connection's next event."""
+    async def _has_unfinished_statements(self) -> bool:
         if self.handler.asynchronous:
             # Lets the tasks begin that the handler has created.
             await asyncio.sleep(0)
-        if not self._watch.has_unfinished_statements():
+        return self._watch.has_unfinished_statements()
+
+    async def _cut_off_unfinished_statements(self) -> bool:
+        """Returns whether there were any. After a rollback, one could be committed with the connection's next event."""
+        if not await self._has_unfinished_statements():
             return False
         self._watch.interrupt()
         return True
@@ -307,8 +342,13 @@ class Task:
     ) -> Answer:
         attempt = f", attempt {self._events[0].attempt}" if len(self._events) == 1 else ""
         log(level, self._consumer.name, f"{self._names()}{attempt}: {outcome.replace('_', ' ')}: {reason}", error)
-        return {"task": self.id, "outcome": outcome, "reason": reason[:LONGEST_REASON]}
+        answer: Answer = {"task": self.id, "outcome": outcome, "reason": reason[:LONGEST_REASON]}
+        if (current := self._current) is not None:
+            answer["event"] = next(index for index, event in enumerate(self._events) if event is current)
+        return answer
 
     def _names(self) -> str:
+        if (current := self._current) is not None:
+            return f"{current.type} {current.id} in a group of {len(self._events)}"
         first, more = self._events[0], len(self._events) - 1
         return f"{first.type} {first.id}" + (f" and {more} more" if more else "")

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from . import _driver
+from ._errors import CAUGHT, ENDED
 
 Statement = TypeVar("Statement", bound=Coroutine[Any, Any, Any])
 
@@ -89,6 +90,13 @@ class Watch:
             return False
         other_callers = self._callers - {current_task()}
         return any(map(_is_open, self._statements)) or not all(caller.done() for caller in other_callers)
+
+    def check_transaction(self) -> None:
+        """Raises if the driver knows that the transaction cannot go on. In a group, the next event would be blamed."""
+        for held in self._held:
+            state = _driver.transaction_state(held.driver())
+            if state not in (None, _driver.IN_TRANSACTION):
+                raise RuntimeError(CAUGHT if state == _driver.FAILED else ENDED)
 
     def _call_and_note(self, tx: object, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         return self.note(tx, method(*arguments, **options))

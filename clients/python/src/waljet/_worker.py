@@ -104,6 +104,7 @@ class Worker:
         *types: str,
         transaction: bool = True,
         batch: int | None = None,
+        group: int | None = None,
         timeout: float | None = None,
         data: type | None = None,
         rate: str | int | None = None,
@@ -119,6 +120,8 @@ class Worker:
             transaction: With False, no transaction is open and the handler gets only the event. It then runs at least
                 once. `event.read()` reads, and `event.transaction()` stores an answer once and finishes the event.
             batch: The handler gets a list of up to so many events that are ready, for one transaction.
+            group: The handler still gets one event, but up to so many ready events share a transaction. That is much
+                faster for a short handler. If one fails, those before it are rolled back, and their handlers run again.
             timeout: Seconds, in place of the worker's limit.
             data: A dataclass or a model of Pydantic, which `event.data` then is. A payload that does not fit becomes
                 a dead letter at once.
@@ -140,6 +143,8 @@ class Worker:
         seconds = self._timeout if timeout is None else timeout
         check_seconds("timeout", seconds, 0.001, DAY)
         limits = Limits.checked(rate, max_running, per)
+        if group is not None:
+            _check_group(group, transaction, batch, limits)
         name = ", ".join(sorted(types))
         parse = None if data is None else parser(data)
 
@@ -157,7 +162,7 @@ class Worker:
                 if any(handler.pattern == pattern for handler in self._handlers):
                     raise ValueError(f"worker {self.name} has a handler for {pattern}; a second needs its own Worker")
                 self._handlers.append(
-                    Handler(pattern, name, checked, asynchronous, transaction, batch, seconds, limits)
+                    Handler(pattern, name, checked, asynchronous, transaction, batch, group, seconds, limits)
                 )
             self._handlers.sort(key=lambda handler: "*" in handler.pattern)
             return function
@@ -314,6 +319,18 @@ async def _run_together(workers: Sequence[Worker]) -> None:
     for error in await asyncio.gather(*tasks, return_exceptions=True):
         if error is not None:
             raise error
+
+
+def _check_group(group: int, transaction: bool, batch: int | None, limits: Limits) -> None:
+    check_count("group", group, 1000)
+    rivals = {
+        "transaction=False": not transaction,
+        "batch": batch,
+        "rate": limits.rate,
+        "max_running": limits.max_running,
+    }
+    if rival := next((name for name, is_set in rivals.items() if is_set), None):
+        raise ValueError(f"the handler has both group and {rival}; expected only one of them")
 
 
 def _name_of(function: object) -> str:

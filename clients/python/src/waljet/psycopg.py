@@ -66,6 +66,9 @@ class Database(Adapter):
     def claim_async(self, sql: str) -> AbstractAsyncContextManager[AsyncConnection[Any]]:
         return self._transaction_async(sql, GUARDED_COMMIT)
 
+    def for_one_event(self, tx: AnyConnection) -> AbstractContextManager[AnyConnection]:
+        return Loan(tx) if isinstance(tx, Connection) else _loan_that_notes(tx)
+
     def execute(self, tx: Connection[Any], sql: str) -> Any:
         return tx.cursor(row_factory=tuple_row).execute(sql.encode(), prepare=False).fetchall()[0][0]
 
@@ -194,6 +197,16 @@ class Database(Adapter):
             await connection.commit()
         await connection.set_read_only(True)
         return connection
+
+
+@contextmanager
+def _loan_that_notes(shared: AsyncConnection[Any]) -> Iterator[AsyncConnection[Any]]:
+    with Loan(shared) as tx:
+        if tx is not shared:
+            # The copy has the method that `noting_statements` has bound to the shared object.
+            del tx.execute
+        with _watch.current().noting(tx, "execute"):
+            yield tx
 
 
 def avoid_prepared_statements_behind_pooler(connection: Connection[Any] | AsyncConnection[Any], backend: int) -> None:

@@ -88,6 +88,12 @@ class Database(Adapter):
             yield session
             await session.run_sync(_allow_commit)
 
+    @contextmanager
+    def for_one_event(self, tx: "Session | AsyncSession") -> Iterator[Any]:
+        """A session for each event would call the listeners of `after_commit` before the group is committed."""
+        yield tx
+        tx.expunge_all()
+
     def execute(self, tx: Session, sql: str) -> Any:
         return tx.connection().exec_driver_sql(sql).scalar()
 

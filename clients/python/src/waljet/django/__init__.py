@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import Context, copy_context
 from typing import Any, TypeVar
 from weakref import WeakSet
 
@@ -90,6 +91,18 @@ class Database(Adapter):
             # An error of those functions does not undo the commit.
             _watch.current().has_committed = True
 
+    @contextmanager
+    def for_one_event(self, tx: Any) -> Iterator[BaseDatabaseWrapper]:
+        first = len(tx.run_on_commit)
+        with marking_tasks():
+            yield tx
+        tx.validate_no_broken_transaction()
+        # Unless a function of `on_commit` is robust, its error would keep those of the later events from running.
+        tx.run_on_commit[first:] = [
+            (savepoints, _with_context(copy_context(), function), True)
+            for savepoints, function, _ in tx.run_on_commit[first:]
+        ]
+
     def execute(self, tx: BaseDatabaseWrapper, sql: str) -> Any:
         with tx.cursor() as cursor:
             cursor.execute(sql)
@@ -152,6 +165,11 @@ def _watched(connection: BaseDatabaseWrapper) -> Iterator[None]:
     finally:
         if is_enlarged:
             _resize(pool, -1)
+
+
+def _with_context(context: Context, function: Callable[[], object]) -> Callable[[], object]:
+    """Django logs the `__qualname__` of a function that has failed, and `functools.partial` has none."""
+    return lambda: context.run(function)
 
 
 def _resize(pool: Any, change: int) -> None:

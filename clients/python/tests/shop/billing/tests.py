@@ -100,6 +100,15 @@ class Claims(TransactionTestCase):
 
     test_and_again_without_the_events_of_the_other_test = test_only_the_worker_commits
 
+    def test_a_function_of_on_commit_that_fails_does_not_stop_those_of_other_events_in_its_group(self):
+        database, hooks = Database(), []
+        with self.assertLogs("django.db.backends.base", "ERROR"), database.claim(CLAIM) as shared:
+            for hook in (lambda: 1 / 0, lambda: hooks.append("committed")):
+                with database.for_one_event(shared):
+                    transaction.on_commit(hook)
+            self.assertEqual(hooks, [])
+        self.assertEqual(hooks, ["committed"])
+
     def test_a_task_cannot_write_after_the_rollback_of_its_transaction(self):
         worker, outbox, has_failed = waljet.Worker("late", Database()), Outbox(connection), asyncio.Event()
 
