@@ -15,6 +15,8 @@ import waljet
 from waljet.psycopg import Database
 
 HANDLERS = 16
+# It is prime, so the failures do not always meet the same aggregates.
+FAILS_ONE_IN = 101
 INSERT = "INSERT INTO effect (aggregate, number) VALUES (%s, %s)"
 INSERT_MANY = "INSERT INTO effect (aggregate, number) SELECT * FROM unnest(%b::text[], %b::integer[])"
 
@@ -54,13 +56,19 @@ async def bill_async(event: waljet.Event, tx: psycopg.AsyncConnection[Any]) -> N
     await tx.execute(INSERT, [event.data["aggregate"], event.data["number"]])
 
 
+def bill_or_fail(event: waljet.Event, tx: psycopg.Connection[Any]) -> None:
+    bill(event, tx)
+    if event.attempt == 1 and event.data["number"] % FAILS_ONE_IN == 0:
+        raise RuntimeError("the first attempt fails")
+
+
 def bill_many(events: list[waljet.Event], tx: psycopg.Connection[Any]) -> None:
     tx.execute(INSERT_MANY, [[event.data[column] for event in events] for column in ("aggregate", "number")])
 
 
-def work(handler: Callable[..., Any], batch: int | None = None) -> None:
+def work(handler: Callable[..., Any], **options: Any) -> None:
     worker = waljet.Worker(sys.argv[2], Database(URL), concurrency=HANDLERS)
-    worker.on("order.created", batch=batch)(handler)
+    worker.on("order.created", **options)(handler)
     worker.run()
 
 
@@ -96,7 +104,10 @@ CONTESTANTS: dict[str, Callable[[], None]] = {
     "alone-async": lambda: asyncio.run(alone_async()),
     "single": lambda: work(bill),
     "single-async": lambda: work(bill_async),
-    "batch": lambda: work(bill_many, 100),
+    "batch": lambda: work(bill_many, batch=100),
+    "group": lambda: work(bill, group=20),
+    "group-async": lambda: work(bill_async, group=20),
+    "group-failing": lambda: work(bill_or_fail, group=20),
     "pgqueuer": pgqueuer,
 }
 

@@ -12,6 +12,8 @@ interface Order {
 }
 
 const HANDLERS = 16;
+/** It is prime, so the failures do not always meet the same aggregates. */
+const FAILS_ONE_IN = 101;
 const INSERT = "INSERT INTO effect (aggregate, number) VALUES ($1, $2)";
 const INSERT_MANY = "INSERT INTO effect (aggregate, number) SELECT * FROM unnest($1::text[], $2::integer[])";
 
@@ -51,9 +53,18 @@ function alone(): Promise<unknown> {
   return repeatInEachHandler(() => transaction((tx) => insert(tx, { aggregate: "none", number: number++ })));
 }
 
-function single(name: string): Promise<void> {
+function bill(event: Event<Order>, tx: pg.PoolClient): Promise<unknown> {
+  return insert(tx, event.data);
+}
+
+async function billOrFail(event: Event<Order>, tx: pg.PoolClient): Promise<void> {
+  await bill(event, tx);
+  if (event.attempt === 1 && event.data.number % FAILS_ONE_IN === 0) throw new Error("the first attempt fails");
+}
+
+function work(name: string, handler: typeof bill | typeof billOrFail, group?: number): Promise<void> {
   const worker = new Worker(name, database(pool), { concurrency: HANDLERS });
-  return worker.on("order.created", (event: Event<Order>, tx) => insert(tx, event.data)).run();
+  return worker.on("order.created", handler, { group }).run();
 }
 
 function batch(): Promise<void> {
@@ -63,10 +74,10 @@ function batch(): Promise<void> {
   return worker.on("order.created", handler, { batch: 100 }).run();
 }
 
-/** 20 consumers with 10 workers each. */
-function crowd(): Promise<unknown> {
+/** The consumers share the pool. */
+function crowd(consumers: number, workers: number, group?: number): Promise<unknown> {
   process.setMaxListeners(0);
-  return Promise.all(Array.from({ length: 200 }, (_, n) => single(`${consumer}-${n % 20}`)));
+  return Promise.all(Array.from({ length: workers }, (_, n) => work(`${consumer}-${n % consumers}`, bill, group)));
 }
 
 async function graphile(settings: GraphileConfig.WorkerOptions, isOrdered = false): Promise<void> {
@@ -78,8 +89,8 @@ async function graphile(settings: GraphileConfig.WorkerOptions, isOrdered = fals
   // Otherwise it writes a line for each job.
   process.env.NO_LOG_SUCCESS = "1";
   const worker = { connectionString, concurrentJobs: HANDLERS, maxPoolSize: HANDLERS + 1, ...settings };
-  const bill = async (order: unknown) => void (await insert(pool, order as Order));
-  await (await run({ preset: { worker }, taskList: { bill } })).promise;
+  const task = async (order: unknown) => void (await insert(pool, order as Order));
+  await (await run({ preset: { worker }, taskList: { bill: task } })).promise;
 }
 
 /** Fetches many jobs at once, and completes each in the transaction of its effect. */
@@ -104,9 +115,12 @@ async function boss(): Promise<unknown> {
 
 const contestants: Record<string, () => Promise<unknown>> = {
   alone,
-  single: () => single(consumer),
+  single: () => work(consumer, bill),
+  group: () => work(consumer, bill, 20),
+  "group-failing": () => work(consumer, billOrFail, 20),
   batch,
-  crowd,
+  crowd: () => crowd(20, 200),
+  "fifty-consumers": () => crowd(50, 50, 20),
   graphile: () => graphile({}),
   // The settings of its page on performance.
   "graphile-tuned": () => graphile({ localQueue: { size: 500 }, completeJobBatchDelay: 0, failJobBatchDelay: 0 }),

@@ -3,6 +3,7 @@
 import argparse
 from pathlib import Path
 
+import growth
 import scaling
 import steady
 import throughput
@@ -13,6 +14,7 @@ PARTS = {
     "dispatcher": steady.dispatcher,
     "scaling": scaling.compare,
     "open-transaction": steady.open_transaction,
+    "growth": growth.check,
 }
 
 
@@ -23,6 +25,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--backlog", type=int, default=50_000, metavar="EVENTS")
     parser.add_argument("--minutes", type=float, default=30, help="how long the transaction stays open")
+    parser.add_argument("--effects", type=int, default=1_000_000, help="of each run of growth")
+    parser.add_argument("--naptime", type=int, default=60, metavar="SECONDS", help="autovacuum_naptime for growth")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draws the throughput as SVG")
     options = parser.parse_args()
     for part in options.only or list(PARTS)[:3]:

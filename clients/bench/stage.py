@@ -22,6 +22,7 @@ COMMANDS = {
 # Seconds. A new process needs the first ones for its connections and its compiler.
 WARM_UP = 1.5
 WINDOW = 3.0
+SETTLING = 0.3
 
 # Payloads of 200 bytes. Event n belongs to aggregate n % aggregates.
 PUBLISH = """
@@ -43,6 +44,11 @@ class Sample:
 
     rate: float
     cpu: dict[str, float]
+
+    @classmethod
+    def of(cls, effects: int, seconds: float, cpu_before: dict[str, float], cpu_after: dict[str, float]) -> "Sample":
+        cpu = {part: (cpu_after[part] - cpu_before[part]) / max(effects, 1) * 1e6 for part in cpu_before}
+        return cls(effects / seconds, cpu)
 
 
 class Stage:
@@ -73,7 +79,11 @@ class Stage:
         self.service.sql("CHECKPOINT")
 
     def effects(self) -> int:
+        """It is fast at any size, but also counts the rows that were rolled back."""
         return int(self.service.sql("SELECT coalesce(max(n), 0) FROM effect")[0][0])
+
+    def committed_effects(self, after: int, up_to: int) -> int:
+        return int(self.service.sql("SELECT count(*) FROM effect WHERE n > %s AND n <= %s", [after, up_to])[0][0])
 
     def start(self, language: str, contestant: str, consumer: str) -> Process:
         variables = {"DATABASE_URL": self.service.postgres.url(), "NATS_URL": self.service.nats.url}
@@ -100,18 +110,19 @@ class Stage:
         before = self.effects()
         workers[0].wait_until("to have an effect", lambda: self.effects() > before)
         time.sleep(WARM_UP * len(workers) ** 0.5)
-        began, first, used = time.monotonic(), self.effects(), self._cpu(workers)
+        began, first, used = time.monotonic(), self.effects(), self.cpu_seconds_of_parts(workers)
         time.sleep(WINDOW)
-        ended, last, now_used = time.monotonic(), self.effects(), self._cpu(workers)
+        ended, last, now_used = time.monotonic(), self.effects(), self.cpu_seconds_of_parts(workers)
         assert limit is None or last < limit, f"the backlog of {limit} events is too small here: raise --backlog"
-        cpu = {part: (now_used[part] - used[part]) / max(last - first, 1) * 1e6 for part in used}
-        return Sample((last - first) / (ended - began), cpu)
+        # Some of the rows up to the last one are in transactions that are still open.
+        time.sleep(SETTLING)
+        return Sample.of(self.committed_effects(first, last), ended - began, used, now_used)
 
     def check_order(self) -> None:
         [(wrong,)] = self.service.sql(OUT_OF_TURN, [self.aggregates])
         assert wrong == 0, f"{wrong} effects are lost, repeated or out of order"
 
-    def _cpu(self, workers: list[Process]) -> dict[str, float]:
+    def cpu_seconds_of_parts(self, workers: list[Process]) -> dict[str, float]:
         backends = [pid for (pid,) in self.service.sql("SELECT pid FROM pg_stat_activity")]
         return {
             "worker": sum(cpu_seconds(worker.pid) for worker in workers),

@@ -11,7 +11,7 @@ from rig.process import wait_for
 from rig.usage import cpu_seconds, peak_mebibytes
 
 from report import progress, table
-from stage import Sample, Stage, stage
+from stage import COMMANDS, Sample, Stage, stage
 from throughput import print_samples
 
 RATE = 200
@@ -34,19 +34,23 @@ def produce(stages: Sequence[Stage], seconds: float, together: int = 1) -> None:
 
 
 def latency(options: argparse.Namespace) -> None:
-    rounds: dict[str, list[list[float]]] = {"Node": [], "Python": [], "Go": []}
+    kinds = {"single": "", "group": ", groups of 20"}
+    rounds: dict[tuple[str, str], list[list[float]]] = {(language, kind): [] for language in COMMANDS for kind in kinds}
     with stage(0, settings=("track_commit_timestamp=on",)) as quiet:
         for number in range(1, options.rounds + 1):
-            for language, percentiles in rounds.items():
-                progress(f"round {number}: latency in {language}")
-                with quiet.contest(language, "single"):
+            for (language, kind), percentiles in rounds.items():
+                progress(f"round {number}: latency in {language}{kinds[kind]}")
+                with quiet.contest(language, kind):
                     # A new consumer begins with the events of earlier rounds.
                     produce([quiet], 1)
                     first = quiet.published
                     produce([quiet], 5)
                     percentiles.append(quiet.service.sql(LATENCIES, [first])[0][0])
                     quiet.check_order()
-    rows = ([name, *(f"{statistics.median(of):.1f}" for of in zip(*ms, strict=True))] for name, ms in rounds.items())
+    rows = (
+        [language + kinds[kind], *(f"{statistics.median(of):.1f}" for of in zip(*ms, strict=True))]
+        for (language, kind), ms in rounds.items()
+    )
     table([f"from commit to commit at {RATE} events a second", "median, ms", "99 %, ms"], rows)
 
 

@@ -34,7 +34,9 @@ class Entry:
 QUEUES = [
     Entry("Node", "alone", "the effect alone"),
     Entry("Node", "single", "waljet", is_ordered=True),
-    # It would reach the end of the usual backlog.
+    # Groups and batches would reach the end of the usual backlog.
+    Entry("Node", "group", "waljet, groups of 20", is_ordered=True, backlog=10),
+    Entry("Node", "group-failing", "waljet, groups of 20, 1 % fail once", is_ordered=True, backlog=10),
     Entry("Node", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
     Entry("Node", "graphile", "Graphile Worker"),
     Entry("Node", "graphile-tuned", "Graphile Worker, with a local queue"),
@@ -42,12 +44,17 @@ QUEUES = [
     Entry("Node", "pg-boss", "pg-boss, once"),
     Entry("Python", "alone", "the effect alone, def"),
     Entry("Python", "single", "waljet, def", is_ordered=True),
+    Entry("Python", "group", "waljet, def, groups of 20", is_ordered=True, backlog=10),
+    Entry("Python", "group-failing", "waljet, def, groups of 20, 1 % fail once", is_ordered=True, backlog=10),
     Entry("Python", "alone-async", "the effect alone, async def"),
     Entry("Python", "single-async", "waljet, async def", is_ordered=True),
+    Entry("Python", "group-async", "waljet, async def, groups of 20", is_ordered=True, backlog=10),
     Entry("Python", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
     Entry("Python", "pgqueuer", "PgQueuer"),
     Entry("Go", "alone", "the effect alone"),
     Entry("Go", "single", "waljet", is_ordered=True),
+    Entry("Go", "group", "waljet, groups of 20", is_ordered=True, backlog=10),
+    Entry("Go", "group-failing", "waljet, groups of 20, 1 % fail once", is_ordered=True, backlog=10),
     Entry("Go", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
     Entry("Go", "river-once", "River, once"),
     Entry("Go", "river", "River, at least once"),
@@ -76,12 +83,31 @@ def compare(options: argparse.Namespace) -> None:
                 rounds.append(run(stages[entry.backlog, entry.aggregates], entry))
                 progress(f"round {number}: {entry.name}: {rounds[-1].rate:,.0f}")
     print_samples({entry.name: rounds for entry, rounds in samples.items()})
+    print_goals({(entry.language, entry.contestant): spread(rounds)[1] for entry, rounds in samples.items()})
     if options.plot:
         groups: dict[str, list[Bar]] = {}
         for entry in filter(is_chosen, QUEUES):
             bar = (entry.label, entry.kind, *spread(samples[entry]))
             groups.setdefault(f"{entry.language}: effects per second", []).append(bar)
         options.plot.write_text(svg(groups))
+
+
+def print_goals(rates: Mapping[tuple[str, str], float]) -> None:
+    """Compares the medians of those contestants that have run."""
+    rows = []
+    for language in dict.fromkeys(language for language, _ in rates):
+        queues = [entry.contestant for entry in QUEUES if entry.language == language and entry.kind == "other"]
+        for what, ours, others, goal in [
+            ("groups against the effect alone", "group", ["alone"], 1.2),
+            ("the same with async def", "group-async", ["alone-async"], 1.2),
+            ("groups against the fastest queue", "group", queues, 1.2),
+            ("groups with failures against those without", "group-failing", ["group"], 0.7),
+        ]:
+            fastest = max(rates.get((language, other), 0) for other in others)
+            if fastest and (language, ours) in rates:
+                rows.append([f"{language}: {what}", f"{rates[language, ours] / fastest:.2f}", f"{goal}"])
+    if rows:
+        table(["", "ratio", "goal"], rows)
 
 
 def run(stage: Stage, entry: Entry) -> Sample:

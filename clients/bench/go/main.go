@@ -3,6 +3,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"log"
 	"os"
 	"sync/atomic"
@@ -17,17 +18,24 @@ import (
 
 const handlers = 16
 
+// It is prime, so the failures do not always meet the same aggregates.
+const failsOneIn = 101
+
 type order struct {
 	Aggregate string `json:"aggregate"`
 	Number    int32  `json:"number"`
 }
 
-var contestants = map[string]func(context.Context, *pgxpool.Pool) error{
-	"alone":      alone,
-	"single":     single,
-	"batch":      batch,
-	"river-once": riverOnce,
-	"river":      riverAtLeastOnce,
+type contestant = func(context.Context, *pgxpool.Pool) error
+
+var contestants = map[string]contestant{
+	"alone":         alone,
+	"single":        oneByOne(bill),
+	"group":         oneByOne(bill, waljet.Group(20)),
+	"group-failing": oneByOne(billOrFail, waljet.Group(20)),
+	"batch":         batch,
+	"river-once":    riverOnce,
+	"river":         riverAtLeastOnce,
 }
 
 func main() {
@@ -80,12 +88,24 @@ func newWorker(pool *pgxpool.Pool) *waljet.Worker[pgx.Tx] {
 	return waljet.NewWorker(os.Args[2], waljetpgx.Database(pool), waljet.Concurrency(handlers))
 }
 
-func single(ctx context.Context, pool *pgxpool.Pool) error {
-	worker := newWorker(pool)
-	waljet.On(worker, "order.created", func(ctx context.Context, event waljet.Event[order], tx pgx.Tx) error {
-		return insert(ctx, tx, event.Data)
-	})
-	return worker.Run(ctx)
+func bill(ctx context.Context, event waljet.Event[order], tx pgx.Tx) error {
+	return insert(ctx, tx, event.Data)
+}
+
+func billOrFail(ctx context.Context, event waljet.Event[order], tx pgx.Tx) error {
+	err := bill(ctx, event, tx)
+	if err == nil && event.Attempt == 1 && event.Data.Number%failsOneIn == 0 {
+		return errors.New("the first attempt fails")
+	}
+	return err
+}
+
+func oneByOne(handle func(context.Context, waljet.Event[order], pgx.Tx) error, options ...waljet.HandlerOption) contestant {
+	return func(ctx context.Context, pool *pgxpool.Pool) error {
+		worker := newWorker(pool)
+		waljet.On(worker, "order.created", handle, options...)
+		return worker.Run(ctx)
+	}
 }
 
 func batch(ctx context.Context, pool *pgxpool.Pool) error {
