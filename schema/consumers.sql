@@ -228,9 +228,15 @@ BEGIN
     IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
         PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
     END IF;
-    -- At other levels the snapshot may be older than the lock. This fails if the epoch has changed since.
+    -- At other levels the snapshot may be older than the lock. This fails if the consumer's row has changed since, and
+    -- otherwise does nothing. Fence 3 of waljet.claim explains why.
     IF current_setting('transaction_isolation') <> 'read committed' THEN
-        PERFORM FROM waljet.consumer c WHERE c.id = $1 FOR SHARE;
+        INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
+        SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = $1
+        ON CONFLICT (id) DO NOTHING;
+        IF FOUND THEN
+            RAISE serialization_failure USING MESSAGE = 'waljet.begin_event: the consumer has just been removed';
+        END IF;
     END IF;
     IF $4 IS NULL THEN
         DELETE FROM waljet.consumer_event e USING waljet.consumer c
@@ -384,10 +390,19 @@ BEGIN
         AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
     THEN
         -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Fence 2 is
-        -- not enough, because the connection of a replaced owner may still be open. Above READ COMMITTED, the snapshot
-        -- may be older than the lock of fence 1, and show an old epoch. Then locking the row fails.
+        -- not enough, because the connection of a replaced owner may still be open.
+        --
+        -- Above READ COMMITTED, the snapshot may be older than the lock of fence 1, and show an old epoch. But a unique
+        -- index knows the newest version of a row. If the snapshot does not show the version with which an INSERT
+        -- conflicts, PostgreSQL reports a serialization failure. If it does show it, this statement writes and locks
+        -- nothing. FOR SHARE would notice the same, but would make a multixact for each claim.
         IF current_setting('transaction_isolation') <> 'read committed' THEN
-            PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
+            INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
+            SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = consumer_id
+            ON CONFLICT (id) DO NOTHING;
+            IF FOUND THEN
+                RAISE serialization_failure USING MESSAGE = 'waljet.claim: the consumer has just been removed';
+            END IF;
         END IF;
 
         -- The two branches do the same. The first is faster, and most tickets have one event.
@@ -629,7 +644,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
 
 -- ==== Triggers ====
 

@@ -447,7 +447,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 7 THEN RETURN; END IF;
+IF installed >= 8 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -686,9 +686,15 @@ BEGIN
     IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
         PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
     END IF;
-    -- At other levels the snapshot may be older than the lock. This fails if the epoch has changed since.
+    -- At other levels the snapshot may be older than the lock. This fails if the consumer's row has changed since, and
+    -- otherwise does nothing. Fence 3 of waljet.claim explains why.
     IF current_setting('transaction_isolation') <> 'read committed' THEN
-        PERFORM FROM waljet.consumer c WHERE c.id = $1 FOR SHARE;
+        INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
+        SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = $1
+        ON CONFLICT (id) DO NOTHING;
+        IF FOUND THEN
+            RAISE serialization_failure USING MESSAGE = 'waljet.begin_event: the consumer has just been removed';
+        END IF;
     END IF;
     IF $4 IS NULL THEN
         DELETE FROM waljet.consumer_event e USING waljet.consumer c
@@ -842,10 +848,19 @@ BEGIN
         AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
     THEN
         -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Fence 2 is
-        -- not enough, because the connection of a replaced owner may still be open. Above READ COMMITTED, the snapshot
-        -- may be older than the lock of fence 1, and show an old epoch. Then locking the row fails.
+        -- not enough, because the connection of a replaced owner may still be open.
+        --
+        -- Above READ COMMITTED, the snapshot may be older than the lock of fence 1, and show an old epoch. But a unique
+        -- index knows the newest version of a row. If the snapshot does not show the version with which an INSERT
+        -- conflicts, PostgreSQL reports a serialization failure. If it does show it, this statement writes and locks
+        -- nothing. FOR SHARE would notice the same, but would make a multixact for each claim.
         IF current_setting('transaction_isolation') <> 'read committed' THEN
-            PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
+            INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
+            SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = consumer_id
+            ON CONFLICT (id) DO NOTHING;
+            IF FOUND THEN
+                RAISE serialization_failure USING MESSAGE = 'waljet.claim: the consumer has just been removed';
+            END IF;
         END IF;
 
         -- The two branches do the same. The first is faster, and most tickets have one event.
@@ -1087,7 +1102,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
