@@ -87,12 +87,12 @@ async fn a_redirect_is_a_failure_that_names_the_new_host() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_was_read_is_not_repeated_at_once_when_the_connection_closes() -> Result<()> {
+async fn a_request_is_repeated_at_once_only_if_a_reused_connection_closes() -> Result<()> {
     let world = World::start(NO_RETRY, &["a"]).await?;
-    world.reply_first([OK, Reply::Close]);
-    world.commit("a", 1..=2, "1").await?;
-    world.has("a", "last_reason = 'connection-closed' AND waiting = 1").await?;
-    assert_eq!(world.requests("a").len(), 2);
+    world.reply_first([OK, Reply::Close, OK, Reply::Close, Reply::Close]);
+    world.commit("a", 1..=3, "1").await?;
+    world.has("a", "last_reason = 'connection-closed' AND failed_attempts = 1 AND delivered = 2").await?;
+    assert_eq!(world.requests("a").iter().map(|request| request.number("n")).collect::<Vec<_>>(), [1, 2, 2, 3, 3]);
     Ok(())
 }
 

@@ -22,6 +22,8 @@ pub(crate) struct Answer {
     pub(crate) explanation: Option<Box<str>>,
     /// How much the endpoint's clock differs from ours.
     pub(crate) clock_difference: Option<Duration>,
+    /// Whether the connection has ended before the first byte of an answer.
+    pub(crate) is_unanswered: bool,
 }
 
 impl From<Reason> for Answer {
@@ -46,7 +48,7 @@ impl Answer {
             retry_after: head.retry_after.as_deref().and_then(|text| retry_after(text, date.unwrap_or(now))),
         });
         let clock_difference = date.map(|date| now.duration_since(date).unwrap_or_else(|ahead| ahead.duration()));
-        Self { status, failure, body, explanation, clock_difference }
+        Self { status, failure, body, explanation, clock_difference, is_unanswered: false }
     }
 
     /// A failure without an answer, about which more is known than its reason.

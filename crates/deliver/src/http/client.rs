@@ -88,7 +88,10 @@ impl Client {
         Request::new(uri, replaced(headers, &self.headers), spelling, body)
     }
 
-    /// Sends a request once, over an idle connection if there is one.
+    /// Sends a request, over an idle connection if there is one.
+    ///
+    /// A server may close such a connection at any time, and some do after each answer. So if it ends before the first
+    /// byte of an answer, the request goes over a new one. Receivers expect that an event can come twice.
     pub(crate) async fn send(&self, request: Request<'_>) -> Answer {
         self.send_with(Some(&self.pool), request).await
     }
@@ -103,20 +106,27 @@ impl Client {
         let Some(origin) = request.uri.scheme().cloned().zip(request.uri.authority().cloned()) else {
             return Reason::UrlNotAllowed.into();
         };
-        let mut connection = match pool.and_then(|pool| pool.take(&origin)) {
-            Some(connection) => connection,
-            // In a box, since most requests do not need the memory of a handshake.
-            None => match timeout_at(deadline, Box::pin(self.connector.connect(&origin))).await {
-                Ok(Ok(connection)) => connection,
-                Ok(Err(answer)) => return answer,
-                Err(_) => return Reason::Timeout.into(),
-            },
-        };
-        let (answer, keep_alive) = exchange(&mut connection, request, deadline).await;
-        if let Some(pool) = pool.filter(|_| !keep_alive.is_zero()) {
-            pool.put(origin, connection, keep_alive);
+        let mut idle = pool.and_then(|pool| pool.take(&origin));
+        loop {
+            let is_reused = idle.is_some();
+            let mut connection = match idle.take() {
+                Some(connection) => connection,
+                // In a box, since most requests do not need the memory of a handshake.
+                None => match timeout_at(deadline, Box::pin(self.connector.connect(&origin))).await {
+                    Ok(Ok(connection)) => connection,
+                    Ok(Err(answer)) => return answer,
+                    Err(_) => return Reason::Timeout.into(),
+                },
+            };
+            let (answer, keep_alive) = exchange(&mut connection, &request, deadline).await;
+            if is_reused && answer.is_unanswered {
+                continue;
+            }
+            if let Some(pool) = pool.filter(|_| !keep_alive.is_zero()) {
+                pool.put(origin, connection, keep_alive);
+            }
+            return answer;
         }
-        answer
     }
 }
 
@@ -132,7 +142,7 @@ pub(crate) fn replaced<'a>(
 /// Returns the answer, and for how long the connection can be used again.
 ///
 /// It reads while it writes: a server may refuse a large request before it has read it.
-async fn exchange(over: &mut Connection, request: Request<'_>, deadline: Instant) -> (Answer, Duration) {
+async fn exchange(over: &mut Connection, request: &Request<'_>, deadline: Instant) -> (Answer, Duration) {
     let (reader, mut writer) = tokio::io::split(over.socket());
     let mut writing = pin!(request.write(&mut writer).fuse());
     let (mut reading, mut is_written) = (pin!(read_answer(reader, deadline)), false);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use tokio::io::{AsyncRead, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::time::{Instant, timeout_at};
 
 use super::answer::Answer;
@@ -19,9 +19,9 @@ const READ_AT_ONCE: usize = 1024;
 /// The status decides. The body is read anyway, because frameworks cancel a handler whose client has gone.
 pub(super) async fn read_answer(socket: impl AsyncRead + Unpin, deadline: Instant) -> (Answer, Duration) {
     let mut socket = BufReader::with_capacity(READ_AT_ONCE, socket);
-    let head = match timeout_at(deadline, Head::read(&mut socket)).await {
+    let head = match timeout_at(deadline, read_head(&mut socket)).await {
         Ok(Ok(head)) => head,
-        Ok(Err(error)) => return (Answer::of_error(&error, Reason::ConnectionClosed), Duration::ZERO),
+        Ok(Err(answer)) => return (answer, Duration::ZERO),
         Err(_) => return (Reason::Timeout.into(), Duration::ZERO),
     };
     let (now, mut beginning) = (SystemTime::now(), Vec::new());
@@ -34,4 +34,16 @@ pub(super) async fn read_answer(socket: impl AsyncRead + Unpin, deadline: Instan
     let body = timeout_at(deadline, wire::read_body(&mut socket, head.framing, &mut beginning)).await;
     let is_whole = matches!(body, Ok(Ok(()))) && socket.buffer().is_empty();
     (Answer::new(&head, beginning, now), if is_whole { head.keep_alive } else { Duration::ZERO })
+}
+
+/// Returns the head, or the failure that takes its place.
+async fn read_head(socket: &mut BufReader<impl AsyncRead + Unpin>) -> Result<Head, Answer> {
+    let failed = |error| Answer::of_error(&error, Reason::ConnectionClosed);
+    let answer = match socket.fill_buf().await.map(<[u8]>::is_empty) {
+        Ok(false) => return Head::read(socket).await.map_err(failed),
+        Ok(true) => Reason::ConnectionClosed.into(),
+        Err(error) => failed(error),
+    };
+    let is_unanswered = answer.failure.is_some_and(|failure| failure.reason == Reason::ConnectionClosed);
+    Err(Answer { is_unanswered, ..answer })
 }

@@ -67,9 +67,8 @@ impl<'a> Request<'a> {
         Self { uri, head, body }
     }
 
-    /// Writes head and body together, so that a small request is one packet. Takes the request, so that its memory is
-    /// free while the answer is awaited.
-    pub(super) async fn write(self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    /// Writes head and body together, so that a small request is one packet.
+    pub(super) async fn write(&self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         socket.write_all_buf(&mut Buf::chain(self.head.as_slice(), self.body)).await?;
         socket.flush().await
     }

@@ -109,13 +109,17 @@ async fn no_answer_is_a_success_without_its_status_line() {
     assert!(successes > 1000);
 }
 
+fn client() -> Client {
+    let allow_networks = vec!["127.0.0.1/32".parse().unwrap()];
+    let access = Access { allow_networks, timeout: Duration::from_secs(3600), ..Access::default() };
+    Client::new(&access, Resolver::SYSTEM).unwrap()
+}
+
 /// Sends a request to a server that has read its first bytes. Returns the answer, and the result of the server.
 async fn exchange<T>(body: Bytes, serve: impl AsyncFnOnce(TcpStream) -> T) -> (Answer, T) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
-    let allow_networks = vec!["127.0.0.1/32".parse().unwrap()];
-    let access = Access { allow_networks, timeout: Duration::from_secs(3600), ..Access::default() };
-    let client = Client::new(&access, Resolver::SYSTEM).unwrap();
+    let client = client();
     let server = async {
         let (mut socket, _) = listener.accept().await.unwrap();
         assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
@@ -172,4 +176,33 @@ async fn a_server_may_answer_before_it_has_read_a_large_request() {
     .await;
     assert_eq!((refused.status, accepted.status), (Some(413), Some(204)));
     assert!(read as usize >= body.len() - 1024);
+}
+
+/// Sends two requests. The server answers the first, and ends the connection with these bytes when it has got the
+/// second. Returns the result of the second request. A new connection gets this answer.
+async fn after_reuse(last_bytes: &'static [u8], on_new_connection: &'static [u8]) -> Option<Reason> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
+    tokio::spawn(async move {
+        for answers in [&[NO_CONTENT, last_bytes][..], &[on_new_connection], &[NO_CONTENT]] {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            for answer in answers {
+                assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+                socket.write_all(answer).await.unwrap();
+            }
+        }
+    });
+    let client = client();
+    let send = async || client.send(client.request(&uri, [].into_iter(), b"")).await.failure;
+    assert_eq!(send().await, None);
+    send().await.map(|failure| failure.reason)
+}
+
+const NO_CONTENT: &[u8] = b"HTTP/1.1 204 \r\n\r\n";
+
+#[tokio::test]
+async fn only_a_reused_connection_that_ends_without_a_byte_is_replaced_at_once() {
+    assert_eq!(after_reuse(b"", NO_CONTENT).await, None);
+    assert_eq!(after_reuse(b"", b"").await, Some(Reason::ConnectionClosed));
+    assert_eq!(after_reuse(b"H", NO_CONTENT).await, Some(Reason::ConnectionClosed));
 }
