@@ -28,12 +28,13 @@ const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
 /// Adds them to a list of the other consumers, and says what is wrong with each.
 pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Operation<'_, Vec<ConsumerState>> {
     Box::pin(async move {
-        let stream = durable_consumers(config).await.unwrap_or_else(|why| {
+        let read = durable_consumers(config).await.map(|stream| (stream.consumers, stream.last_sequence));
+        let (consumers, last_sequence) = read.unwrap_or_else(|why| {
             listed.remarks.extend(listed.faults.is_empty().then(|| format!("durable consumers cannot be read: {why}")));
-            DurableConsumers::default()
+            (Vec::new(), 0)
         });
-        for consumer in stream.consumers {
-            listed.remarks.extend(of_durable(&consumer, stream.last_sequence).map(|problem| problem.to_string()));
+        for consumer in consumers {
+            listed.remarks.extend(of_durable(&consumer, last_sequence).map(|problem| problem.to_string()));
             listed.report.push(ConsumerState {
                 name: consumer.name.clone(),
                 stream: config.relay.stream.stream.clone(),

@@ -88,6 +88,7 @@ impl Readings {
         let name = &config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
         let durable = durable.ok();
+        let times = durable.as_ref().map(|stream| Arc::clone(&stream.times));
         let last = durable.as_ref().map(|stream| stream.last_sequence);
         let backlog = last.map(|last| format!("sequence {last}"));
         overview.add(Part::Stream, name, Vec::from_iter(unread), last, backlog);
@@ -116,7 +117,11 @@ impl Readings {
         match webhooks {
             Ok(Some(webhooks)) => {
                 let (count, backlog) = (Some(webhooks.totals.delivered), judge::waiting(webhooks.totals.waiting));
-                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks), count, backlog);
+                let unread_since = match times {
+                    Some(times) => webhooks.unread_since(&times, &config.relay.stream.subject_space).await,
+                    None => None,
+                };
+                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks, unread_since), count, backlog);
                 overview.webhooks = Some(webhooks);
             }
             Ok(None) => {}

@@ -104,7 +104,12 @@ pub(crate) fn why_unread(fault: &Fault) -> String {
 
 /// Says for how long the oldest event has waited, if it is late.
 pub(crate) fn late(lag_seconds: Option<f64>) -> Option<String> {
-    let seconds = lag_seconds.filter(|seconds| *seconds >= LATE)?;
+    late_after(LATE, lag_seconds?)
+}
+
+/// The same, for a part that is late after another number of seconds.
+pub(crate) fn late_after(limit: f64, lag_seconds: f64) -> Option<String> {
+    let seconds = Some(lag_seconds).filter(|seconds| *seconds >= limit)?;
     Some(format!("its oldest event has waited for {}", format_duration(Duration::from_secs(seconds as u64))))
 }
 

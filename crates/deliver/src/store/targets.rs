@@ -46,6 +46,9 @@ pub struct Overview {
     /// The name of the log of attempts; `None` before the first start.
     #[serde(skip_serializing)]
     pub installation: Option<String>,
+    /// Up to where the stream was read; `None` before the first start.
+    #[serde(skip_serializing)]
+    pub head: Option<u64>,
 }
 
 /// The targets of a database. It connects when it is first used, and again after a fault.
@@ -69,7 +72,9 @@ impl Targets {
     pub fn overview(&self) -> BoxFuture<'_, Result<Overview, Fault>> {
         Box::pin(async move {
             let query = "SELECT (SELECT owner FROM waljet.delivery WHERE lease_until >= now()),
-                (SELECT installation FROM waljet.delivery), (SELECT count(*) FROM waljet.target) AS target_count";
+                (SELECT installation FROM waljet.delivery),
+                (SELECT head FROM waljet.delivery WHERE stream_created IS NOT NULL),
+                (SELECT count(*) FROM waljet.target) AS target_count";
             match self.0.select("read the state of the deliverer", query).await {
                 Err(fault) if fault.code == PRIVILEGE && !self.has_had_targets().await? => Ok(Overview::default()),
                 found => Ok(found?.pop().unwrap_or_default()),

@@ -1,5 +1,7 @@
 //! The durable consumers of a stream: how far each is, and on which message it is stuck.
 
+use std::sync::Arc;
+
 use async_nats::Client;
 use serde::{Deserialize, Serialize};
 use waljet_event::Timestamp;
@@ -14,7 +16,7 @@ use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 const MOST_LOOKUPS: usize = 100;
 
 /// A stream with its durable consumers.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct DurableConsumers {
     /// The last sequence of the stream.
     pub last_sequence: u64,
@@ -22,6 +24,8 @@ pub struct DurableConsumers {
     pub subjects: Vec<String>,
     /// The consumers, in the order of their names.
     pub consumers: Vec<DurableConsumer>,
+    /// Finds out when messages were stored, over the same connection.
+    pub times: Arc<StreamTimes>,
 }
 
 /// A consumer that NATS keeps. Scripts rely on the member names.
@@ -129,7 +133,7 @@ impl DurableConsumers {
             });
         }
         consumers.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Self { last_sequence: times.last, subjects: times.subjects, consumers })
+        Ok(Self { last_sequence: times.last, subjects: times.subjects.clone(), consumers, times: Arc::new(times) })
     }
 }
 

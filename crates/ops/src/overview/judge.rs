@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use waljet_deliver::{PauseCause, TargetStatus};
+use waljet_event::Timestamp;
 use waljet_fault::{shell_operand, shell_option};
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
@@ -13,13 +14,15 @@ use super::readings::RelayReading;
 use super::{Part, Problem};
 use crate::consumers::ConsumerState;
 use crate::health::PartStatus;
-use crate::problem::{dead_letters, events, late};
+use crate::problem::{dead_letters, events, late, late_after};
 use crate::targets::monitor::Webhooks;
 
 /// A consumer stores its position only now and then, so a lag of fewer seconds says nothing.
 const NOTICEABLE: f64 = 5.0;
 /// Nobody reads a durable consumer if it has had a message for this many seconds, and no client has asked.
 const ABANDONED: f64 = 5.0;
+/// The event of a target is late after this many seconds, even if no request has failed.
+const WEBHOOK_LATE: f64 = 15.0;
 
 pub(super) fn unread(part: Part, name: &str, why: &str) -> Problem {
     Problem::new(part, name, Unknown, "not seen", format!("cannot be read from here: {why}"))
@@ -69,10 +72,20 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
     late(Some(*lag_seconds)).map(|what| problem(Attention, "late", what))
 }
 
-pub(super) fn of_webhooks(webhooks: &Webhooks) -> Vec<Problem> {
+/// `unread_since` is when the first event was stored that a deliverer with the lease has not read.
+pub(super) fn of_webhooks(webhooks: &Webhooks, unread_since: Option<Timestamp>) -> Vec<Problem> {
     let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0)
         .then(|| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", "no deliverer runs").hint("waljet deliver"));
-    stopped.into_iter().chain(webhooks.targets.iter().filter_map(|target| of_target(&target.status))).collect()
+    let behind = unread_since.and_then(late_webhook).map(|what| {
+        Problem::new(Part::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
+            .hint("read the log of the deliverer, or ask its /readyz")
+    });
+    let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
+    stopped.into_iter().chain(behind).chain(of_targets).collect()
+}
+
+fn late_webhook(stored_at: Timestamp) -> Option<String> {
+    late_after(WEBHOOK_LATE, (now().0 - stored_at.0) as f64 / 1e6)
 }
 
 pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
@@ -98,7 +111,7 @@ pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
         }
         _ if target.is_retrying() => problem(Attention, "retrying", format!("{failure}; {behind}")).with_events(&flag),
         _ => {
-            let what = late(target.waiting_since.map(|since| (now().0 - since.0) as f64 / 1e6))?;
+            let what = late_webhook(Timestamp(target.waiting_since?.0))?;
             problem(Attention, "late", what).hint(format!("waljet targets show {name}"))
         }
     })
@@ -131,6 +144,22 @@ mod tests {
     use waljet_jetstream::StuckMessage;
 
     use super::*;
+
+    #[test]
+    fn webhooks_are_late_after_15_seconds_whether_the_deliverer_has_read_them_or_not() {
+        for (seconds, expected) in [(5, vec![]), (16, vec![(Part::Webhooks, "late"), (Part::Target, "late")])] {
+            let since = Timestamp(now().0 - seconds * 1_000_000);
+            let target = serde_json::json!({
+                "name": "acme", "state": "healthy", "delivered": 0, "failed_attempts": 0, "waiting": 1,
+                "dead_letters": 0, "expired": 0, "waiting_since": waljet_deliver::Time(since.0),
+            });
+            let (owner, targets, totals) = (Some("host:1".to_owned()), Vec::new(), waljet_deliver::Totals::default());
+            let mut problems =
+                of_webhooks(&Webhooks { owner, target_count: 1, targets, totals, head: None }, Some(since));
+            problems.extend(serde_json::from_value(target).ok().as_ref().and_then(of_target));
+            assert_eq!(problems.iter().map(|problem| (problem.part, problem.state)).collect::<Vec<_>>(), expected);
+        }
+    }
 
     #[test]
     fn a_durable_consumer_that_nobody_reads_is_a_problem_once_a_message_waits() {

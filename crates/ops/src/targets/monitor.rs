@@ -9,7 +9,9 @@ use waljet_config::Config;
 use waljet_deliver::error::TABLES;
 use waljet_deliver::{Overview, TargetStatus, Targets, Totals};
 use waljet_dispatch::Problem;
+use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_jetstream::StreamTimes;
 
 use super::Target;
 use crate::cache::{Cache, Reader, Schedule};
@@ -22,6 +24,8 @@ const IN_OVERVIEW: usize = 50;
 const INTERVAL: Duration = Duration::from_secs(30);
 /// How long a relay's status shows a reading.
 const VALID: Duration = Duration::from_secs(60);
+/// How long NATS may take to say when a message was stored.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a search may take.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -43,6 +47,9 @@ pub(crate) struct Webhooks {
     pub(crate) targets: Vec<Target>,
     #[serde(skip)]
     pub(crate) totals: Totals,
+    /// Up to where the deliverer has read the stream.
+    #[serde(skip)]
+    pub(crate) head: Option<u64>,
 }
 
 /// Has the last reading of the targets.
@@ -115,6 +122,16 @@ fn start(config: &Arc<Config>, schedule: Schedule) -> Cache<Snapshot> {
     })
 }
 
+impl Webhooks {
+    /// Returns when the first event was stored that the deliverer has not read. No target counts such events yet.
+    pub(crate) async fn unread_since(&self, stream: &StreamTimes, subjects: &str) -> Option<Timestamp> {
+        let head = self.head.filter(|head| *head < stream.last && self.owner.is_some() && self.target_count > 0)?;
+        // The next reading of the stream reports a fault of NATS.
+        let (_, stored_at) = timeout(LOOKUP_TIMEOUT, stream.next(subjects, head + 1)).await.ok()?.ok()??;
+        Some(stored_at)
+    }
+}
+
 impl WebhooksStatus {
     pub(crate) async fn read(store: &Targets) -> Result<Self, Fault> {
         Ok(Self { overview: Some(store.overview().await?), targets: store.worst(IN_STATUS).await?, fault: None })
@@ -149,8 +166,9 @@ impl TargetReader {
 
     async fn webhooks(&self, overview: Option<Overview>) -> Result<Option<Webhooks>, Fault> {
         let in_use = overview.filter(|overview| overview.owner.is_some() || overview.target_count > 0);
-        let Some(Overview { owner, target_count, .. }) = in_use else { return Ok(None) };
-        Ok(Some(Webhooks { owner, target_count, targets: self.list("").await?, totals: self.store.totals().await? }))
+        let Some(Overview { owner, target_count, head, .. }) = in_use else { return Ok(None) };
+        let (targets, totals) = (self.list("").await?, self.store.totals().await?);
+        Ok(Some(Webhooks { owner, target_count, targets, totals, head }))
     }
 
     async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {
