@@ -58,18 +58,21 @@ CREATE TABLE waljet.target (
 
 -- Who delivers, and up to where the stream was read. One row.
 CREATE TABLE waljet.delivery (
-    installation   uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
-    owner          text,
-    token          uuid,  -- new at each takeover
-    saves          bigint      NOT NULL DEFAULT 0,  -- shows the owner whether the database has lost one
-    lease_until    timestamptz NOT NULL DEFAULT '-infinity',
-    stream_created timestamptz,
-    began_after    bigint      NOT NULL DEFAULT 0,
-    head           bigint      NOT NULL DEFAULT 0,
-    head_stored_at timestamptz,
+    installation    uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
+    owner           text,
+    token           uuid,  -- new at each takeover
+    saves           bigint      NOT NULL DEFAULT 0,  -- shows the owner whether the database has lost one
+    lease_until     timestamptz NOT NULL DEFAULT '-infinity',
+    stream_created  timestamptz,
+    began_after     bigint      NOT NULL DEFAULT 0,
+    head            bigint      NOT NULL DEFAULT 0,
+    head_stored_at  timestamptz,
 
     -- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
-    applied        bigint      NOT NULL DEFAULT 0
+    applied         bigint      NOT NULL DEFAULT 0,
+
+    -- Identifies the master key from which receivers have their secrets. It is empty until a deliverer has started.
+    key_fingerprint text        NOT NULL DEFAULT ''
 ) WITH (fillfactor = 10);
 CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
 
@@ -118,7 +121,10 @@ CREATE TABLE waljet.target_event (
 
     failing_ms     bigint      NOT NULL DEFAULT 0,  -- without the time in which its target was paused or down
     suspect        boolean     NOT NULL DEFAULT false,  -- it was being sent at a crash
-    bytes          bigint  -- the memory that a request needs for it
+    bytes          bigint,  -- the memory that a request needs for it
+
+    -- The target had finished the event before, and gets it again.
+    is_repeat      boolean     NOT NULL DEFAULT false
 );
 CREATE UNIQUE INDEX target_event_open ON waljet.target_event (target, sequence) WHERE state <> 'discarded';
 CREATE INDEX target_event_to_copy ON waljet.target_event (number) WHERE state = 'dead' AND head IS NULL;
@@ -429,7 +435,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
 
 -- ==== Triggers ====
 

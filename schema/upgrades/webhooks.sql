@@ -111,3 +111,10 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 5 THEN EXECUTE $sql$
+-- The target had finished the event before, and gets it again.
+ALTER TABLE waljet.target_event ADD COLUMN IF NOT EXISTS is_repeat boolean NOT NULL DEFAULT false;
+-- Identifies the master key from which receivers have their secrets. It is empty until a deliverer has started.
+ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS key_fingerprint text NOT NULL DEFAULT '';
+$sql$; END IF;

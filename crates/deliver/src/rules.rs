@@ -13,6 +13,8 @@
 //!    letter. It has a row.
 //! 3. Nowhere: it was delivered.
 //!
+//! An event that is sent again goes the same way among the `repeats`, where no other event waits for it.
+//!
 //! `health` decides whether a target is up, and `tries` when an event is a dead letter. `pace` and `concurrency` find
 //! out how much a target takes, and `permits` which one is next. The simulation runs all of it.
 
@@ -24,6 +26,7 @@ mod outcome;
 mod pace;
 mod permits;
 mod policy;
+mod repeats;
 mod scheduler;
 #[cfg(test)]
 mod simulation;

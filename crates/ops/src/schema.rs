@@ -35,7 +35,7 @@ const WEBHOOKS: PartFiles = PartFiles {
     part: waljet_schema::WEBHOOKS,
     definitions: include_str!("../../../schema/webhooks.sql"),
     upgrades: include_str!("../../../schema/upgrades/webhooks.sql"),
-    sufficient: None,
+    sufficient: Some(4),
 };
 const TIMERS: PartFiles = PartFiles {
     part: waljet_schema::TIMERS,

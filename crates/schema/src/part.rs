@@ -66,6 +66,7 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0014_target_guard",
     "0015_target_rules",
     "0016_target_credentials",
+    "0026_target_repeats",
 ]};
 
 /// The table and the functions of timers.

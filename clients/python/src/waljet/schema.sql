@@ -1403,7 +1403,8 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 4 THEN RETURN; END IF;
+IF installed >= 5 THEN RETURN; END IF;
+IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part webhooks of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
@@ -1467,18 +1468,21 @@ CREATE TABLE waljet.target (
 
 -- Who delivers, and up to where the stream was read. One row.
 CREATE TABLE waljet.delivery (
-    installation   uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
-    owner          text,
-    token          uuid,  -- new at each takeover
-    saves          bigint      NOT NULL DEFAULT 0,  -- shows the owner whether the database has lost one
-    lease_until    timestamptz NOT NULL DEFAULT '-infinity',
-    stream_created timestamptz,
-    began_after    bigint      NOT NULL DEFAULT 0,
-    head           bigint      NOT NULL DEFAULT 0,
-    head_stored_at timestamptz,
+    installation    uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
+    owner           text,
+    token           uuid,  -- new at each takeover
+    saves           bigint      NOT NULL DEFAULT 0,  -- shows the owner whether the database has lost one
+    lease_until     timestamptz NOT NULL DEFAULT '-infinity',
+    stream_created  timestamptz,
+    began_after     bigint      NOT NULL DEFAULT 0,
+    head            bigint      NOT NULL DEFAULT 0,
+    head_stored_at  timestamptz,
 
     -- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
-    applied        bigint      NOT NULL DEFAULT 0
+    applied         bigint      NOT NULL DEFAULT 0,
+
+    -- Identifies the master key from which receivers have their secrets. It is empty until a deliverer has started.
+    key_fingerprint text        NOT NULL DEFAULT ''
 ) WITH (fillfactor = 10);
 CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
 
@@ -1527,7 +1531,10 @@ CREATE TABLE waljet.target_event (
 
     failing_ms     bigint      NOT NULL DEFAULT 0,  -- without the time in which its target was paused or down
     suspect        boolean     NOT NULL DEFAULT false,  -- it was being sent at a crash
-    bytes          bigint  -- the memory that a request needs for it
+    bytes          bigint,  -- the memory that a request needs for it
+
+    -- The target had finished the event before, and gets it again.
+    is_repeat      boolean     NOT NULL DEFAULT false
 );
 CREATE UNIQUE INDEX target_event_open ON waljet.target_event (target, sequence) WHERE state <> 'discarded';
 CREATE INDEX target_event_to_copy ON waljet.target_event (number) WHERE state = 'dead' AND head IS NULL;
@@ -1840,7 +1847,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2070,6 +2077,13 @@ BEGIN
     END LOOP;
 END
 $$;
+$sql$; END IF;
+
+IF installed < 5 THEN EXECUTE $sql$
+-- The target had finished the event before, and gets it again.
+ALTER TABLE waljet.target_event ADD COLUMN IF NOT EXISTS is_repeat boolean NOT NULL DEFAULT false;
+-- Identifies the master key from which receivers have their secrets. It is empty until a deliverer has started.
+ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS key_fingerprint text NOT NULL DEFAULT '';
 $sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.

@@ -28,6 +28,12 @@ pub(crate) struct Arrival<B> {
     pub(crate) body: Option<B>,
 }
 
+impl<B> Arrival<B> {
+    pub(super) fn without_body(&self) -> Self {
+        Self { summary: self.summary.clone(), body: None }
+    }
+}
+
 /// What the row of an event says about it. The texts are ASCII, so that every database can store them.
 #[derive(Debug)]
 pub(crate) struct Summary {
@@ -100,6 +106,12 @@ impl<B> Backlog<B> {
         self.ahead.shrink_to_fit();
     }
 
+    /// The same, and the first events are read again when they are sent.
+    pub(super) fn free_memory(&mut self, keep: usize) {
+        self.keep_only(keep);
+        self.ahead.iter_mut().for_each(|arrival| arrival.body = None);
+    }
+
     /// Selects and counts the events again, at least those after a sequence.
     pub(super) fn rewind(&mut self, after: Sequence, head: Sequence) {
         self.tail.clear();
@@ -154,6 +166,12 @@ impl<B> Backlog<B> {
 }
 
 impl Behind {
+    /// Describes these events and later ones as one backlog.
+    pub(super) fn followed_by(self, later: Self) -> Self {
+        let since = if self.events > 0 { self.since } else { later.since };
+        Self { since, events: self.events + later.events, ..self }
+    }
+
     fn count(&mut self, stored_at: Time) {
         if self.events == 0 {
             self.since = Some(stored_at);

@@ -153,14 +153,19 @@ impl Health {
             self.count_failure(failed);
             self.failing_since.get_or_insert(now);
         }
-        self.failed += 1;
-        (self.last_failure_at, self.last_reason, self.last_status) = (Some(now), Some(failure.reason), failure.status);
-        self.wait_until(now + failure.retry_after.unwrap_or_default().min(LONGEST_RETRY_AFTER));
+        self.note(failure, now);
         if failure.is_gone() {
             return Some(PauseCause::Gone);
         }
         let is_too_long = self.failing_since.is_some_and(|since| now.since(since) >= limits.longest_outage);
         (self.is_unhealthy() && is_too_long).then_some(PauseCause::Outage)
+    }
+
+    /// Records a failure for people to see, and obeys its `Retry-After`. It does not count against the target.
+    pub(super) fn note(&mut self, failure: Failure, now: Time) {
+        self.failed += 1;
+        (self.last_failure_at, self.last_reason, self.last_status) = (Some(now), Some(failure.reason), failure.status);
+        self.wait_until(now + failure.retry_after.unwrap_or_default().min(LONGEST_RETRY_AFTER));
     }
 
     /// An endpoint that refuses an event is not down.

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::iter::once;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,9 @@ pub(crate) struct EventRecord {
     bytes: Option<u32>,
     #[serde(flatten)]
     pub(super) tries: Tries,
+    /// Whether the target had finished it before. Tables of an older version do not have this.
+    #[serde(default)]
+    pub(super) is_repeat: bool,
     /// These three never change, so they are empty after the first save.
     pub(super) key: String,
     event_id: String,
@@ -47,6 +51,10 @@ impl EventRecord {
     /// Returns whether it has failed, and may wait for longer than the stream keeps it.
     pub(crate) fn needs_copy(&self) -> bool {
         self.tries.reason.is_some()
+    }
+
+    pub(super) fn into_repeat(self) -> Self {
+        Self { is_repeat: true, ..self }
     }
 }
 
@@ -127,6 +135,10 @@ impl<B> Lanes<B> {
         self.retries.first().map(|(due, _)| *due)
     }
 
+    pub(super) fn contains(&self, sequence: Sequence) -> bool {
+        self.entries.contains_key(&sequence)
+    }
+
     pub(super) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut Entry<B>> {
         self.entries.get_mut(&sequence).map(Box::as_mut)
     }
@@ -183,6 +195,11 @@ impl<B> Lanes<B> {
         }
         let first = self.lane(digest(key)).next().and_then(|first| self.entries.get(&first));
         first.is_some_and(|first| first.has_failed())
+    }
+
+    /// Returns whether an event of this key and sequence would wait for another one.
+    pub(super) fn has_earlier(&self, key: &str, sequence: Sequence) -> bool {
+        self.ordering == Ordering::Aggregate && self.lane(digest(key)).next().is_some_and(|first| first < sequence)
     }
 
     fn lane(&self, key: u64) -> impl Iterator<Item = Sequence> {
@@ -268,8 +285,11 @@ impl<B> Lanes<B> {
 
     fn park(&mut self, key: u64, sequence: Sequence) {
         let last = if self.ordering == Ordering::None { sequence } else { Sequence::MAX };
-        for (_, waiting) in self.by_key.range((key, sequence)..=(key, last)) {
-            if let Some(entry) = self.entries.get_mut(waiting).filter(|entry| !entry.parked) {
+        let lane = self.by_key.range((key, sequence)..=(key, last)).map(|(_, waiting)| *waiting);
+        // No event waits for one that has stepped aside.
+        let is_in_lane = self.by_key.contains(&(key, sequence));
+        for waiting in once(sequence).chain(lane.take_while(|_| is_in_lane)) {
+            if let Some(entry) = self.entries.get_mut(&waiting).filter(|entry| !entry.parked) {
                 (entry.parked, entry.body) = (true, None);
                 self.parked += 1;
             }
@@ -291,6 +311,13 @@ impl<B> Lanes<B> {
             self.changed.remove(&sequence);
         } else {
             self.changed.insert(sequence);
+        }
+    }
+
+    /// Lets the later events of its aggregate pass an event, until it is released.
+    pub(super) fn step_aside(&mut self, sequence: Sequence) {
+        if let Some(key) = self.entries.get(&sequence).map(|entry| entry.key) {
+            self.leave_lane(key, sequence);
         }
     }
 
@@ -334,6 +361,7 @@ impl<B> Lanes<B> {
                 due,
                 bytes: entry.bytes,
                 tries: entry.tries,
+                is_repeat: false,
                 key,
                 event_id,
                 event_type,

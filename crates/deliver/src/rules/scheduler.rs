@@ -128,29 +128,27 @@ impl<B: Clone> Scheduler<B> {
         let head = self.reading.head;
         self.update(id, |target, _| match instruction {
             Instruction::Resume => target.resume(),
-            Instruction::Resend(after) => target.backlog.rewind(after, head),
+            Instruction::Resend(after) => target.resend(after, head),
             Instruction::Discard(sequence) => {
                 target.backlog.tail.cut_after(sequence);
-                target.lanes.remove(sequence);
+                target.lanes_of(sequence).remove(sequence);
             }
             Instruction::Retry(sequence) => {
-                if let Some(entry) = target.lanes.get_mut(sequence).filter(|entry| entry.stage != Stage::Sending) {
+                let lanes = target.lanes_of(sequence);
+                if let Some(entry) = lanes.get_mut(sequence).filter(|entry| entry.stage != Stage::Sending) {
                     entry.tries.crashes = 0;
-                    target.lanes.release(sequence);
+                    lanes.release(sequence);
+                    target.repeats.forget_failures();
                 }
             }
         });
     }
 
-    /// Sends one event again. One that the target has not reached yet keeps its place, so first arrivals stay in order.
+    /// Sends one event now, whether it is finished or has failed.
     pub(crate) fn resend_event(&mut self, id: TargetId, summary: Arc<Summary>) {
         let (head, sequence) = (self.reading.head, summary.sequence);
         self.instruct(id, Instruction::Retry(sequence));
-        self.update(id, |target, _| {
-            if sequence <= target.backlog.position().map_or(head, |behind| behind.after) {
-                target.lanes.add(Arrival { summary, body: None });
-            }
-        });
+        self.update(id, |target, _| target.resend_event(Arrival { summary, body: None }, head));
     }
 
     /// Returns the next request. Each one has to be passed to [`finished`](Self::finished).
@@ -199,7 +197,7 @@ impl<B: Clone> Scheduler<B> {
     fn update<T>(&mut self, id: TargetId, change: impl FnOnce(&mut Target<B>, &mut Shared) -> T) -> Option<T> {
         let Slot { target, queue_entry, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
         let shared = &mut self.shared;
-        let (ahead, in_lanes, parked) = (target.backlog.ahead.len(), target.lanes.len(), target.lanes.parked());
+        let (ahead, in_lanes, parked) = (target.ahead(), target.lanes.len(), target.lanes.parked());
         let was_busy = target.is_busy();
         if target.is_paused() || target.health.is_unhealthy() {
             target.up_since = shared.now;
@@ -207,7 +205,7 @@ impl<B: Clone> Scheduler<B> {
         let result = change(target, shared);
         target.park_blocked(shared);
         shared.busy = shared.busy + usize::from(target.is_busy()) - usize::from(was_busy);
-        shared.ahead = shared.ahead + target.backlog.ahead.len() - ahead;
+        shared.ahead = shared.ahead + target.ahead() - ahead;
         shared.in_lanes = shared.in_lanes + target.lanes.len() - in_lanes;
         shared.parked = shared.parked + target.lanes.parked() - parked;
 
@@ -227,7 +225,7 @@ impl<B: Clone> Scheduler<B> {
             }
             self.timers.extend(wake.map(|at| (at, id)));
         }
-        self.reading.update(id, (demand, ahead), (Demand::of(target, shared), target.backlog.ahead.len()));
+        self.reading.update(id, (demand, ahead), (Demand::of(target, shared), target.ahead()));
         if !std::mem::replace(is_changed, true) {
             self.saving.changed.push(id);
         }

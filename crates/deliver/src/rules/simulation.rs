@@ -7,4 +7,5 @@ mod cases;
 mod overload;
 mod random;
 mod refusals;
+mod repeats;
 mod world;

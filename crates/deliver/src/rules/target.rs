@@ -1,25 +1,26 @@
-//! One target: which of its events is next, and when. `answers` decides what follows from the result.
+//! One target: which of its events is next, and when. `intake` gives it events, `answers` decides what follows from
+//! the result, and `resending` adds what it gets again.
 
 mod answers;
+mod intake;
+mod resending;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::backlog::{Arrival, Backlog, Behind};
+pub(super) use self::intake::Visits;
+use super::backlog::Backlog;
 use super::concurrency::Concurrency;
 use super::health::{Condition, Health};
-use super::lanes::{Among, Lanes, Stage};
+use super::lanes::{Among, EventRecord, Lanes, Stage};
 use super::outcome::Notice;
 use super::pace::{Pace, Start};
 use super::permits::{Class, Permit, Queue, SLOW, SMALL};
-use super::policy::{Limits, Policy};
+use super::policy::{AfterDeadLetter, Limits, Policy};
+use super::repeats::{Place, Repeats};
 use super::{Sequence, TargetId, Time};
 
-/// The most bytes of bodies that are kept in memory.
-const BODY_BYTES: usize = 12 << 20;
-/// All targets together read ahead as many events as this many targets may.
-const SHARED_WINDOWS: usize = 40;
 /// All targets together have as many events in lanes, besides the parked ones, as this many targets may.
 const SHARED_LANES: usize = 8;
 /// A target whose last request has taken this long gets none of the reserved permits.
@@ -28,10 +29,6 @@ const QUICK: Duration = Duration::from_millis(250);
 const LEAST: usize = 8;
 /// Beyond its equal part of the requests, a target gets one for so many of its events.
 const WAITING_FOR_EACH: usize = 8;
-/// A target whose last success is at most this old gets the second half of the memory, which stuck ones cannot take.
-const RECENT: Duration = Duration::from_secs(2);
-/// A target that has had no answer for this long keeps no bodies of later events.
-const HANGS: Duration = Duration::from_millis(500);
 /// Requests may start this much earlier than their rate allows, since timers are not exact.
 const BURST: Duration = Duration::from_millis(50);
 /// The time between two untried events of an unhealthy target.
@@ -53,6 +50,8 @@ pub(crate) struct Request<B> {
     pub(crate) attempt: u32,
     /// Whether the database may have an edited copy.
     pub(crate) was_dead: bool,
+    /// Whether the target had finished it before.
+    pub(super) is_repeat: bool,
     /// Whether it was being sent at the last crash.
     pub(super) is_suspect: bool,
     /// Whether its last try may have come too fast.
@@ -67,7 +66,7 @@ pub(crate) struct Request<B> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TargetRecord {
     pub(crate) target: TargetId,
-    pub(super) behind: Option<Behind>,
+    pub(super) behind: Option<Place>,
     pub(super) filter: i64,
     pub(super) expired: u64,
     /// Whether it takes no more events, because too many have failed.
@@ -98,6 +97,7 @@ pub(super) struct Target<B> {
     pub(super) policy: Policy,
     pub(super) backlog: Backlog<B>,
     pub(super) lanes: Lanes<B>,
+    pub(super) repeats: Repeats<B>,
     pub(super) health: Health,
     /// How many of its events have left the stream before they were delivered.
     expired: u64,
@@ -120,11 +120,13 @@ pub(super) struct Target<B> {
 
 impl<B: Clone> Target<B> {
     pub(super) fn new(id: TargetId, policy: Policy, record: Option<&TargetRecord>) -> Self {
+        let place = record.and_then(|record| record.behind);
         Self {
             id,
             policy,
-            backlog: Backlog::new(record.and_then(|record| record.behind)),
+            backlog: Backlog::new(place.and_then(Place::of_others)),
             lanes: Lanes::new(policy.ordering),
+            repeats: Repeats::new(policy.ordering, place),
             health: record.map(|record| record.health.restored()).unwrap_or_default(),
             expired: record.map_or(0, |record| record.expired),
             in_flight: 0,
@@ -140,7 +142,7 @@ impl<B: Clone> Target<B> {
     }
 
     pub(super) fn record(&self, shared: &Shared) -> TargetRecord {
-        let (behind, blocked) = (self.backlog.position(), self.is_blocked(shared));
+        let (behind, blocked) = (self.repeats.place(self.backlog.position()), self.is_blocked(shared));
         TargetRecord {
             target: self.id,
             behind,
@@ -148,6 +150,19 @@ impl<B: Clone> Target<B> {
             expired: self.expired,
             blocked,
             health: self.health.to_save(),
+        }
+    }
+
+    /// Collects the rows of its events to write, and those to delete.
+    pub(super) fn take_changes(&mut self, written: &mut Vec<EventRecord>, deleted: &mut Vec<(TargetId, Sequence)>) {
+        let (mut repeats, mut finished) = (Vec::new(), Vec::new());
+        self.lanes.take_changes((self.id, &self.backlog.tail), written, &mut finished);
+        self.repeats.lanes.take_changes((self.id, &self.repeats.backlog.tail), &mut repeats, &mut finished);
+        written.extend(repeats.into_iter().map(EventRecord::into_repeat));
+        // An event that is sent again right after its end takes over its own row.
+        deleted.extend(finished.into_iter().filter(|(_, sequence)| !self.lanes_of(*sequence).contains(*sequence)));
+        for Backlog { ahead, .. } in [&mut self.backlog, &mut self.repeats.backlog] {
+            ahead.shrink_to(2 * ahead.len());
         }
     }
 
@@ -161,30 +176,6 @@ impl<B: Clone> Target<B> {
 
     pub(super) fn is_busy(&self) -> bool {
         self.in_flight > 0 && !self.is_slow()
-    }
-
-    pub(super) fn is_flowing(&self, now: Time) -> bool {
-        self.health.last_success_at.is_some_and(|at| now.since(at) <= RECENT)
-    }
-
-    /// Returns how many events of its backlog it may have in memory now.
-    pub(super) fn room(&self, shared: &Shared) -> usize {
-        if self.is_paused() {
-            return 0;
-        }
-        let window = shared.limits.window;
-        let all = window * if self.is_flowing(shared.now) { SHARED_WINDOWS } else { SHARED_WINDOWS / 2 };
-        if self.health.is_unhealthy() || shared.ahead >= all { LEAST.min(window) } else { window }
-    }
-
-    /// Adds an event to those of the backlog that are in memory.
-    pub(super) fn push(&mut self, arrival: &Arrival<B>, memory: usize, shared: &Shared) {
-        let is_soon = self.is_flowing(shared.now) || self.backlog.ahead.is_empty();
-        let hangs = !is_soon && self.in_flight > 0 && shared.now.since(self.pace.last_start()) >= HANGS;
-        let keeps_body =
-            !hangs && !self.health.is_unhealthy() && memory < if is_soon { BODY_BYTES } else { BODY_BYTES / 2 };
-        let body = arrival.body.as_ref().filter(|_| keeps_body).cloned();
-        self.backlog.ahead.push_back(Arrival { summary: arrival.summary.clone(), body });
     }
 
     /// Moves events aside that would wait for a failed one, so that the backlog begins with an event that can be sent.
@@ -231,7 +222,13 @@ impl<B: Clone> Target<B> {
         if self.is_paused() || self.in_flight >= self.policy.concurrency {
             return None;
         }
-        let ready_at = if self.health.is_unhealthy() { self.next_test(shared)? } else { self.next_turn(shared)? };
+        let repeat_at = self.next_repeat_at(shared);
+        let ready_at = if self.health.is_unhealthy() {
+            // A repeat is a poor probe: it may fail although the target works again.
+            self.next_test(shared).or(repeat_at)?
+        } else {
+            self.next_turn(shared).into_iter().chain(repeat_at).min()?
+        };
         let at = ready_at.max(self.health.not_before).max(self.rate_at.before(BURST)).max(self.pace.next_start());
         let class = match self.in_flight {
             _ if self.is_slow() => Class::Slow,
@@ -245,11 +242,15 @@ impl<B: Clone> Target<B> {
     fn next_turn(&self, shared: &Shared) -> Option<Time> {
         let is_ready = self.lanes.has_ready() || self.can_admit(shared);
         let due = if is_ready { Time::default() } else { self.lanes.next_retry()? };
-        if self.in_flight < self.concurrency.allowed().min(self.share(shared)) {
+        if self.in_flight < self.most_requests(shared) {
             return Some(due);
         }
         let may_add = self.in_flight == 1 && self.health.failures_in_a_row == 0;
         may_add.then(|| due.max(self.pace.last_start() + self.concurrency.second_request_after()))
+    }
+
+    fn most_requests(&self, shared: &Shared) -> u32 {
+        self.concurrency.allowed().min(self.share(shared))
     }
 
     /// Returns how many requests it gets while many targets are busy: an equal part, or more for a long backlog.
@@ -257,8 +258,7 @@ impl<B: Clone> Target<B> {
     /// Each request needs a connection. If each of a thousand targets opened some for every small burst, they could not
     /// all be kept, and the next burst would need new handshakes.
     fn share(&self, shared: &Shared) -> u32 {
-        let (equal, waiting) =
-            (shared.limits.requests / shared.busy.max(1), self.backlog.ahead.len() + self.lanes.len());
+        let (equal, waiting) = (shared.limits.requests / shared.busy.max(1), self.ahead() + self.lanes.len());
         equal.max(waiting.div_ceil(WAITING_FOR_EACH)).max(1) as u32
     }
 
@@ -275,10 +275,10 @@ impl<B: Clone> Target<B> {
 
     /// Starts its next event, unless that is large and there is no room for it.
     pub(super) fn start(&mut self, class: Class, has_bytes: bool, shared: &Shared) -> Option<Request<B>> {
-        let sequence = self.next_event(shared)?;
-        self.needs_bytes = !has_bytes && large_bytes(self.lanes.get_mut(sequence)?.bytes) > 0;
+        let sequence = self.next_event(shared).or_else(|| self.next_repeat(shared))?;
+        self.needs_bytes = !has_bytes && large_bytes(self.lanes_of(sequence).get_mut(sequence)?.bytes) > 0;
         if self.needs_bytes {
-            self.lanes.mark_ready(sequence);
+            self.lanes_of(sequence).mark_ready(sequence);
             return None;
         }
         self.request(sequence, class, shared.now)
@@ -287,11 +287,14 @@ impl<B: Clone> Target<B> {
     /// Starts this event before all others, if it can be sent now.
     pub(super) fn start_event(&mut self, sequence: Sequence, shared: &Shared) -> Option<Request<B>> {
         let (at, Queue { class, .. }) = self.next_start(shared)?;
-        (at <= shared.now && self.lanes.can_start(sequence)).then(|| self.request(sequence, class, shared.now))?
+        let can_start = at <= shared.now && self.lanes_of(sequence).can_start(sequence);
+        can_start.then(|| self.request(sequence, class, shared.now))?
     }
 
     fn request(&mut self, sequence: Sequence, class: Class, now: Time) -> Option<Request<B>> {
-        let entry = self.lanes.set_stage(sequence, Stage::Sending)?;
+        let is_repeat = self.repeats.lanes.contains(sequence);
+        let lanes = if is_repeat { &mut self.repeats.lanes } else { &mut self.lanes };
+        let entry = lanes.set_stage(sequence, Stage::Sending)?;
         self.in_flight += 1;
         self.rate_at = self.rate_at.max(now) + self.policy.interval;
         Some(Request {
@@ -302,6 +305,7 @@ impl<B: Clone> Target<B> {
             bytes: entry.bytes,
             attempt: entry.tries.attempts.saturating_add(1),
             was_dead: entry.tries.was_dead,
+            is_repeat,
             is_suspect: entry.tries.suspect,
             was_rejected: entry.tries.was_rejected(),
             permit: Permit { class, bytes: large_bytes(entry.bytes) },
@@ -341,10 +345,17 @@ impl<B: Clone> Target<B> {
         Some(self.probed)
     }
 
+    /// Nothing waits for a dead letter that is a repeat.
+    pub(super) fn make_dead_letter(&mut self, sequence: Sequence, limits: &Limits) {
+        self.lanes.make_dead_letter(sequence, limits.after_dead_letter);
+        self.repeats.lanes.make_dead_letter(sequence, AfterDeadLetter::Pass);
+    }
+
     fn free_memory(&mut self, keep: usize) {
-        self.backlog.keep_only(keep);
-        self.backlog.ahead.iter_mut().for_each(|arrival| arrival.body = None);
+        self.backlog.free_memory(keep);
         self.lanes.drop_bodies();
+        self.repeats.backlog.free_memory(keep);
+        self.repeats.lanes.drop_bodies();
     }
 
     /// Begins anew, after a pause or with another URL.
@@ -354,11 +365,14 @@ impl<B: Clone> Target<B> {
         self.pace.reset();
         self.latency = Duration::ZERO;
         self.lanes.release_if(|_| true);
+        self.repeats.forget_failures();
+        self.repeats.lanes.release_if(|_| true);
     }
 
     pub(super) fn set_policy(&mut self, policy: Policy, head: Sequence) {
         let before = std::mem::replace(&mut self.policy, policy);
         self.lanes.set_ordering(policy.ordering);
+        self.repeats.lanes.set_ordering(policy.ordering);
         if policy.interval != before.interval {
             self.rate_at = Time::default();
         }
@@ -366,6 +380,7 @@ impl<B: Clone> Target<B> {
             self.backlog.rewind(head, head);
             // An event that is read again is compared with the filter again.
             self.lanes.drop_bodies();
+            self.repeats.select_again(head);
         }
         if policy.paused {
             self.free_memory(0);

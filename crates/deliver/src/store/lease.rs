@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;
@@ -55,6 +56,7 @@ pub(crate) struct Lease {
     head: u64,
     head_stored_at: Option<Time>,
     applied: Option<i64>,
+    key_fingerprint: Option<IgnoredAny>,
     /// When the oldest target was created.
     pub(crate) first_target_at: Option<Time>,
 }
@@ -62,10 +64,9 @@ pub(crate) struct Lease {
 impl Lease {
     /// Becomes the owner, unless there is one.
     pub(crate) async fn take(database: &Database, owner: &str) -> Result<Option<Self>, Fault> {
-        // The row is created here: a copy of the schema alone does not have it. A lease far in the future is from a
-        // clock that was set back.
+        // A lease far in the future is from a clock that was set back.
         let sql = format!(
-            "INSERT INTO waljet.delivery SELECT WHERE NOT EXISTS (SELECT FROM waljet.delivery) ON CONFLICT DO NOTHING;
+            "{CREATE_ROW};
             WITH taken AS (
                 UPDATE waljet.delivery d SET owner = {}, token = gen_random_uuid(), saves = 0, {}
                 WHERE lease_until NOT BETWEEN now() AND now() + interval '1 min'
@@ -93,6 +94,11 @@ impl Lease {
     /// Returns whether the tables had the columns of version 3 at the takeover.
     pub(super) fn has_version_3(&self) -> bool {
         self.applied.is_some()
+    }
+
+    /// The same for version 5.
+    pub(super) fn has_version_5(&self) -> bool {
+        self.key_fingerprint.is_some()
     }
 
     /// Returns the condition under which the row is still this owner's.
@@ -143,6 +149,10 @@ impl Lease {
         database.run("store the position in the stream", &sql).await.map(drop)
     }
 }
+
+/// Creates the only row of `waljet.delivery`. A copy of the schema alone does not have it.
+pub(super) const CREATE_ROW: &str =
+    "INSERT INTO waljet.delivery SELECT WHERE NOT EXISTS (SELECT FROM waljet.delivery) ON CONFLICT DO NOTHING";
 
 /// The assignments that end a lease.
 pub(super) const RELEASE: &str = "owner = NULL, lease_until = '-infinity'";

@@ -83,7 +83,8 @@ impl Targets {
     ) -> Result<Vec<(TargetRow, TargetStatus, EventProgress)>, Fault> {
         let query = format!(
             "SELECT t.id AS target, e.number, e.state, e.attempts, e.due, e.reason, e.status,
-                least(coalesce(d.head, 0), (s.behind ->> 'after')::bigint, CASE WHEN s.target IS NULL THEN 0 END) AS position,
+                least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
+                    CASE WHEN s.target IS NULL THEN 0 END) AS position,
                 (SELECT event_id FROM waljet.target_event WHERE target = t.id AND key = e.key AND sequence < e.sequence
                     AND state <> 'discarded' AND e.state = 'waiting' ORDER BY sequence LIMIT 1) AS behind
             FROM waljet.target t LEFT JOIN waljet.delivery d ON true LEFT JOIN waljet.target_state s ON s.target = t.id

@@ -20,8 +20,8 @@ struct Table {
     /// The columns that are only set in a new row, and the others.
     fixed: &'static str,
     changing: &'static str,
-    /// More of the others, from version 3 of the schema on.
-    newer: &'static str,
+    /// More of the others, from version 3 and from version 5 of the schema on.
+    newer: (&'static str, &'static str),
     also: &'static str,
 }
 
@@ -31,7 +31,7 @@ const STATE: Table = Table {
     fixed: "target",
     changing: "behind, filter, blocked, expired, delivered, failed, failures_in_a_row, probes, failing_since, \
                not_before, last_success_at, last_failure_at, last_reason, last_status, pause_cause",
-    newer: "",
+    newer: ("", ""),
     also: "",
 };
 const EVENT: Table = Table {
@@ -39,7 +39,7 @@ const EVENT: Table = Table {
     conflict: "(target, sequence) WHERE state <> 'discarded'",
     fixed: "target, sequence, stored_at, key, event_id, event_type",
     changing: "state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead",
-    newer: ", failing_ms, suspect, bytes",
+    newer: (", failing_ms, suspect, bytes", ", is_repeat"),
     also: ", changed_at = now()",
 };
 const RECENT: Table = Table {
@@ -47,7 +47,7 @@ const RECENT: Table = Table {
     conflict: "(target, place)",
     fixed: "target, place",
     changing: "event_id, event_type, at, attempts, status",
-    newer: "",
+    newer: ("", ""),
     also: "",
 };
 
@@ -58,7 +58,8 @@ impl Table {
             return;
         }
         let Self { name, conflict, fixed, changing, newer, also } = self;
-        let changing = [*changing, if lease.has_version_3() { *newer } else { "" }].concat();
+        let of_version_3 = if lease.has_version_3() { newer.0 } else { "" };
+        let changing = [*changing, of_version_3, if lease.has_version_5() { newer.1 } else { "" }].concat();
         let excluded = changing.replace(", ", ", excluded.");
         let before = format!(
             ", write_{name} AS (INSERT INTO waljet.{name} ({fixed}, {changing})

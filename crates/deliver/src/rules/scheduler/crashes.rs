@@ -94,16 +94,18 @@ impl<B: Clone> Scheduler<B> {
                 self.crashes.first = Some(event);
             }
             self.update(id, |target, shared| {
-                let Some(entry) = target.lanes.get_mut(sequence) else { return };
+                let Some(entry) = target.lanes_of(sequence).get_mut(sequence) else { return };
                 (entry.tries.crashes, entry.tries.suspect) = (crashes, is_crash);
                 if crashes >= CRASHES {
                     (entry.tries.reason, entry.tries.status) = (Some(Reason::Crashes), None);
-                    target.lanes.make_dead_letter(sequence, shared.limits.after_dead_letter);
+                    target.make_dead_letter(sequence, &shared.limits);
                     shared.notices.push((id, Notice::DeadLetter(sequence, Reason::Crashes.into())));
                 } else if is_repeated(&tries) && !is_first {
-                    target.lanes.retry_at(sequence, shared.now + ALONE + spread.mul_f64(shared.random.f64()));
+                    target
+                        .lanes_of(sequence)
+                        .retry_at(sequence, shared.now + ALONE + spread.mul_f64(shared.random.f64()));
                 } else {
-                    target.lanes.release(sequence);
+                    target.lanes_of(sequence).release(sequence);
                 }
             });
         }
@@ -113,7 +115,8 @@ impl<B: Clone> Scheduler<B> {
     /// Returns whether an event of the last crash has had no answer since.
     pub(super) fn has_suspects(&mut self) -> bool {
         while let Some(Interruption { target, sequence, .. }) = self.crashes.interruptions.last() {
-            let entry = self.targets.get_mut(target).and_then(|slot| slot.target.lanes.get_mut(*sequence));
+            let entry =
+                self.targets.get_mut(target).and_then(|slot| slot.target.lanes_of(*sequence).get_mut(*sequence));
             if entry.is_some_and(|entry| entry.tries.suspect && entry.stage != Stage::Dead) {
                 return true;
             }

@@ -9,9 +9,9 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use super::Scheduler;
-use crate::rules::backlog::{Arrival, Matched, Visit};
+use crate::rules::backlog::{Arrival, Matched};
 use crate::rules::outcome::Notice;
-use crate::rules::target::{Shared, Target};
+use crate::rules::target::{Shared, Target, Visits};
 use crate::rules::{Sequence, TargetId, Time};
 
 /// Each reader reads at least one page in this time. So slow targets fall behind, and their events are counted.
@@ -41,15 +41,12 @@ pub(super) enum Demand {
 
 impl Demand {
     pub(super) fn of<B: Clone>(target: &Target<B>, shared: &Shared) -> Self {
-        let (has, room) = (target.backlog.ahead.len(), target.room(shared));
-        let is_low = has < room.div_ceil(4);
-        match target.backlog.behind {
+        match target.next_scan(shared) {
+            Some(after) => Self::Scan(after),
+            None if target.backlog.behind.is_some() => Self::Later,
             None if target.is_paused() || target.health.is_unhealthy() => Self::Nothing,
-            None if is_low => Self::More,
+            None if target.is_low(&target.backlog, shared) => Self::More,
             None => Self::Enough,
-            // It can take a long scan to fill a window. A target that is stuck needs only one event.
-            Some(behind) if is_low && (has == 0 || target.is_flowing(shared.now)) => Self::Scan(behind.after),
-            Some(behind) => behind.counted_to.map_or(Self::Later, Self::Scan),
         }
     }
 }
@@ -194,11 +191,7 @@ impl<B: Clone> Scheduler<B> {
         for message in messages.take_while(|message| message.sequence <= to) {
             for id in &message.targets {
                 let Some(visit) = visits.get_mut(id) else { continue };
-                self.update(*id, |target, shared| {
-                    if target.backlog.offer(visit, (message.sequence, message.stored_at), target.room(shared)) {
-                        target.push(&message.arrival, message.memory, shared);
-                    }
-                });
+                self.update(*id, |target, shared| target.offer(visit, &message, shared));
             }
         }
         self.end_visits(visits, to);
@@ -219,18 +212,15 @@ impl<B: Clone> Scheduler<B> {
         self.end_visits(visits, to);
     }
 
-    fn visits(&self, after: Sequence, to: Sequence) -> BTreeMap<TargetId, Visit> {
-        let visit = |id: &TargetId| Some((*id, self.targets.get(id)?.target.backlog.visit(after, to)?));
+    fn visits(&self, after: Sequence, to: Sequence) -> BTreeMap<TargetId, Visits> {
+        let visit = |id: &TargetId| Some((*id, self.targets.get(id)?.target.visit(after, to)?));
         self.reading.behind.iter().filter_map(visit).collect()
     }
 
-    fn end_visits(&mut self, visits: BTreeMap<TargetId, Visit>, to: Sequence) {
+    fn end_visits(&mut self, visits: BTreeMap<TargetId, Visits>, to: Sequence) {
         let head = self.reading.head;
         for (id, visit) in visits {
-            self.update(id, |target, shared| {
-                let missing = target.backlog.leave(visit, to, head);
-                target.expire(missing, shared);
-            });
+            self.update(id, |target, shared| target.leave(visit, (to, head), shared));
         }
     }
 }

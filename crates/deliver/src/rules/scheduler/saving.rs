@@ -62,7 +62,13 @@ impl<B: Clone> Scheduler<B> {
         if record.state == Stage::Sending {
             self.crashes.interruptions.push(Interruption { target, sequence, tries });
         }
-        self.update(target, |target, shared| target.lanes.restore(record, shared.limits.after_dead_letter));
+        self.update(target, |target, shared| {
+            if record.is_repeat {
+                target.repeats.restore(record);
+            } else {
+                target.lanes.restore(record, shared.limits.after_dead_letter);
+            }
+        });
     }
 
     /// Returns whether requests or readers wait for the next save.
@@ -87,8 +93,7 @@ impl<B: Clone> Scheduler<B> {
             }
             target.backlog.tail.begin_save();
             changes.targets.push(target.record(&self.shared));
-            target.lanes.take_changes((id, &target.backlog.tail), &mut changes.events, &mut changes.finished);
-            target.backlog.ahead.shrink_to(2 * target.backlog.ahead.len());
+            target.take_changes(&mut changes.events, &mut changes.finished);
             // The row may be locked, so this is repeated until the row says it.
             let must_pause = target.is_paused() && !target.policy.paused;
             changes.paused.extend(must_pause.then_some(id));

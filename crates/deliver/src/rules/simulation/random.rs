@@ -84,6 +84,7 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
                     );
                 }
             }
+            94..110 if world.database.head > 0 => world.resend_event(id, random.i64(1..=world.database.head)),
             _ => {}
         }
         world.step();

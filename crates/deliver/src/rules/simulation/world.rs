@@ -53,7 +53,14 @@ pub(super) struct Database {
     pub(super) rows: BTreeMap<TargetId, (Policy, Sequence)>,
     pub(super) targets: BTreeMap<TargetId, TargetRecord>,
     pub(super) events: BTreeMap<(TargetId, Sequence), EventRecord>,
-    instructions: Vec<(TargetId, Instruction)>,
+    instructions: Vec<(TargetId, Wish)>,
+}
+
+/// A row of `waljet.target_change`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wish {
+    Instruction(Instruction),
+    Event(Sequence),
 }
 
 /// A save on its way to the database.
@@ -152,7 +159,15 @@ impl World {
             Instruction::Discard(sequence) => drop(self.discarded.insert((id, sequence))),
             Instruction::Retry(_) => {}
         }
-        self.database.instructions.push((id, instruction));
+        self.database.instructions.push((id, Wish::Instruction(instruction)));
+    }
+
+    /// Asks for one event again, if it is for this target.
+    pub(super) fn resend_event(&mut self, id: TargetId, sequence: Sequence) {
+        if self.stream[sequence as usize - 1].1.contains(&id) {
+            self.resent.insert(id);
+            self.database.instructions.push((id, Wish::Event(sequence)));
+        }
     }
 
     /// Ends the process. Its last save may still reach the database before another process takes over.
@@ -211,22 +226,18 @@ impl World {
     fn page(&mut self, after: Sequence) -> (Vec<Matched<(), impl FnOnce() -> Arrival<()> + use<>>>, Sequence) {
         let to = (after + self.random.i64(1..=self.limits.window.min(256) as i64 * 2)).min(self.stream.len() as i64);
         let message = |sequence: Sequence| {
-            let ((key, targets), stored_at) = (self.stream[sequence as usize - 1].clone(), Time(sequence));
-            let bytes = targets.first().and_then(|id| self.bytes.get(id)).copied().unwrap_or(1000);
-            let arrival = LazyCell::new(move || {
-                let summary = Summary {
-                    sequence,
-                    stored_at,
-                    event_id: "".into(),
-                    event_type: "".into(),
-                    key: key.to_string().into(),
-                    bytes,
-                };
-                Arrival { summary: Arc::new(summary), body: Some(()) }
-            });
-            Matched { sequence, stored_at, targets, memory: 0, arrival }
+            let (targets, summary) = (self.stream[sequence as usize - 1].1.clone(), self.summary(sequence));
+            let arrival = LazyCell::new(move || Arrival { summary, body: Some(()) });
+            Matched { sequence, stored_at: Time(sequence), targets, memory: 0, arrival }
         };
         ((after + 1..=to).map(message).collect(), to)
+    }
+
+    fn summary(&self, sequence: Sequence) -> Arc<Summary> {
+        let (key, targets) = &self.stream[sequence as usize - 1];
+        let bytes = targets.first().and_then(|id| self.bytes.get(id)).copied().unwrap_or(1000);
+        let (event_id, event_type, key) = ("".into(), "".into(), key.to_string().into());
+        Arc::new(Summary { sequence, stored_at: Time(sequence), event_id, event_type, key, bytes })
     }
 
     fn read(&mut self, process: &mut Process) {
@@ -264,8 +275,11 @@ impl World {
         for (id, (policy, start_after)) in &self.database.rows {
             process.scheduler.set_target(*id, *policy, *start_after);
         }
-        for (id, instruction) in &self.database.instructions {
-            process.scheduler.instruct(*id, *instruction);
+        for (id, wish) in &self.database.instructions {
+            match *wish {
+                Wish::Instruction(instruction) => process.scheduler.instruct(*id, instruction),
+                Wish::Event(sequence) => process.scheduler.resend_event(*id, self.summary(sequence)),
+            }
         }
         process.instructions = self.database.instructions.len();
     }
@@ -274,6 +288,8 @@ impl World {
         let database = &mut self.database;
         database.head = head;
         database.instructions.drain(..instructions);
+        let is_written = |at: &(TargetId, Sequence)| changes.events.iter().any(|row| (row.target, row.sequence) == *at);
+        assert!(!changes.finished.iter().any(is_written), "one statement cannot write and delete the same row");
         database.targets.extend(changes.targets.into_iter().map(|record| (record.target, record)));
         for mut record in changes.events {
             let at = (record.target, record.sequence);
@@ -285,7 +301,7 @@ impl World {
             assert!(database.events.remove(&at).is_some());
         }
         for id in changes.paused {
-            if !self.database.instructions.contains(&(id, Instruction::Resume)) {
+            if !self.database.instructions.contains(&(id, Wish::Instruction(Instruction::Resume))) {
                 self.policy(id).paused = true;
             }
         }
@@ -310,6 +326,8 @@ impl World {
             !self.recorded.contains(&(target, sequence)) || self.resent.contains(&target),
             "{request:?} is repeated"
         );
+        // A repeat may be given up, so the rules must never take a first arrival for one.
+        assert!(!request.is_repeat || self.is_settled(target, sequence), "{request:?} has not arrived before");
         if policy.ordering == Ordering::Aggregate && self.limits.after_dead_letter == AfterDeadLetter::Park {
             let key = self.stream[sequence as usize - 1].0;
             let earlier = (1..sequence).rev().find(|earlier| {

@@ -6,7 +6,7 @@ use super::{LEAST, Request, Shared, Target};
 use crate::rules::Sequence;
 use crate::rules::concurrency::{Concurrency, Sample};
 use crate::rules::health::{Condition, FailedTry};
-use crate::rules::outcome::{Failure, Notice, Outcome, Reason};
+use crate::rules::outcome::{Failure, Notice, Outcome, PauseCause, Reason};
 use crate::rules::pace::{Cause, Rejection};
 use crate::rules::tries::{Blame, Circumstances, Tries};
 
@@ -22,22 +22,26 @@ impl<B: Clone> Target<B> {
         self.backlog.tail.cut_after(if outcome == Outcome::Delivered { sequence } else { Sequence::MAX });
         match outcome {
             Outcome::Delivered => self.delivered(request, shared),
+            Outcome::Failed(failure) if request.is_repeat => self.repeat_failed(request, failure, shared),
             Outcome::Failed(failure) => self.failed(request, failure, shared),
             Outcome::NotSent => {
                 // Later than the others, since this event alone may be unreadable.
-                self.lanes.retry_at(sequence, shared.now + 2 * READ_AGAIN);
+                self.lanes_of(sequence).retry_at(sequence, shared.now + 2 * READ_AGAIN);
                 self.health.wait_until(shared.now + READ_AGAIN);
             }
-            Outcome::Unwanted => self.lanes.remove(sequence),
+            Outcome::Unwanted => self.lanes_of(sequence).remove(sequence),
             Outcome::Expired => {
-                self.lanes.remove(sequence);
-                self.expire(1, shared);
+                self.lanes_of(sequence).remove(sequence);
+                self.expire((!request.is_repeat).into(), shared);
             }
         }
     }
 
     fn delivered(&mut self, request: &Request<B>, shared: &mut Shared) {
-        self.lanes.remove(request.sequence);
+        self.lanes_of(request.sequence).remove(request.sequence);
+        if request.is_repeat || self.health.is_unhealthy() {
+            self.repeats.forget_failures();
+        }
         if self.health.is_unhealthy() {
             shared.notices.push((self.id, Notice::Healthy));
             // These may have failed only because of the target.
@@ -48,7 +52,7 @@ impl<B: Clone> Target<B> {
     }
 
     /// The endpoint has dealt with a request: it has accepted or refused the event.
-    fn answered(&mut self, request: &Request<B>, shared: &Shared) {
+    pub(super) fn answered(&mut self, request: &Request<B>, shared: &Shared) {
         self.last_answered = self.last_answered.max(request.start.number);
         self.pace.accepted(request.start, request.was_rejected, shared.now);
         let sample = Sample { latency: self.latency, before: request.others, after: self.in_flight };
@@ -62,7 +66,7 @@ impl<B: Clone> Target<B> {
         if failure.is_refusal() {
             self.answered(request, shared);
         }
-        let is_final = failure.status.is_some_and(|status| self.policy.final_statuses.contains(status));
+        let is_final = self.is_final(failure);
         let cause = if is_final { Cause::Other } else { self.cause_of(request, failure, &tries, shared) };
         let is_queued = failure.reason.is_slow() && self.timed_out(request, failure, shared);
         let is_about_target = failure.is_gone() || failure.is_throttled() || is_queued || cause != Cause::Other;
@@ -80,8 +84,12 @@ impl<B: Clone> Target<B> {
         }
     }
 
+    pub(super) fn is_final(&self, failure: Failure) -> bool {
+        failure.status.is_some_and(|status| self.policy.final_statuses.contains(status))
+    }
+
     /// Asks the pace about a failure.
-    fn cause_of(&mut self, request: &Request<B>, failure: Failure, tries: &Tries, shared: &Shared) -> Cause {
+    pub(super) fn cause_of(&mut self, request: &Request<B>, failure: Failure, tries: &Tries, shared: &Shared) -> Cause {
         if !failure.may_be_overload() || self.health.is_unhealthy() {
             return Cause::Other;
         }
@@ -95,7 +103,7 @@ impl<B: Clone> Target<B> {
     }
 
     /// Lowers the concurrency after a timeout. Returns whether the request has probably waited behind others.
-    fn timed_out(&mut self, request: &Request<B>, failure: Failure, shared: &Shared) -> bool {
+    pub(super) fn timed_out(&mut self, request: &Request<B>, failure: Failure, shared: &Shared) -> bool {
         // A queue does not let later requests pass.
         if self.last_answered > request.start.number {
             return false;
@@ -128,12 +136,18 @@ impl<B: Clone> Target<B> {
         }
     }
 
-    fn judge_target(&mut self, failed: FailedTry, shared: &mut Shared) {
-        let before = self.health.condition();
-        if let Some(cause) = self.health.fail(failed, shared.now, &shared.limits).filter(|_| !self.is_paused()) {
+    pub(super) fn pause(&mut self, cause: PauseCause, shared: &mut Shared) {
+        if !self.is_paused() {
             self.health.pause_cause = Some(cause);
             shared.notices.push((self.id, Notice::Paused(cause)));
             self.free_memory(0);
+        }
+    }
+
+    fn judge_target(&mut self, failed: FailedTry, shared: &mut Shared) {
+        let before = self.health.condition();
+        if let Some(cause) = self.health.fail(failed, shared.now, &shared.limits) {
+            self.pause(cause, shared);
         }
         match (before, self.health.condition()) {
             (Condition::Up, Condition::Up) => return,

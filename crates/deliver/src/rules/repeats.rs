@@ -1,0 +1,147 @@
+//! The events that a target gets again, although it has finished them before.
+//!
+//! Nothing may wait for such a repeat, because many receivers refuse an id that they know, or fail at it. So repeats
+//! have a backlog and lanes of their own, and only get the requests that the target's other events leave:
+//!
+//! ```text
+//! stream     finished | to be repeated          | not finished yet | not read yet
+//!                     ^ position of the repeats ^ until            ^ head
+//! ```
+//!
+//! Repeats of one aggregate are sent in order, until one fails: that one steps aside. Their failures never make the
+//! target unhealthy. Instead, the repeats pause.
+
+use serde::{Deserialize, Serialize};
+
+use super::backlog::{Backlog, Behind};
+use super::lanes::{Among, EventRecord, Lanes};
+use super::policy::{AfterDeadLetter, Limits, Ordering};
+use super::{Sequence, Time};
+
+/// After this many failures in a row, repeats are sent singly, with growing pauses.
+const PAUSE_AFTER: u32 = 5;
+/// For each request that may be in flight, this many repeats are in lanes, so that several aggregates are among them.
+const FOR_EACH_REQUEST: usize = 8;
+
+/// The column `behind`: where the events of a target are that have no row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Place {
+    /// Both backlogs as one. The view `waljet.target_status` reads only this, and so does release 0.2.0.
+    #[serde(flatten)]
+    both: Behind,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    resend: Option<Resend>,
+}
+
+/// The two backlogs during a resend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Resend {
+    repeats: Behind,
+    until: Sequence,
+    others: Option<Behind>,
+}
+
+impl Place {
+    /// Returns the position of the events that are no repeats.
+    pub(super) fn of_others(self) -> Option<Behind> {
+        self.resend.map_or(Some(self.both), |resend| resend.others)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Repeats<B> {
+    pub(super) backlog: Backlog<B>,
+    /// The last sequence that belongs to the backlog.
+    pub(super) until: Sequence,
+    pub(super) lanes: Lanes<B>,
+    failures_in_a_row: u32,
+    /// How many pauses these failures have caused, and the end of the last one.
+    pauses: u32,
+    not_before: Time,
+}
+
+impl<B> Repeats<B> {
+    pub(super) fn new(ordering: Ordering, place: Option<Place>) -> Self {
+        let resend = place.and_then(|place| place.resend);
+        Self {
+            backlog: Backlog::new(resend.map(|resend| resend.repeats)),
+            until: resend.map_or(0, |resend| resend.until),
+            lanes: Lanes::new(ordering),
+            failures_in_a_row: 0,
+            pauses: 0,
+            not_before: Time::default(),
+        }
+    }
+
+    /// Returns what is saved of these repeats, together with the position of the target's other events.
+    pub(super) fn place(&self, others: Option<Behind>) -> Option<Place> {
+        let Some(repeats) = self.backlog.position() else { return others.map(|both| Place { both, resend: None }) };
+        let both = others.map_or(repeats, |others| repeats.followed_by(others));
+        Some(Place { both, resend: Some(Resend { repeats, until: self.until, others }) })
+    }
+
+    /// Adds a repeat from its row.
+    pub(super) fn restore(&mut self, record: &EventRecord) {
+        self.lanes.restore(record, AfterDeadLetter::Pass);
+        if record.due.is_some() {
+            self.lanes.step_aside(record.sequence);
+        }
+    }
+
+    /// Adds the events after one sequence and up to another. A resend that is under way continues, too.
+    pub(super) fn add_range(&mut self, after: Sequence, until: Sequence) {
+        if after < until {
+            self.until = until;
+            self.backlog.rewind(after, until);
+            self.forget_failures();
+        }
+    }
+
+    /// Selects and counts the backlog again. A stream that was replaced may end before it.
+    pub(super) fn select_again(&mut self, head: Sequence) {
+        self.until = self.until.min(head);
+        self.backlog.rewind(self.until, self.until);
+        self.lanes.drop_bodies();
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures_in_a_row > 0
+    }
+
+    /// Returns whether the next event of the backlog can move to its lane.
+    pub(super) fn can_admit(&self, requests: u32, limits: &Limits) -> bool {
+        let (all, failed) = (self.lanes.len(), self.lanes.parked());
+        !self.backlog.ahead.is_empty() && all < limits.window && all - failed < FOR_EACH_REQUEST * requests as usize
+    }
+
+    /// Returns when the next repeat in a lane is due.
+    pub(super) fn next_due(&self) -> Option<Time> {
+        if self.lanes.has_ready() { Some(Time::default()) } else { self.lanes.next_retry() }
+    }
+
+    /// Returns from when a repeat may start, if the target allows this many requests and has that many in flight.
+    pub(super) fn allowed_from(&self, allowed: u32, in_flight: u32) -> Option<Time> {
+        // One request stays free, so that a new event does not wait for the answer to a repeat.
+        let most = if self.failures_in_a_row >= PAUSE_AFTER { 1 } else { allowed.saturating_sub(1).max(1) };
+        (in_flight < most).then_some(self.not_before)
+    }
+
+    /// Returns which repeats come first. A few that always fail must not keep the others in a pause.
+    pub(super) fn preferred(&self) -> Among {
+        if self.is_failing() { Among::Untried } else { Among::All }
+    }
+
+    /// Counts a failure that was no refusal.
+    pub(super) fn failed(&mut self, now: Time, limits: &Limits, random: &mut fastrand::Rng) {
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        // Requests that were in flight together cause one pause.
+        if self.failures_in_a_row >= PAUSE_AFTER && now >= self.not_before {
+            self.not_before = now + limits.pause(2, self.pauses, random);
+            self.pauses = self.pauses.saturating_add(1);
+        }
+    }
+
+    pub(super) fn forget_failures(&mut self) {
+        (self.failures_in_a_row, self.pauses, self.not_before) = (0, 0, Time::default());
+    }
+}

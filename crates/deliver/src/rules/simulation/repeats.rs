@@ -1,0 +1,136 @@
+//! Events that had arrived and are sent again, and the new events beside them.
+
+use std::time::Duration;
+
+use super::world::{Answer, POLICY, World};
+use crate::rules::{Instruction, Limits, Policy, Sequence, Time};
+
+/// One target that has accepted this many events of ten keys. It gives this answer to them from now on.
+fn finished(limits: Limits, events: u32, to_repeats: Answer) -> World {
+    let mut world = World::of(limits, 0, |_, _| Answer::Status(200));
+    (0..events).for_each(|number| world.publish(number % 10, &[0]));
+    world.finish();
+    world.run(1);
+    world.seen.clear();
+    world.endpoint =
+        Box::new(move |_, sequence, _| if sequence <= events.into() { to_repeats } else { Answer::Status(200) });
+    world
+}
+
+/// Publishes an event every two seconds, and expects each before the next.
+fn expect_new_events_to_flow(world: &mut World, count: u32, case: &str) {
+    for number in 0..count {
+        world.publish(number % 10, &[0]);
+        world.run(2);
+        assert_eq!(world.missing(), [], "{case}, event {number}");
+        assert!(!world.is_unhealthy(), "{case}");
+    }
+}
+
+fn is_idle(world: &World) -> bool {
+    world.database.events.is_empty() && world.database.targets[&0].behind.is_none()
+}
+
+#[test]
+fn no_answer_to_a_repeat_holds_back_a_new_event() {
+    for answer in [409, 404, 500, 503].map(Answer::Status).into_iter().chain([Answer::Never]) {
+        let mut world = finished(Limits { failed_events: 5, ..Limits::default() }, 300, answer);
+        world.resend_event(0, 1);
+        expect_new_events_to_flow(&mut world, 10, &format!("{answer:?} to one event"));
+        world.instruct(0, Instruction::Resend(0));
+        expect_new_events_to_flow(&mut world, 50, &format!("{answer:?} to all events"));
+        world.crash();
+        world.run(20);
+        expect_new_events_to_flow(&mut world, 10, &format!("{answer:?} after a crash"));
+    }
+}
+
+#[test]
+fn a_refused_repeat_is_sent_once_and_leaves_nothing() {
+    let mut world = finished(Limits::default(), 300, Answer::Status(409));
+    world.instruct(0, Instruction::Resend(100));
+    world.resend_event(0, 7);
+    world.run(60);
+    assert!(is_idle(&world) && world.seen.len() == 201 && world.tries(7) == 1, "{}", world.seen.len());
+}
+
+#[test]
+fn new_events_pass_a_long_resend_which_keeps_its_order_and_survives_crashes() {
+    let mut world = finished(Limits { window: 64, ..Limits::default() }, 1000, Answer::Status(200));
+    *world.policy(0) = Policy { interval: Duration::from_millis(100), ..POLICY };
+    world.instruct(0, Instruction::Resend(0));
+    for _ in 0..3 {
+        expect_new_events_to_flow(&mut world, 10, "during the resend");
+        world.crash();
+        world.run(5);
+    }
+    assert!(!is_idle(&world));
+    world.run(60);
+    assert!(is_idle(&world) && world.seen.len() < 1060, "{}", world.seen.len());
+    for key in 0..10 {
+        let repeats = world.seen.iter().map(|seen| seen.sequence).filter(|sequence| *sequence <= 1000);
+        let mut of_key: Vec<Sequence> = repeats.filter(|sequence| (sequence - 1) % 10 == key).collect();
+        // A crash repeats the last requests.
+        let mut highest = 0;
+        of_key.retain(|sequence| {
+            let is_new = *sequence > highest;
+            highest = highest.max(*sequence);
+            is_new
+        });
+        assert_eq!(of_key.len(), 100, "key {key}");
+    }
+}
+
+#[test]
+fn repeats_outlast_an_outage_with_few_requests() {
+    let mut world = finished(Limits::default(), 300, Answer::Status(503));
+    world.instruct(0, Instruction::Resend(0));
+    world.run(900);
+    assert!(world.seen.len() < 30, "{}", world.seen.len());
+    world.seen.clear();
+    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.run(700);
+    assert!(is_idle(&world) && (1..=300).all(|sequence| world.tries(sequence) == 1));
+}
+
+#[test]
+fn a_repeat_that_always_fails_holds_back_no_other_and_becomes_a_dead_letter() {
+    let mut world = finished(Limits { retry_for: Duration::from_secs(30), ..Limits::default() }, 50, Answer::Never);
+    world.endpoint = Box::new(|_, sequence, _| Answer::Status(if sequence == 1 { 500 } else { 200 }));
+    world.instruct(0, Instruction::Resend(0));
+    world.run(4);
+    assert!((1..=50).all(|sequence| world.tries(sequence) == 1));
+    expect_new_events_to_flow(&mut world, 100, "beside the failing repeat");
+    assert_eq!(world.dead_letters(), [(0, 1)]);
+    world.instruct(0, Instruction::Discard(1));
+    world.run(1);
+    assert!(is_idle(&world));
+}
+
+#[test]
+fn repeats_follow_the_rate_that_the_endpoint_allows() {
+    let (mut world, mut next) = (finished(Limits::default(), 300, Answer::Never), Time::default());
+    world.endpoint = Box::new(move |_, _, now| {
+        let is_allowed = now >= next;
+        next = if is_allowed { now + Duration::from_millis(200) } else { next };
+        Answer::Status(if is_allowed { 200 } else { 429 })
+    });
+    world.instruct(0, Instruction::Resend(0));
+    world.run(150);
+    assert!(is_idle(&world) && world.database.targets[&0].health.delivered == 600 && world.seen.len() < 450);
+}
+
+#[test]
+fn a_discarded_event_that_is_sent_again_does_not_pass_an_earlier_one() {
+    let mut world =
+        World::of(Limits::default(), 0, |sequence, _| Answer::Status(if sequence == 1 { 500 } else { 200 }));
+    (0..2).for_each(|_| world.publish(0, &[0]));
+    world.run(2);
+    world.instruct(0, Instruction::Discard(2));
+    world.resend_event(0, 2);
+    world.run(10);
+    assert_eq!(world.tries(2), 0);
+    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.run(30);
+    assert_eq!(world.tries(2), 1);
+}
