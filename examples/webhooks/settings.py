@@ -49,6 +49,8 @@ def act(form: dict[str, str]) -> str:
             deliverer("POST", name, "resend", {"event": form.get("event", "")})
         case "Retry failed events":
             deliverer("POST", name, "resend", {"dead": True})
+        case "Discard failed events":
+            deliverer("POST", name, "discard", {"dead": True})
     return "Done."
 
 
@@ -65,7 +67,7 @@ def page(message: str) -> str:
                WHERE t.tenant_id = %s ORDER BY created_at"""
     for name, url, state, waiting in sql(query, TENANT):
         parts.append(f"<h2>{escape(url)}</h2><p>{state}, {waiting} events wait</p>")
-        parts.append(actions(["Test", "Show secret", "Retry failed events", "Remove"], name=name))
+        parts.append(actions(["Test", "Show secret", "Retry failed events", "Discard failed events", "Remove"], name=name))
         parts.append(actions(["Set Authorization"], '<input type="password" name="value">', name=name) + "<table>")
         for attempt in deliverer("GET", name, "attempts")["attempts"]:
             texts = [attempt["at"], attempt["event_type"], attempt["status"] or attempt["reason"], attempt["response"]]

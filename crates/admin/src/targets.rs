@@ -4,6 +4,7 @@
 //! stands by answers them, too.
 
 mod request;
+mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,17 +15,17 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::{any, get};
 use serde::Serialize;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::info;
 use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
 use waljet_ops::deliverer::DelivererHandle;
-use waljet_ops::targets::{AttemptReport, CREDENTIALS, EVENT, TARGET};
+use waljet_ops::targets::{AttemptReport, CREDENTIALS, EVENT, MASTER_KEY, TARGET};
 use waljet_ops::{Caller, Outcome, json_text};
 
 use self::request::{TargetRequest, Verb};
+use self::turns::{Customer, LONGEST_WAIT, Turns};
 use crate::error::ADMIN_TOKEN;
 use crate::guard::{self, Refused};
 use crate::http::{JSON, answer};
@@ -32,24 +33,23 @@ use crate::listener::Remote;
 
 const OPENAPI: &str = include_str!("targets/openapi.json");
 
-/// How long PostgreSQL and NATS may take for a request, and how long it waits for its turn.
+/// How long PostgreSQL and NATS may take for a request.
 const SERVERS: Duration = Duration::from_secs(15);
-const TURN: Duration = Duration::from_secs(5);
-/// The most test events at once. Each waits for a customer, and probes need connections, too.
-const TESTS: usize = 32;
-/// The most other requests at once. Each may hold a target's attempts or a page of the stream in memory.
-const OTHERS: usize = 4;
+/// The most requests at once that only read. Each may hold a target's attempts in memory.
+const READS: usize = 12;
+/// The most other requests at once. Each may wait for an endpoint, a lock or a search, and probes need connections, too.
+const ACTIONS: usize = 40;
 
 struct Routes {
     config: Arc<Config>,
     deliverer: DelivererHandle,
-    tests: Semaphore,
-    others: Semaphore,
+    reads: Turns,
+    actions: Turns,
 }
 
 pub(crate) fn routes<S>(config: &Arc<Config>, deliverer: &DelivererHandle) -> Router<S> {
-    let (tests, others) = (Semaphore::new(TESTS), Semaphore::new(OTHERS));
-    let routes = Routes { config: Arc::clone(config), deliverer: deliverer.clone(), tests, others };
+    let (reads, actions) = (Turns::new(READS), Turns::new(ACTIONS));
+    let routes = Routes { config: Arc::clone(config), deliverer: deliverer.clone(), reads, actions };
     Router::new()
         .route("/openapi.json", get(async || answer(StatusCode::OK, JSON, OPENAPI)))
         .route("/targets/{*path}", any(serve))
@@ -69,13 +69,15 @@ async fn serve(
     guard::has_token(request.headers(), token, "deliver.token")?;
     let request = TargetRequest::read(request).await?;
     let (turns, limit) = match request.verb {
-        Verb::Test => (&routes.tests, SERVERS + routes.config.deliver.options.access.timeout),
-        _ => (&routes.others, SERVERS),
+        Verb::State | Verb::Secret | Verb::Attempts(_) => (&routes.reads, SERVERS),
+        Verb::Test => (&routes.actions, SERVERS + routes.config.deliver.options.access.timeout),
+        _ => (&routes.actions, SERVERS),
     };
+    let customer = request.tenant.clone().map_or_else(|| Customer::Target(request.name.clone()), Customer::Tenant);
     let unavailable = |what: String| Refused::request(StatusCode::SERVICE_UNAVAILABLE, what).hint("try again");
-    let turn = timeout(TURN, turns.acquire()).await;
-    let _turn = turn.map_err(|_| unavailable("too many requests about targets are under way".to_owned()))?;
-    remote.keep_open(limit + TURN);
+    let turn = turns.take(customer).await;
+    let _turn = turn.ok_or_else(|| unavailable("too many requests about targets are under way".to_owned()))?;
+    remote.keep_open(limit + LONGEST_WAIT);
     let answered = timeout(limit, routes.perform(request, &remote)).await;
     answered.map_err(|_| unavailable(format!("PostgreSQL or NATS did not answer within {} s", SERVERS.as_secs())))?
 }
@@ -100,6 +102,7 @@ impl Routes {
             Verb::ResendEvent(id) => respond(targets.resend_event(name, &id, caller).await),
             Verb::ResendSince(time) => respond(targets.resend(name, time).await),
             Verb::ResendDead => respond(targets.resend_dead(name, caller).await),
+            Verb::Discard(id) => respond(targets.discard(name, id.as_deref(), caller).await),
         }?;
         if let Some(action) = action {
             info!(action, name, remote = %remote.address, "a target was changed over HTTP");
@@ -117,6 +120,7 @@ fn respond(result: Result<Outcome<impl Serialize>, Failure>) -> Result<Response,
     let status = match fault.code {
         code if code == TARGET || code == EVENT => StatusCode::NOT_FOUND,
         code if code == CREDENTIALS => StatusCode::BAD_REQUEST,
+        code if code == MASTER_KEY => StatusCode::CONFLICT,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     Err(Refused { status, fault })

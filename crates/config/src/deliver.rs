@@ -211,6 +211,12 @@ mod tests {
     }
 
     #[test]
+    fn a_refused_header_is_named() {
+        let (_, faults) = read(&FILE.replace("X-Key", "Webhook-Id"));
+        assert!(faults.len() == 1 && faults[0].contains("header \"Webhook-Id\""), "{faults:?}");
+    }
+
+    #[test]
     fn each_mistake_gives_one_message_that_names_its_key() {
         for (right, wrong, key) in [
             ("allow_http = true", "", "url"),

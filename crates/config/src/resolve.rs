@@ -13,7 +13,7 @@ use super::keys::KEYS;
 use super::lookup::{nearest, nearest_section};
 use super::opentelemetry::Ignored;
 use super::origin::{Given, ValueOrigin};
-use super::value::{Raw, Value};
+use super::value::{Raw, Value, refused_header};
 use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FILE};
 
 /// The most tables of an array. Each number up to the highest one takes memory, and a variable can name any number.
@@ -250,6 +250,9 @@ fn parse(key: &Key, path: &str, raw: &Raw, origin: &ValueOrigin) -> Result<Value
     let found = raw.shown(key.kind);
     let fault = halt(CONFIG_VALUE, format!("{path} ({origin}): expected {}, found {found}", key.kind.expects()));
     let fits = |other: Raw| Value::parse(key.kind, &other).is_some();
+    if let Some(refusal) = refused_header(raw).filter(|_| matches!(key.kind, Kind::HeaderTable)) {
+        return Err(halt(CONFIG_VALUE, format!("{path} ({origin}): {refusal}")));
+    }
     Err(match raw {
         Raw::Text(text) if fits(Raw::Untyped(text.clone())) => fault.hint("write it without quotes"),
         Raw::Integer(_) | Raw::Decimal(_) | Raw::Bool(_) if fits(Raw::Text(raw.shown(key.kind))) => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::HeaderName;
 use serde_json::json;
-use waljet_deliver::{HeaderSource, IpNet, Rate, check_header};
+use waljet_deliver::{HeaderSource, IpNet, Rate, check_header, header_in_message};
 use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use waljet_postgres::{TableName, split_urls};
 use waljet_relay::spans::parse_headers;
@@ -245,16 +245,24 @@ pub(super) fn table_text(table: &TableName) -> String {
     format!("{}.{}", part(&table.schema), part(&table.name))
 }
 
-/// Reads a table of headers. In the environment, it is written `name=value,other=value`.
+/// Reads a table of headers whose names are allowed.
 fn header_table(raw: &Raw) -> Option<Vec<(HeaderName, HeaderSource)>> {
-    let all = match raw {
-        Raw::Headers(all) => all.clone(),
-        _ => parse_headers(raw.text()?)?
-            .iter()
-            .map(|(name, value)| (name.to_string(), HeaderSource::Value(value.clone())))
-            .collect(),
-    };
-    all.into_iter().map(|(name, source)| Some((check_header(&name).ok()?, source))).collect()
+    headers(raw)?.into_iter().map(|(name, source)| Some((check_header(&name).ok()?, source))).collect()
+}
+
+/// Names the first header of a table that is not allowed, and says why.
+pub(super) fn refused_header(raw: &Raw) -> Option<String> {
+    let refusal = |name: &str| Some(format!("{}: {}", header_in_message(name), check_header(name).err()?));
+    headers(raw)?.iter().find_map(|(name, _)| refusal(name))
+}
+
+/// In the environment, a table of headers is written `name=value,other=value`.
+fn headers(raw: &Raw) -> Option<Vec<(String, HeaderSource)>> {
+    if let Raw::Headers(all) = raw {
+        return Some(all.clone());
+    }
+    let all = parse_headers(raw.text()?)?;
+    Some(all.iter().map(|(name, value)| (name.to_string(), HeaderSource::Value(value.clone()))).collect())
 }
 
 /// Reads a network, or a single address.

@@ -3,7 +3,7 @@
 //! They are stored in the target's row, encrypted with the master key and bound to its id. So whoever can write the
 //! table can neither read them nor give them to another target.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
 use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
@@ -11,9 +11,10 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 use url::Url;
 use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
 
-use crate::error::CREDENTIALS;
-use crate::http::{check_header, without_blanks};
+use crate::error::{CREDENTIALS, MASTER_KEY};
+use crate::http::{check_header, header_in_message, without_blanks};
 use crate::signing::{MasterKey, Signature, Signer};
 use crate::store::TargetRow;
 
@@ -93,6 +94,24 @@ impl Credentials {
         serde_json::from_slice(&key.open(row.id, sealed)?).ok()
     }
 
+    /// Returns what a change begins with. Credentials that cannot be decrypted are replaced, but not if they may have
+    /// an imported secret and the change has none: the receiver would refuse the derived one.
+    pub(crate) fn to_change(row: &TargetRow, key: &MasterKey, new: &NewCredentials) -> Result<Self, Fault> {
+        // An import changes the version of the secret.
+        let loses_no_secret = new.secret.is_some() || row.previous_version.is_none();
+        Self::of(row, key).or_else(|| loses_no_secret.then(Self::default)).ok_or_else(|| {
+            let what = format!(
+                "the credentials of target {:?} belong to another master key or target, and may have an imported secret",
+                row.name
+            );
+            Fault::new(MASTER_KEY, what).hint(format!(
+                "put the earlier key back, or send the secret together with the headers; to use the derived secret, \
+                 first run: UPDATE waljet.target SET credentials = NULL WHERE name = {}",
+                quote_literal(&row.name)
+            ))
+        })
+    }
+
     /// Returns the headers, unless the URL has another origin now.
     pub(crate) fn headers_for(&self, row: &TargetRow) -> Option<HeaderMap> {
         if !self.headers.is_empty() && self.origin != origin(row) {
@@ -138,7 +157,7 @@ impl Credentials {
         key: &MasterKey,
         new: &NewCredentials,
     ) -> Result<SealedCredentials, Fault> {
-        let refused = |expected| Fault::new(CREDENTIALS, format!("credentials of target {:?}: {expected}", row.name));
+        let refused = |what: &str| Fault::new(CREDENTIALS, format!("credentials of target {:?}: {what}", row.name));
         if row.configured {
             return Err(refused("expected a target of waljet.target").hint("set its headers in [[targets]]"));
         }
@@ -153,7 +172,7 @@ impl Credentials {
             }
         }
         if let Some(headers) = &new.headers {
-            check_headers(headers).map_err(refused)?;
+            check_headers(headers).map_err(|what| refused(&what))?;
             (self.headers, self.origin) = (headers.clone(), origin(row));
         }
         let is_empty = self.secrets.is_empty() && self.headers.is_empty();
@@ -180,13 +199,24 @@ fn secret(text: &str, signature: Signature) -> Result<Vec<u8>, &'static str> {
     secret.ok_or("expected a secret of whsec_ and 16 to 128 bytes in base64")
 }
 
-fn check_headers(headers: &BTreeMap<String, String>) -> Result<(), &'static str> {
-    let bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-    if headers.len() > HEADERS || bytes > HEADER_BYTES {
-        return Err("expected at most 16 headers with 8 KiB together");
+fn check_headers(headers: &BTreeMap<String, String>) -> Result<(), String> {
+    let refused = |name: &str, expected: &str| format!("{}: {expected}", header_in_message(name));
+    if headers.len() > HEADERS {
+        return Err(format!("expected at most {HEADERS} headers, found {}", headers.len()));
     }
-    let parsed: HeaderMap = headers.iter().map(|(name, value)| header(name, value)).collect::<Result<_, _>>()?;
-    if parsed.keys_len() == headers.len() { Ok(()) } else { Err("expected each header once") }
+    let sizes = headers.iter().map(|(name, value)| (name.len() + value.len(), name));
+    let bytes: usize = sizes.clone().map(|(bytes, _)| bytes).sum();
+    if let Some((_, largest)) = sizes.max().filter(|_| bytes > HEADER_BYTES) {
+        return Err(refused(largest, "expected headers with at most 8 KiB together, and this is the largest"));
+    }
+    let mut names = HashSet::new();
+    for (name, value) in headers {
+        let (parsed, _) = header(name, value).map_err(|expected| refused(name, expected))?;
+        if !names.insert(parsed.as_str().to_owned()) {
+            return Err(refused(name, "expected each header once"));
+        }
+    }
+    Ok(())
 }
 
 fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
@@ -225,7 +255,7 @@ mod tests {
 
     fn put(row: &mut TargetRow, new: &Value) -> Result<(), Fault> {
         let new = NewCredentials::from_json(new.to_string().as_bytes())?;
-        let sealed = Credentials::of(row, &key()).unwrap().changed(row, &key(), &new)?;
+        let sealed = Credentials::to_change(row, &key(), &new)?.changed(row, &key(), &new)?;
         (row.credentials, row.secret_version) = (sealed.text, sealed.secret_version);
         Ok(())
     }
@@ -258,6 +288,29 @@ mod tests {
         let of = |secret_version| credentials.for_receiver(&TargetRow { secret_version, ..row.clone() }, &key());
         assert_eq!((row.secret_version, [of(2), of(3)]), (3, [FIRST, SECOND].map(str::to_owned)));
         assert_eq!(of(4), key().for_receiver(Signature::Hmac, "acme", 4));
+    }
+
+    #[test]
+    fn headers_replace_credentials_of_another_key_only_if_no_secret_is_lost() {
+        let (headers, both) = (json!({ "headers": {} }), json!({ "headers": {}, "secret": FIRST }));
+        let mut unreadable = TargetRow { credentials: Some("of another key".to_owned()), ..row() };
+        let mut imported = TargetRow { previous_version: Some(0), ..unreadable.clone() };
+        assert_eq!(put(&mut imported, &headers).unwrap_err().code, MASTER_KEY);
+        assert!(put(&mut imported, &both).is_ok() && put(&mut unreadable, &headers).is_ok());
+    }
+
+    #[test]
+    fn a_refused_header_is_named() {
+        for (name, value, named) in [
+            ("Host", "a".to_owned(), r#"header "Host""#),
+            ("X-Key", "caf\u{e9}".to_owned(), r#"header "X-Key""#),
+            ("X-Key", "a".repeat(9000), r#"header "X-Key""#),
+            ("accept", "a".to_owned(), r#"header "accept""#),
+            ("X-Key: a", "a".to_owned(), r#"begins with "X-Key""#),
+        ] {
+            let fault = put(&mut row(), &json!({ "headers": { "Accept": "a", name: value } })).unwrap_err();
+            assert!(fault.message.contains(named), "{}", fault.message);
+        }
     }
 
     #[test]

@@ -16,6 +16,8 @@ pub const ATTEMPTS: Code = Code::retry("deliver-attempt-log");
 pub const TARGET: Code = Code::halt("target");
 /// The credentials of a target are refused, or cannot be read.
 pub const CREDENTIALS: Code = Code::halt("target-credentials");
+/// The master key is not the one that targets have their secrets from.
+pub const MASTER_KEY: Code = Code::halt("deliver-master-key");
 /// A target has no event with this id.
 pub const EVENT: Code = Code::halt("target-event");
 /// Nothing arrives at a target.
@@ -67,8 +69,16 @@ pub const CODES: &[(Code, &str)] = &[
          another master key: use that key, or set them again with `waljet targets credentials NAME`.",
     ),
     (
+        MASTER_KEY,
+        "`deliver.master_key_file` has another key than the one that targets have their secrets from. The deliverer \
+         signs with the new secrets, which receivers refuse, and targets with stored credentials get nothing. Put the \
+         earlier key back, or [accept the new one](webhooks-operation.md#the-master-key). New headers for a target \
+         are refused with this code if they would replace an imported secret that cannot be decrypted.",
+    ),
+    (
         EVENT,
-        "The event that should be sent again was not found, or does not match the target's tenant, types and start. \
+        "The event that should be discarded is no dead letter. Or the event that should be sent again was not found, or \
+         does not match the target's tenant, types and start. \
          `waljet targets resend NAME --since TIME` also reaches events that are too far back to be found by their id.",
     ),
     (

@@ -33,5 +33,5 @@ pub(crate) use client::{Client, TlsSettings, replaced};
 pub(crate) use files::most_requests;
 pub(crate) use names::Resolver;
 pub(crate) use syntax::without_blanks;
-pub use syntax::{check_header, check_proxy, check_url};
+pub use syntax::{check_header, check_proxy, check_url, header_in_message};
 pub(crate) use wire::{Header, Request};

@@ -45,4 +45,4 @@ pub use store::{Overview, TargetRow, TargetStatus, Targets, Totals};
 pub use stream::Source;
 pub use waljet_stream::Event;
 
-pub use crate::http::{check_header, check_proxy, check_url};
+pub use crate::http::{check_header, check_proxy, check_url, header_in_message};

@@ -81,9 +81,17 @@ impl Prepared {
         Credentials::of(row, &self.key).map_or(unreadable, |credentials| credentials.status(row))
     }
 
-    /// Applies a change to a target's credentials. Those that cannot be decrypted are dropped.
+    /// Applies a change to a target's credentials.
     pub(crate) fn seal(&self, row: &TargetRow, new: &NewCredentials) -> Result<SealedCredentials, Fault> {
-        Credentials::of(row, &self.key).unwrap_or_default().changed(row, &self.key, new)
+        Credentials::to_change(row, &self.key, new)?.changed(row, &self.key, new)
+    }
+
+    pub(crate) fn can_decrypt(&self, row: &TargetRow) -> bool {
+        Credentials::of(row, &self.key).is_some()
+    }
+
+    pub(crate) fn key_fingerprint(&self) -> String {
+        self.key.fingerprint()
     }
 
     fn policy(&self, TargetRow { name, options, configured, paused, .. }: &TargetRow) -> Policy {

@@ -7,9 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use waljet_fault::Fault;
-use waljet_pipeline::dead_letter::HistoryEntry;
+use waljet_pipeline::dead_letter::{Decision, HistoryEntry};
 use waljet_stream::Event;
 use waljet_stream::reader::{Gap, Position, Stream};
 
@@ -23,8 +24,11 @@ use crate::stream::{SCAN_AHEAD, Source, stream_fault};
 
 /// For how long the stream is searched.
 const SEARCH_TIME: Duration = Duration::from_secs(8);
-/// How many messages are read first. Each further step is twice as long.
-const FIRST_STEP: u64 = 1000;
+/// How many messages are read first, and at most. Each further step is twice as long.
+const STEPS: (u64, u64) = (1000, 32_000);
+/// Each step has a consumer on the server and some pages in memory. So the searches of a process take turns, step by
+/// step, and a long one does not keep a short one waiting.
+static SEARCHING: Semaphore = Semaphore::const_new(4);
 /// How soon a reader finds out that the last messages have other subjects.
 const IDLE: Duration = Duration::from_millis(100);
 
@@ -56,7 +60,7 @@ impl EventResend<'_> {
             Some(found) => found,
             None => search.in_stream(targets, source).await?,
         };
-        if !targets.resend_if_dead(self.target, found.sequence, self.entry).await? {
+        if targets.decide_dead(self.target, Some(self.event_id), (Decision::Retry, self.entry)).await? == 0 {
             targets.resend_one(self.target, &found).await?;
         }
         Ok(())
@@ -96,7 +100,7 @@ impl Search<'_> {
         let all = source.sequences().await?;
         let logged = AttemptLog::of(targets, source, target).await.unwrap_or_default();
         let logged = logged.iter().rev().filter(|attempt| attempt.is_of(event_id)).find_map(|attempt| attempt.sequence);
-        let (mut searched_from, mut step) = (all.end, FIRST_STEP);
+        let (mut searched_from, mut step) = (all.end, STEPS.0);
         let search = async {
             if let Some(sequence) = logged.filter(|sequence| all.contains(sequence))
                 && let Some(found) = self.among(sequence..sequence + 1).await?
@@ -104,11 +108,12 @@ impl Search<'_> {
                 return Ok(Some(found));
             }
             while searched_from > all.start {
+                let _turn = SEARCHING.acquire().await;
                 let from = searched_from.saturating_sub(step).max(all.start);
                 if let Some(found) = self.among(from..searched_from).await? {
                     return Ok(Some(found));
                 }
-                (searched_from, step) = (from, 2 * step);
+                (searched_from, step) = (from, STEPS.1.min(2 * step));
             }
             Ok::<_, Fault>(None)
         };

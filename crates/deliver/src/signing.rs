@@ -81,6 +81,11 @@ impl MasterKey {
         Self(hmac::Key::new(HMAC_SHA256, key))
     }
 
+    /// Returns a text that differs for another key, and reveals no more of the key than any secret does.
+    pub(crate) fn fingerprint(&self) -> String {
+        BASE64_STANDARD.encode(hmac::sign(&self.0, b"fingerprint"))
+    }
+
     /// Encrypts the credentials of a target.
     pub(crate) fn seal(&self, target: TargetId, mut bytes: Vec<u8>) -> Result<String, Fault> {
         let failed = |_| Fault::new(SETTINGS, "could not encrypt the credentials: the system has no random numbers");

@@ -5,8 +5,11 @@
 mod credentials;
 mod database;
 mod dead_letters;
+mod decisions;
 mod history;
 mod lease;
+mod master_key;
+mod patience;
 mod progress;
 mod recent;
 mod resends;

@@ -2,6 +2,7 @@
 
 pub(crate) mod checks;
 mod handle;
+mod master_key;
 mod metrics;
 mod observer;
 mod reload;
@@ -73,6 +74,7 @@ impl Service {
                 source = wait_for_servers(&config, company, &observer) => source?,
                 () = shutdown.draining() => return Ok(()),
             };
+            tasks.spawn(master_key::watch(config.relay.source.connect.clone(), settings.clone()));
             let (stopping, stop) = watch::channel(false);
             let deliverer = Deliverer {
                 database: config.relay.source.connect.clone(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 use waljet_config::Config;
-pub use waljet_deliver::error::{CREDENTIALS, EVENT, TARGET};
+pub use waljet_deliver::error::{CREDENTIALS, EVENT, MASTER_KEY, TARGET};
 use waljet_deliver::{Attempt, AttemptLog, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
 pub use waljet_deliver::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 use waljet_event::Timestamp;
@@ -16,7 +16,9 @@ use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::StreamTimes;
 use waljet_job::{Failure, halt};
 
-pub use self::settings_page::{AttemptReport, Attempts, DeadLettersResent, EventResent, TargetState};
+pub use self::settings_page::{
+    AttemptReport, Attempts, DeadLettersDiscarded, DeadLettersResent, EventResent, TargetState,
+};
 use crate::webhooks::{prepared, source};
 use crate::{Effect, Operation, Outcome};
 
@@ -112,6 +114,15 @@ pub struct Removal {
     pub removed: bool,
 }
 
+/// The result of accepting another master key.
+#[derive(Debug, Serialize)]
+pub struct KeyAcceptance {
+    /// Whether the targets had their secrets from another key.
+    pub key_changed: bool,
+    /// `false` in a dry run.
+    pub accepted: bool,
+}
+
 impl Target {
     pub(crate) fn new(row: TargetRow, status: TargetStatus) -> Self {
         let host = row.host();
@@ -165,7 +176,10 @@ impl<'a> Targets<'a> {
         Box::pin(async move {
             let (prepared, (row, _)) = (self.prepared()?, self.find(name).await?);
             let secret_version = row.secret_version;
-            Ok(Outcome::of(TargetSecret { name: name.to_owned(), secret: prepared.secret(row)?, secret_version }))
+            let secret = TargetSecret { name: name.to_owned(), secret: prepared.secret(row)?, secret_version };
+            // The role may be allowed to read only the targets.
+            let other_key = self.store.other_key(&prepared).await.ok().flatten();
+            Ok(Outcome::of(secret).remarks(other_key.map(|fault| format!("warning: {}", fault.summary()))))
         })
     }
 
@@ -177,6 +191,24 @@ impl<'a> Targets<'a> {
             self.store.rotate(&self.find(name).await?.0).await?;
             let previous = "the previous secret signs, too, for 24 hours; to end that now, rotate once more";
             Ok(self.secret(name).await?.remark(previous))
+        })
+    }
+
+    /// Declares that the master key was changed on purpose, so that the deliverer and `waljet check` stop reporting it.
+    pub fn accept_key(&self, effect: Effect) -> Operation<'_, KeyAcceptance> {
+        Box::pin(async move {
+            let prepared = self.prepared()?;
+            if self.store.other_key(&prepared).await?.is_none() {
+                return Ok(Outcome::of(KeyAcceptance { key_changed: false, accepted: false }));
+            }
+            let accepted = effect.is_confirmed();
+            if accepted {
+                self.store.record_key(&prepared).await?;
+            }
+            let next =
+                "give each receiver its new secret (waljet targets secret NAME), and set stored credentials again";
+            let outcome = Outcome::of(KeyAcceptance { key_changed: true, accepted }).remark(next);
+            Ok(outcome.and(effect.confirm("the new master key would be accepted")))
         })
     }
 

@@ -52,6 +52,7 @@ async fn the_pages_work_with_the_documented_privileges_and_the_reference_library
     ensure!(run_sql(&deliverer, "UPDATE waljet.target SET url = url").await.is_err());
 
     let pages = read(DEVELOPER)?.replace("https://acme.example/hooks", &world.receiver.url("acme"))
+        + &section(OPERATOR, "The master key")?
         + &section(OPERATOR, "Dead letters")?;
     let blocks = blocks(&pages);
     run_sql(&shop, blocks[0].1).await?;

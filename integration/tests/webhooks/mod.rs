@@ -5,6 +5,7 @@ mod changes;
 mod commands;
 mod connections;
 mod crashes;
+mod customers;
 mod examples;
 mod failures;
 mod files;

@@ -14,17 +14,17 @@ pub(super) const TOKEN: &str = "0123456789abcdef-token";
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 
 /// Returns status and JSON of the answer.
-fn call(port: u16, token: &str, request: &str, body: &Value) -> Result<(u16, Value)> {
+pub(super) fn call(port: u16, token: &str, request: &str, body: &Value) -> Result<(u16, Value)> {
     let answer = http_send(port, request, &[("Authorization", &format!("Bearer {token}"))], &body.to_string())?;
     Ok((answer.status, serde_json::from_str(&answer.body).with_context(|| format!("{request}: {answer:?}"))?))
 }
 
 impl World {
-    fn call(&self, request: &str, body: &Value) -> Result<(u16, Value)> {
+    pub(super) fn call(&self, request: &str, body: &Value) -> Result<(u16, Value)> {
         call(self.admin.port(), TOKEN, request, body)
     }
 
-    fn ok(&self, request: &str, body: &Value) -> Result<Value> {
+    pub(super) fn ok(&self, request: &str, body: &Value) -> Result<Value> {
         let (status, answer) = self.call(request, body)?;
         ensure!(status == 200, "{request}: {status} {answer}");
         Ok(answer)
@@ -60,6 +60,7 @@ async fn each_route_needs_the_token_and_the_tenant_and_a_standby_answers_as_desc
         ("POST", "/test", Value::Null),
         ("GET", "/attempts", Value::Null),
         ("POST", "/resend", json!({ "dead": true })),
+        ("POST", "/discard", json!({ "dead": true })),
     ] {
         for (port, token, name, query, status) in [
             (world.admin.port(), TOKEN, "a", "", 403),
@@ -135,6 +136,7 @@ async fn credentials_reach_their_origin_and_nothing_shows_them() -> Result<()> {
     ensure!(attempts[0]["response"].as_str().is_some_and(|text| text.contains("x-key: ***")), "{attempts:?}");
     let (status, refused) = world.call("PUT /targets/a/credentials", &json!({ "headers": { "Host": "hunter2" } }))?;
     assert_eq!((status, &refused["error"]["code"]), (400, &json!("target-credentials")));
+    ensure!(refused["error"]["message"].as_str().is_some_and(|text| text.contains("header \"Host\"")), "{refused}");
     let tables = "SELECT string_agg(concat(t, s), '') FROM waljet.target t, waljet.target_state s";
     shown.push(connect(&world.rig.postgres.url()).await?.query_one(tables, &[]).await?.get(0));
     shown.extend([json!(attempts).to_string(), refused.to_string(), world.deliverer.log(), world.get("/status")?.body]);

@@ -59,6 +59,7 @@ async fn a_customer_adds_tests_and_repairs_its_endpoint_and_reaches_no_other() -
     world.logs("an event was delivered").await?;
     press(browser, "Resend", &[]).await?;
     world.until("(SELECT delivered = 2 FROM waljet.target_status WHERE tenant_id = 'acme')").await?;
+    assert_eq!(press(browser, "Discard failed events", &[]).await?, "Done.");
     press(browser, "Remove", &[("name", "globex")]).await?;
     press(browser, "Remove", &[]).await?;
     world.until("(SELECT array_agg(name) = '{globex}' FROM waljet.target)").await?;

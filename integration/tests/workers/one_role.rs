@@ -46,7 +46,8 @@ const COMMANDS: [(&str, &str); 21] = [
 ];
 
 /// Those that run after the worker has stopped.
-const LAST_COMMANDS: [&str; 6] = [
+const LAST_COMMANDS: [&str; 7] = [
+    "targets accept-key --yes",
     "targets resend acme --since 1h",
     "targets resend acme --dead",
     "targets remove acme --yes",

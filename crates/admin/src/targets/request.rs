@@ -16,13 +16,14 @@ use crate::guard::{Refused, bad_request, body};
 const MAX_BODY: usize = 32 << 10;
 const DEFAULT_LIMIT: usize = 50;
 /// What may follow the name in a path, and its method.
-const ROUTES: [(&str, Method); 6] = [
+const ROUTES: [(&str, Method); 7] = [
     ("", Method::GET),
     ("secret", Method::GET),
     ("credentials", Method::PUT),
     ("test", Method::POST),
     ("attempts", Method::GET),
     ("resend", Method::POST),
+    ("discard", Method::POST),
 ];
 
 #[derive(Debug)]
@@ -43,6 +44,8 @@ pub(super) enum Verb {
     ResendEvent(String),
     ResendSince(Timestamp),
     ResendDead,
+    /// The dead letter of one event, or all.
+    Discard(Option<String>),
 }
 
 impl Verb {
@@ -52,6 +55,7 @@ impl Verb {
             Self::State | Self::Secret | Self::Test | Self::Attempts(_) => None,
             Self::Credentials(_) => Some("credentials"),
             Self::ResendEvent(_) | Self::ResendSince(_) | Self::ResendDead => Some("resend"),
+            Self::Discard(_) => Some("discard"),
         }
     }
 }
@@ -77,6 +81,7 @@ impl TargetRequest {
             "test" => Verb::Test,
             "attempts" => Verb::Attempts(attempt_query(&mut parameters)?),
             "resend" => resend(&body(request, MAX_BODY).await?)?,
+            "discard" => discard(&body(request, MAX_BODY).await?)?,
             _ => Verb::State,
         };
         let tenant = parameters.remove("tenant");
@@ -110,19 +115,29 @@ fn attempt_query(parameters: &mut BTreeMap<String, String>) -> Result<AttemptQue
     Ok(AttemptQuery { event: parameters.remove("event"), limit: limit.min(KEPT_ATTEMPTS), cursor })
 }
 
+/// The events that a request is about.
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Which {
+    Event(String),
+    Since(String),
+    Dead(bool),
+}
+
 fn resend(body: &[u8]) -> Result<Verb, Refused> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "lowercase")]
-    enum Which {
-        Event(String),
-        Since(String),
-        Dead(bool),
-    }
     match serde_json::from_slice(body) {
         Ok(Which::Event(id)) => Ok(Verb::ResendEvent(id)),
         Ok(Which::Since(time)) => parse_time(&time).map(Verb::ResendSince).map_err(bad_request),
         Ok(Which::Dead(true)) => Ok(Verb::ResendDead),
         _ => Err(bad_request(r#"expected one of {"event": "ID"}, {"since": "TIME"} and {"dead": true}"#)),
+    }
+}
+
+fn discard(body: &[u8]) -> Result<Verb, Refused> {
+    match serde_json::from_slice(body) {
+        Ok(Which::Event(id)) => Ok(Verb::Discard(Some(id))),
+        Ok(Which::Dead(true)) => Ok(Verb::Discard(None)),
+        _ => Err(bad_request(r#"expected {"event": "ID"} or {"dead": true}"#)),
     }
 }
 
@@ -160,6 +175,8 @@ mod tests {
             ("POST /targets/a/resend", r#"{"dead": false}"#, 400),
             ("POST /targets/a/resend", r#"{"dead": true, "event": "1"}"#, 400),
             ("POST /targets/a/resend", r#"{"since": "yesterday"}"#, 400),
+            ("POST /targets/a/discard", "{}", 400),
+            ("POST /targets/a/discard", r#"{"since": "1h"}"#, 400),
             ("PUT /targets/a/credentials", &" ".repeat(MAX_BODY + 1), 413),
         ] {
             assert_eq!(read(line, body).await.err(), Some(status), "{line}");

@@ -63,6 +63,15 @@ pub fn check_header(name: &str) -> Result<HeaderName, &'static str> {
     if OURS.contains(&name.as_str()) { Err("expected a header that waljet does not manage itself") } else { Ok(name) }
 }
 
+/// Names a header in a message. It shows only what can be a name, since people paste the secret value after it.
+#[must_use]
+pub fn header_in_message(name: &str) -> String {
+    const LONGEST: usize = 64;
+    let is_in_name = |c: &char| c.is_ascii_alphanumeric() || "-_".contains(*c);
+    let shown: String = name.trim_start().chars().take_while(is_in_name).take(LONGEST).collect();
+    if shown == name { format!("header {name:?}") } else { format!("the header that begins with {shown:?}") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

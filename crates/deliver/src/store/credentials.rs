@@ -3,6 +3,7 @@
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;
 
+use super::patience::Patience;
 use super::rows::TargetRow;
 use super::targets::Targets;
 use crate::credentials::NewCredentials;
@@ -19,19 +20,32 @@ impl Targets {
     ) -> Result<bool, Fault> {
         let sealed = prepared.seal(row, new)?;
         let literal = |text: &Option<String>| text.as_deref().map_or_else(|| "NULL".to_owned(), quote_literal);
+        let is_unchanged = format!(
+            "id = {} AND secret_version = {} AND credentials IS NOT DISTINCT FROM {}",
+            row.id,
+            row.secret_version,
+            literal(&row.credentials)
+        );
+        // It returns no row if the target is as it was read, but is locked.
         let sql = format!(
             "WITH changed AS (
                 UPDATE waljet.target SET credentials = {}, secret_version = {}
-                WHERE id = {} AND secret_version = {} AND credentials IS NOT DISTINCT FROM {} RETURNING id, paused),
+                WHERE id = (SELECT id FROM waljet.target WHERE {is_unchanged} FOR NO KEY UPDATE SKIP LOCKED)
+                RETURNING id, paused),
             resumed AS (
                 INSERT INTO waljet.target_change (target, kind) SELECT id, 'resume' FROM changed WHERE NOT paused)
-            SELECT 1 FROM changed",
+            SELECT to_json(EXISTS (SELECT FROM changed))
+            WHERE EXISTS (SELECT FROM changed) OR NOT EXISTS (SELECT FROM waljet.target WHERE {is_unchanged})",
             literal(&sealed.text),
             sealed.secret_version,
-            row.id,
-            row.secret_version,
-            literal(&row.credentials),
         );
-        self.0.run("store the credentials", &sql).await
+        let (context, patience) = (format!("store the credentials of target {:?}", row.name), Patience::begin());
+        loop {
+            if let Some(is_changed) = self.0.rows(&context, &sql).await?.pop() {
+                return Ok(is_changed);
+            }
+            let hint = "end the transaction that has changed it, or check that no policy keeps this role from the row";
+            patience.wait(&context).await.map_err(|fault| fault.hint(hint))?;
+        }
     }
 }

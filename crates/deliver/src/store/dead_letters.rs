@@ -1,4 +1,4 @@
-//! The dead letters of targets: their copies, and what operators decide about them.
+//! The dead letters of targets: their copies, and how operators read and edit them.
 
 use std::time::Duration;
 
@@ -6,11 +6,12 @@ use serde::Deserialize;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
-use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
+use waljet_pipeline::dead_letter::{HistoryEntry, Scope};
 use waljet_postgres::consumers::WaitingEvent;
 use waljet_stream::{Event, StoredHead};
 
 use super::database::{Database, bytes, decoded, numbers};
+use super::decisions::noted;
 use super::rows::{PAGE, TargetRow};
 use super::targets::Targets;
 use crate::rules::{Reason, Sequence, TargetId, Time};
@@ -107,21 +108,6 @@ impl Targets {
         Ok(self.0.rows::<String>("read the payload", &sql).await?.pop().as_deref().map(decoded))
     }
 
-    /// Retries or discards an event. `false` if its state does not allow that any more.
-    pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
-        let (change, allowed) = match decision {
-            Decision::Retry => ("state = 'retry', crashes = 0", "state = 'dead'"),
-            Decision::Discard => ("state = 'discarded', payload = NULL", "state <> 'discarded'"),
-        };
-        let sql = format!(
-            "WITH decided AS (UPDATE waljet.target_event SET {change}, {} WHERE number = {number} AND {allowed} RETURNING target, sequence)
-            INSERT INTO waljet.target_change (target, kind, sequence) SELECT target, '{}', sequence FROM decided RETURNING 1",
-            noted(entry),
-            decision.name()
-        );
-        self.0.run(&format!("{} dead letter {number}", decision.name()), &sql).await
-    }
-
     /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was
     /// read.
     pub async fn edit(
@@ -142,11 +128,6 @@ impl Targets {
         );
         self.0.run(&format!("edit dead letter {}", before.number), &sql).await
     }
-}
-
-/// The history is stored as bytes, since the encoding of the database may lack characters.
-pub(super) fn noted(entry: &HistoryEntry) -> String {
-    format!("changed_at = now(), history = history || {}", bytes(format!("{}\n", entry.to_json()).as_bytes()))
 }
 
 impl Database {

@@ -12,8 +12,8 @@ use waljet_postgres::{Duty, Holders, deliverer_grants};
 use crate::webhooks::source;
 
 pub(crate) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
-    let mut checks = vec![match Prepared::new(config.deliver.options.clone()) {
-        Ok(_) => Check::good("master key", "it and the files of targets can be read"),
+    let mut checks = vec![match master_key(config).await {
+        Ok(()) => Check::good("master key", "it and the files of targets can be read"),
         Err(fault) => Check::fault("master key", fault),
     }];
     checks.push(targets(config, duty).await.unwrap_or_else(|fault| Check::fault(TARGETS, fault)));
@@ -24,6 +24,13 @@ pub(crate) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
 
 const TARGETS: &str = "targets";
 const RETENTION: &str = "waiting events";
+
+async fn master_key(config: &Config) -> Result<(), Fault> {
+    let prepared = Prepared::new(config.deliver.options.clone())?;
+    // If the tables cannot be read, the check of the targets says so.
+    let other = Targets::new(&config.relay.source.connect).other_key(&prepared).await.ok().flatten();
+    other.map_or(Ok(()), Err)
+}
 
 async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
     let connect = &config.relay.source.connect;

@@ -1,9 +1,10 @@
-//! What a customer's settings page needs besides SQL: credentials, the log of attempts, and single resends.
+//! What a customer's settings page needs besides SQL: credentials, the log of attempts, resends and discards.
 
 use serde::Serialize;
-use waljet_deliver::error::TABLES;
+use waljet_deliver::error::{EVENT, TABLES};
 use waljet_deliver::{Attempt, AttemptLog, AttemptQuery, CredentialStatus, EventResend, NewCredentials, Reason, Time};
 use waljet_job::halt;
+use waljet_pipeline::dead_letter::Decision;
 
 use super::{Target, Targets};
 use crate::dead_letters::history_entry;
@@ -65,6 +66,15 @@ pub struct DeadLettersResent {
     pub dead_letters: u64,
 }
 
+/// The dead letters that a target never gets.
+#[derive(Debug, Serialize)]
+pub struct DeadLettersDiscarded {
+    /// The target.
+    pub name: String,
+    /// Their number.
+    pub discarded: u64,
+}
+
 impl From<Attempt> for AttemptReport {
     fn from(attempt: Attempt) -> Self {
         let Attempt { at, event_id, event_type, attempt, status, reason, latency_ms, response, .. } = attempt;
@@ -95,7 +105,7 @@ impl<'a> Targets<'a> {
                 }
             }
             let fault = halt(TABLES, format!("could not store the credentials of target {name:?}"));
-            Err(fault.hint("try again; if it fails again, check that no policy keeps this role from the row").into())
+            Err(fault.hint("other requests keep changing them; try again").into())
         })
     }
 
@@ -127,9 +137,28 @@ impl<'a> Targets<'a> {
     pub fn resend_dead(&'a self, name: &'a str, caller: Caller) -> Operation<'a, DeadLettersResent> {
         Box::pin(async move {
             let (row, _) = self.find(name).await?;
-            let dead_letters = self.store.resend_dead(&row, &history_entry(caller, "retry")).await?;
+            let entry = history_entry(caller, "retry");
+            let dead_letters = self.store.decide_dead(&row, None, (Decision::Retry, &entry)).await?;
             let outcome = Outcome::of(DeadLettersResent { name: row.name, dead_letters });
             Ok(outcome.remarks(self.without_deliverer().await?))
+        })
+    }
+
+    /// Discards the dead letter of one event, or all of a target. The events that wait for them are sent.
+    pub fn discard(
+        &'a self,
+        name: &'a str,
+        event_id: Option<&'a str>,
+        caller: Caller,
+    ) -> Operation<'a, DeadLettersDiscarded> {
+        Box::pin(async move {
+            let ((row, _), entry) = (self.find(name).await?, history_entry(caller, "discard"));
+            let discarded = self.store.decide_dead(&row, event_id, (Decision::Discard, &entry)).await?;
+            if let (Some(event_id), 0) = (event_id, discarded) {
+                let fault = halt(EVENT, format!("target {name:?} has no dead letter of event {event_id:?}"));
+                return Err(fault.hint("waljet.target_delivery lists its dead letters, with state = 'dead'").into());
+            }
+            Ok(Outcome::of(DeadLettersDiscarded { name: row.name, discarded }))
         })
     }
 }

@@ -8,8 +8,8 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure};
 use waljet_ops::targets::{
-    self, AttemptQuery, AttemptReport, CREDENTIALS, NewCredentials, Pause, Removal, Resend, Target, TargetDetails,
-    TargetState,
+    self, AttemptQuery, AttemptReport, CREDENTIALS, KeyAcceptance, NewCredentials, Pause, Removal, Resend, Target,
+    TargetDetails, TargetState,
 };
 
 use super::{Global, caller, effect, time, wait};
@@ -73,7 +73,7 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
     },
-    /// Send a target's events again, in order and with the same ids
+    /// Send a target's events again, with the same ids; its new events do not wait for them
     #[command(group = ArgGroup::new("which").required(true))]
     Resend {
         #[command(flatten)]
@@ -90,6 +90,12 @@ enum Command {
         /// Not needed, since receivers ignore ids that they know; accepted as for the other commands that repeat events
         #[arg(long = "yes", hide = true)]
         _yes: bool,
+    },
+    /// Declare that the master key was changed on purpose; until then, the deliverer and `waljet check` report it
+    AcceptKey {
+        /// Do it; without this flag, the command only shows what it would do
+        #[arg(long)]
+        yes: bool,
     },
     /// Remove a target with its waiting events and dead letters
     Remove {
@@ -141,6 +147,7 @@ pub(crate) fn run(global: &Global, args: &Targets) -> Result<Exit, Failure> {
         Command::Resend { target, .. } => print(wait(targets.resend_dead(&target.name, caller()))?, json, |of| {
             format!("{} gets its {} dead letters again\n", plain_text(&of.name), of.dead_letters)
         }),
+        Command::AcceptKey { yes } => print(wait(targets.accept_key(effect(*yes)))?, json, key_acceptance),
         Command::Remove { target, yes } => print(wait(targets.remove(&target.name, effect(*yes)))?, json, removal),
     }
 }
@@ -249,6 +256,15 @@ fn pause(Pause { name, waiting, .. }: &Pause) -> String {
 
 fn resend(Resend { name, messages, .. }: &Resend) -> String {
     format!("{} gets its events among the last {messages} messages of the stream again\n", plain_text(name))
+}
+
+fn key_acceptance(of: &KeyAcceptance) -> String {
+    let state = match of {
+        KeyAcceptance { accepted: true, .. } => "accepted",
+        KeyAcceptance { key_changed: true, .. } => "changed",
+        _ => "not changed",
+    };
+    lines([("master key", state.to_owned())])
 }
 
 fn removal(of: &Removal) -> String {

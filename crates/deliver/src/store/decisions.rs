@@ -1,0 +1,91 @@
+//! Retries and discards dead letters. The deliverer acts within a second, or at its next start.
+
+use waljet_fault::Fault;
+use waljet_pipeline::dead_letter::{Decision, HistoryEntry};
+use waljet_postgres::sql::quote_literal;
+
+use super::database::bytes;
+use super::patience::Patience;
+use super::rows::{PAGE, TargetRow};
+use super::targets::Targets;
+use crate::message::short;
+use crate::rules::Sequence;
+
+/// Each method fails with any fault of the connection or of its statement.
+impl Targets {
+    /// Retries or discards an event. `false` if its state does not allow that any more.
+    pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
+        let allowed = match decision {
+            Decision::Retry => "state = 'dead'",
+            Decision::Discard => "state <> 'discarded'",
+        };
+        let sql = format!(
+            "WITH decided AS (
+                UPDATE waljet.target_event SET {} WHERE number = {number} AND {allowed} RETURNING target, sequence)
+            INSERT INTO waljet.target_change (target, kind, sequence)
+            SELECT target, '{}', sequence FROM decided RETURNING 1",
+            assignments(decision, entry),
+            decision.name()
+        );
+        self.0.run(&format!("{} dead letter {number}", decision.name()), &sql).await
+    }
+
+    /// Retries or discards the dead letters of a target, or only that of one event. Returns their number.
+    ///
+    /// It changes one page at a time, so that others can use the connection in between.
+    pub async fn decide_dead(
+        &self,
+        TargetRow { id, name, .. }: &TargetRow,
+        event_id: Option<&str>,
+        (decision, entry): (Decision, &HistoryEntry),
+    ) -> Result<u64, Fault> {
+        let (verb, which) = (decision.name(), event_id.map_or_else(|| "true".to_owned(), has_id));
+        let (context, patience) = (format!("{verb} the dead letters of target {name:?}"), Patience::begin());
+        let (mut count, mut after) = (0, Sequence::MIN + 1);
+        loop {
+            // A page is changed as a whole or not at all, so that its events keep their order.
+            let sql = format!(
+                "WITH page AS (
+                    SELECT number FROM waljet.target_event
+                    WHERE target = {id} AND sequence > {after} AND state = 'dead' AND {which}
+                    ORDER BY sequence LIMIT {PAGE}),
+                locked AS (
+                    SELECT number FROM waljet.target_event WHERE number IN (TABLE page) AND state = 'dead'
+                    FOR NO KEY UPDATE SKIP LOCKED),
+                decided AS (
+                    UPDATE waljet.target_event SET {} WHERE number IN (TABLE locked)
+                        AND (SELECT count(*) FROM locked) = (SELECT count(*) FROM page) RETURNING sequence),
+                announced AS (
+                    INSERT INTO waljet.target_change (target, kind, sequence)
+                    SELECT {id}, '{verb}', sequence FROM decided ORDER BY sequence)
+                SELECT json_build_array((SELECT count(*) FROM page), max(sequence)) FROM decided",
+                assignments(decision, entry)
+            );
+            match self.0.rows::<(u64, Option<Sequence>)>(&context, &sql).await?.pop() {
+                Some((decided, Some(last))) => (count, after) = (count + decided, last),
+                Some((1.., None)) => patience.wait(&context).await?,
+                Some((0, None)) | None => return Ok(count),
+            }
+        }
+    }
+}
+
+fn assignments(decision: Decision, entry: &HistoryEntry) -> String {
+    let change = match decision {
+        Decision::Retry => "state = 'retry', crashes = 0",
+        Decision::Discard => "state = 'discarded', payload = NULL",
+    };
+    format!("{change}, {}", noted(entry))
+}
+
+/// The history is stored as bytes, since the encoding of the database may lack characters.
+pub(super) fn noted(entry: &HistoryEntry) -> String {
+    format!("changed_at = now(), history = history || {}", bytes(format!("{}\n", entry.to_json()).as_bytes()))
+}
+
+/// Returns the condition for the row of an event. The id is as it is, or as `waljet.target_delivery` shows it.
+pub(super) fn has_id(event_id: &str) -> String {
+    let stored = short(event_id);
+    let is_plain = event_id.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
+    format!("event_id IN ({}, {})", quote_literal(&stored), quote_literal(if is_plain { event_id } else { &stored }))
+}

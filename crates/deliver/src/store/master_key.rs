@@ -1,0 +1,47 @@
+//! Remembers which master key the receivers have their secrets from. With another one, they refuse every signature.
+
+use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
+
+use super::lease::CREATE_ROW;
+use super::rows::{TARGETS, TargetRow};
+use super::targets::Targets;
+use crate::error::MASTER_KEY;
+use crate::registry::Prepared;
+
+/// Without a fingerprint, the credentials of this many targets are tried.
+const SAMPLE: usize = 100;
+
+/// Each method fails with any fault of the connection or of its statement.
+impl Targets {
+    /// Returns a description of the problem, if the targets have their secrets from another master key.
+    pub async fn other_key(&self, prepared: &Prepared) -> Result<Option<Fault>, Fault> {
+        // These queries name no column that tables of an older version lack.
+        let known = "SELECT to_json(d) -> 'key_fingerprint' FROM waljet.delivery d
+            WHERE to_json(d) ->> 'key_fingerprint' <> '' AND EXISTS (SELECT FROM waljet.target)";
+        let is_other = match self.0.rows::<String>("read the fingerprint of the master key", known).await?.pop() {
+            Some(known) => known != prepared.key_fingerprint(),
+            None => {
+                let query =
+                    format!("{TARGETS} t WHERE NOT configured AND to_json(t) ->> 'credentials' <> '' LIMIT {SAMPLE}");
+                let rows: Vec<TargetRow> = self.0.select("read the credentials of targets", &query).await?;
+                !rows.is_empty() && !rows.iter().any(|row| prepared.can_decrypt(row))
+            }
+        };
+        Ok(is_other.then(|| {
+            let what = "deliver.master_key_file has another master key than before: the secrets of all targets differ \
+                        from those that receivers have, and stored credentials cannot be decrypted";
+            Fault::new(MASTER_KEY, what)
+                .hint("put the earlier key back; if the change is intended: waljet targets accept-key --yes")
+        }))
+    }
+
+    /// Records that the targets have their secrets from this master key.
+    pub async fn record_key(&self, prepared: &Prepared) -> Result<(), Fault> {
+        let fingerprint = quote_literal(&prepared.key_fingerprint());
+        let sql = format!(
+            "{CREATE_ROW}; UPDATE waljet.delivery SET key_fingerprint = {fingerprint} WHERE key_fingerprint <> {fingerprint}"
+        );
+        self.0.run("store the fingerprint of the master key", &sql).await.map(drop)
+    }
+}
