@@ -10,9 +10,12 @@ pub(crate) fn prepared(config: &Config) -> Result<Prepared, Failure> {
     Prepared::new(config.deliver.options.clone()).map_err(|fault| Failure::usage([fault]))
 }
 
-/// Connects to NATS.
-pub(crate) async fn source(config: &Config) -> Result<Source, Fault> {
-    let (nats, stream) = (&config.relay.nats, &config.relay.stream);
-    let client = Box::pin(waljet_jetstream::connect(nats)).await?;
-    Ok(Source::new(client, &nats.js_prefix(), (&stream.stream, &stream.subject_space)))
+/// Connects to NATS. The future borrows nothing, so it can run on another thread.
+pub(crate) fn source(config: &Config) -> impl Future<Output = Result<Source, Fault>> + Send + use<> {
+    let (nats, stream) = (config.relay.nats.clone(), &config.relay.stream);
+    let (name, subjects) = (stream.stream.clone(), stream.subject_space.clone());
+    async move {
+        let client = Box::pin(waljet_jetstream::connect(&nats)).await?;
+        Ok(Source::new(client, &nats.js_prefix(), (&name, &subjects)))
+    }
 }

@@ -1,5 +1,7 @@
 //! Metrics, traces and logs, and what must never be in them.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use waljet_integration::LIMIT;
 use waljet_testbed::{Reply, connect, wait_for};
@@ -89,4 +91,17 @@ async fn a_trace_reaches_the_request_and_nothing_shows_its_path_or_its_headers()
     let request = wait_for("a request to the other URL", LIMIT, async || world.requests("other").pop()).await?;
     assert_eq!(request.header("authorization"), "");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_is_not_green_while_a_deliverer_with_the_lease_does_not_read() -> Result<()> {
+    let mut world = World::start(&[], &["a"]).await?;
+    world.stop()?;
+    world.sql("UPDATE waljet.delivery SET owner = 'cut off from NATS', lease_until = now() + interval '1 h'").await?;
+    world.commit("a", 1..=1, "n").await?;
+    wait_for("the relay to show it", LIMIT, async || {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        world.rig.get("/overview").await.map(|answer| answer.body.contains("the deliverer is behind the stream"))
+    })
+    .await
 }

@@ -8,6 +8,7 @@ use waljet_pipeline::dead_letter::Decision;
 
 use super::{Target, Targets};
 use crate::dead_letters::history_entry;
+use crate::webhooks::source;
 use crate::{Caller, Operation, Outcome};
 
 /// How often credentials are written, if their row has changed meanwhile.
@@ -127,7 +128,7 @@ impl<'a> Targets<'a> {
             let (prepared, (row, _)) = (self.prepared()?, self.find(name).await?);
             let entry = history_entry(caller, "retry");
             let resend = EventResend { target: &row, event_id, prepared: &prepared, entry: &entry };
-            Box::pin(resend.run(&self.store, self.source().await?)).await?;
+            Box::pin(resend.run(&self.store, self.source().await?, source(self.config))).await?;
             let outcome = Outcome::of(EventResent { name: row.name, event_id: event_id.to_owned() });
             Ok(outcome.remarks(self.without_deliverer().await?))
         })

@@ -1,0 +1,125 @@
+//! Looks for the event with an id among the messages of the stream.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+use waljet_fault::Fault;
+use waljet_stream::Event;
+use waljet_stream::reader::{Gap, Position, Stream};
+
+use crate::error::{EVENT, STREAM};
+use crate::message::{Memory, Message, short};
+use crate::registry::{Prepared, Registry};
+use crate::rules::{Sequence, Summary, Time};
+use crate::store::TargetRow;
+use crate::stream::{SCAN_AHEAD, Source};
+
+/// For how long the stream is searched.
+const SEARCH_TIME: Duration = Duration::from_secs(8);
+/// How many messages are read first, and at most. Each further step is twice as long.
+const STEPS: (u64, u64) = (1000, 32_000);
+/// How soon a reader finds out that the last messages have other subjects.
+const IDLE: Duration = Duration::from_millis(100);
+/// Each step keeps a core busy, and has some pages in memory. So the searches of a process take turns, step by step.
+static SEARCHING: Semaphore = Semaphore::const_new(2);
+
+/// The event that is looked for.
+pub(super) struct Search {
+    target_name: String,
+    event_id: String,
+    /// As the tables and the log have it.
+    short_id: Box<str>,
+    /// It has only this target, and applies its tenant, types and start.
+    registry: Registry,
+}
+
+impl Search {
+    pub(super) fn new(target: &TargetRow, event_id: &str, prepared: &Arc<Prepared>) -> Self {
+        let mut registry = Registry::new(prepared.clone());
+        registry.set(target.clone());
+        Self { target_name: target.name.clone(), event_id: event_id.to_owned(), short_id: short(event_id), registry }
+    }
+
+    /// Describes an event, if it has the id and the target wants it.
+    pub(super) fn matched(&mut self, event: &Event, (sequence, stored_at): (Sequence, Time)) -> Option<Arc<Summary>> {
+        let stored = short(event.original_id());
+        let has_id = stored == self.short_id || *stored == *self.event_id;
+        let is_wanted = has_id && !self.registry.matching(event, stored_at).is_empty();
+        is_wanted.then(|| Message::new(event, (sequence, stored_at), &Memory::default()).summary.clone())
+    }
+
+    /// Reads the stream backwards, with a thread and a connection of its own. On shared ones, each answer to another
+    /// request would wait behind its pages. The thread ends if this call is cancelled.
+    pub(super) async fn apart(
+        self,
+        connect: impl Future<Output = Result<Source, Fault>> + Send + 'static,
+    ) -> Result<Arc<Summary>, Fault> {
+        let failed = || Fault::new(STREAM, "could not run the search of the stream").hint("try again");
+        let (mut sender, result) = oneshot::channel();
+        let work = async move {
+            let search = async { self.backwards(&connect.await?).await };
+            tokio::select! {
+                found = Box::pin(search) => drop(sender.send(found)),
+                () = sender.closed() => {}
+            }
+        };
+        let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().map(|own| own.block_on(work));
+        std::thread::Builder::new().name("search".to_owned()).spawn(run).map_err(|error| failed().cause(error))?;
+        result.await.map_err(|_| failed())?
+    }
+
+    async fn backwards(mut self, source: &Source) -> Result<Arc<Summary>, Fault> {
+        let (stream, all) = (source.open().await?, source.sequences().await?);
+        let (mut searched_from, mut step) = (all.end, STEPS.0);
+        let search = async {
+            while searched_from > all.start {
+                let _turn = SEARCHING.acquire().await;
+                let from = searched_from.saturating_sub(step).max(all.start);
+                if let Some(found) = self.among(&stream, from..searched_from).await? {
+                    return Ok(Some(found));
+                }
+                (searched_from, step) = (from, STEPS.1.min(2 * step));
+            }
+            Ok::<_, Fault>(None)
+        };
+        let searched = timeout(SEARCH_TIME, search).await;
+        // The reader deletes its consumer in a task, which needs this connection for a moment.
+        tokio::time::sleep(IDLE).await;
+        let place = match searched {
+            Ok(found) => match found? {
+                Some(found) => return Ok(found),
+                None => "in the stream".to_owned(),
+            },
+            Err(_) => format!("among its last attempts and the last {} messages", all.end - searched_from),
+        };
+        Err(Fault::new(EVENT, format!("target {:?} has no event {:?} {place}", self.target_name, self.event_id))
+            .hint("check the id, and the target's types, tenant and age; or resend all events since a time"))
+    }
+
+    pub(super) async fn among(
+        &mut self,
+        stream: &Stream,
+        sequences: Range<u64>,
+    ) -> Result<Option<Arc<Summary>>, Fault> {
+        let mut read = sequences.start - 1;
+        let mut pages = stream.pages(Position { sequence: read, stored_at: 0 }, SCAN_AHEAD, IDLE).await;
+        while read + 1 < sequences.end {
+            read = match pages.next().await {
+                Ok(page) => {
+                    for (Position { sequence, stored_at }, event) in &page.events {
+                        if let Some(found) = self.matched(event, (sequence.cast_signed(), Time(*stored_at))) {
+                            return Ok(Some(found));
+                        }
+                    }
+                    page.to.sequence
+                }
+                Err(Gap::Expired { to, .. }) => to,
+                Err(_) => return Err(Fault::new(STREAM, "the stream was replaced during the search").hint("try again")),
+            };
+        }
+        Ok(None)
+    }
+}
