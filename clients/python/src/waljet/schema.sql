@@ -1361,6 +1361,19 @@ BEGIN
     END LOOP;
 END
 $$;
+-- All objects of this part have one owner, also if a role with more privileges runs this.
+DO $$
+DECLARE
+    name text;
+BEGIN
+    FOREACH name IN ARRAY ARRAY['add_consumer(text, text[], text, integer, text)', 'add_types', 'check_bound_role',
+        'check_stream', 'database_history', 'is_being_restored', 'keep_declared_stream', 'note_database_history']
+    LOOP
+        EXECUTE format('ALTER FUNCTION waljet.%s OWNER TO %s', name,
+            (SELECT relowner::regrole FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass));
+    END LOOP;
+END
+$$;
 $sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
