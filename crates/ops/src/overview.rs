@@ -98,6 +98,7 @@ impl Readings {
         let name = &config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
         let durable = durable.ok();
+        let times = durable.as_ref().map(|stream| Arc::clone(&stream.times));
         let last = durable.as_ref().map(|stream| stream.last_sequence);
         let backlog = last.map(|last| format!("sequence {last}"));
         overview.add(Part::Stream, name, Vec::from_iter(unread), Figures { count: last, backlog, lag_seconds: None });
@@ -133,9 +134,14 @@ impl Readings {
         match webhooks {
             Ok(Some(webhooks)) => {
                 let (count, backlog) = (Some(webhooks.totals.delivered), judge::waiting(webhooks.totals.waiting));
-                let age = webhooks.totals.waiting_since.map_or(0, |since| (now().0 - since.0).max(0));
+                let unread_since = match times {
+                    Some(times) => webhooks.unread_since(&times, &config.relay.stream.subject_space).await,
+                    None => None,
+                };
+                let oldest = webhooks.totals.waiting_since.into_iter().chain(unread_since).min();
+                let age = oldest.map_or(0, |since| (now().0 - since.0).max(0));
                 let figures = Figures { count, backlog, lag_seconds: Some(age as f64 / 1e6) };
-                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks), figures);
+                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks, unread_since), figures);
                 overview.webhooks = Some(webhooks);
             }
             Ok(None) => {}

@@ -103,7 +103,8 @@ impl Targets {
         // One statement, so that the rows belong to the positions.
         let query = format!(
             "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
-                least(coalesce(d.head, 0), (s.behind ->> 'after')::bigint, CASE WHEN s.target IS NULL THEN 0 END) AS position
+                least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
+                    CASE WHEN s.target IS NULL THEN 0 END) AS position
             FROM waljet.target t LEFT JOIN waljet.delivery d ON true LEFT JOIN waljet.target_state s ON s.target = t.id
             LEFT JOIN (
                 SELECT target, json_agg(e ORDER BY number DESC) AS rows FROM (
