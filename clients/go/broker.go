@@ -32,7 +32,7 @@ type broker struct {
 
 func newBroker(settings workerSettings, log *slog.Logger) *broker {
 	b := &broker{
-		urls: cmp.Or(settings.natsURLs, os.Getenv("NATS_URL"), nats.DefaultURL),
+		urls: chooseURLs(settings.natsURLs, log),
 		log:  log,
 		// If it overflows, the dispatcher notices the lost tasks and sends them again.
 		replies: make(chan *nats.Msg, 4096),
@@ -51,6 +51,18 @@ func newBroker(settings workerSettings, log *slog.Logger) *broker {
 		nats.ReconnectHandler(func(*nats.Conn) { b.report(nil) }),
 	}, settings.natsOptions...)
 	return b
+}
+
+// chooseURLs returns the servers of the option, of NATS_URL, of `waljet dev`, or else the default of the client.
+func chooseURLs(option string, log *slog.Logger) string {
+	if urls := cmp.Or(option, os.Getenv("NATS_URL")); urls != "" {
+		return urls
+	}
+	if urls, file := natsOfDev(); urls != "" {
+		log.Info("uses the NATS server of waljet dev", "file", file)
+		return urls
+	}
+	return nats.DefaultURL
 }
 
 // open does nothing while the client lives. The client connects again after most errors, but gives up after some.

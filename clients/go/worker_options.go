@@ -60,7 +60,7 @@ func Concurrency(handlers int) WorkerOption {
 }
 
 // NATS sets the URLs of the servers, with commas between them, and options of the client, such as credentials. If urls
-// is empty or this option is missing, the variable NATS_URL has them.
+// is empty or this option is missing, the variable NATS_URL has them, or else the worker takes the server of `waljet dev`.
 func NATS(urls string, options ...nats.Option) WorkerOption {
 	return workerOption(func(s *workerSettings) error {
 		s.natsURLs, s.natsOptions = urls, options

@@ -1,4 +1,5 @@
 import { type ConnectionOptions, connect, errors, type NatsConnection } from "@nats-io/transport-node";
+import { natsOfDev } from "./dev.js";
 import { reason } from "./errors.js";
 import type { Log } from "./log.js";
 
@@ -12,16 +13,33 @@ const DEFAULTS: ConnectionOptions = {
   timeout: 5000,
 };
 
-/** Returns the client's options. It takes neither a login nor TLS from a URL, as the clients of other languages do. */
-export function connectionOptions(nats: string | ConnectionOptions): ConnectionOptions {
-  if (typeof nats !== "string") return { ...DEFAULTS, ...nats };
-  const urls = nats.split(",").map((server) => parseUrl(server.trim()));
-  const options: ConnectionOptions = { ...DEFAULTS, servers: urls.map((url) => url.host) };
-  if (urls.some((url) => url.protocol === "tls:")) options.tls = {};
+/** Returns the client's options for the worker's option `nats`, which may name no server. */
+export function connectionOptions(
+  nats: string | ConnectionOptions | undefined,
+  log: Pick<Log, "info">,
+): ConnectionOptions {
+  const { servers, ...given }: ConnectionOptions = typeof nats === "string" ? {} : (nats ?? {});
+  if (servers) return { ...DEFAULTS, ...given, servers };
+  if (given.port) return { ...DEFAULTS, ...given };
+  const text = (typeof nats === "string" && nats) || process.env.NATS_URL || localServer(log);
+  const urls = text.split(",").map((server) => parseUrl(server.trim()));
+  // The client takes neither a login nor TLS from a URL, as the clients of other languages do.
+  const login = given.user || given.token || given.authenticator ? {} : loginOf(urls);
+  const tls = urls.some((url) => url.protocol === "tls:") ? { tls: {} } : {};
+  return { ...DEFAULTS, ...login, ...tls, ...given, servers: urls.map((url) => url.host) };
+}
+
+function localServer(log: Pick<Log, "info">): string {
+  const found = natsOfDev(process.cwd());
+  if (found) log.info(`uses the NATS server of waljet dev, which ${found.file} names`);
+  return found?.urls ?? "127.0.0.1";
+}
+
+function loginOf(urls: URL[]): ConnectionOptions {
   const login = urls.find((url) => url.username);
-  if (!login) return options;
+  if (!login) return {};
   const [user, pass] = [decodeURIComponent(login.username), decodeURIComponent(login.password)];
-  return pass ? { ...options, user, pass } : { ...options, token: user };
+  return pass ? { user, pass } : { token: user };
 }
 
 function parseUrl(server: string): URL {

@@ -22,7 +22,7 @@ export interface WorkerOptions {
   stream?: string | undefined;
   /** How many handlers run at once in this process. Default: 8. */
   concurrency?: number | undefined;
-  /** URLs, separated by commas, or the options of the NATS client. Default: `NATS_URL`, or else this machine. */
+  /** URLs, separated by commas, or the options of the NATS client. Default: `NATS_URL`, or else that of `waljet dev`. */
   nats?: string | ConnectionOptions | undefined;
   /** For how many milliseconds a failing event is tried. Default: 3 days, unless `attempts` is set. */
   retryFor?: number | undefined;
@@ -165,10 +165,10 @@ export class Worker<Tx> {
 
   async #work(stop: AbortSignal): Promise<void> {
     const { concurrency = 8, start: position = "first", attempts, retryFor, fair, inbox, maxSilence } = this.#options;
-    const { nats: servers = process.env.NATS_URL || "127.0.0.1", stream } = this.#options;
+    const { nats: servers, stream } = this.#options;
     const { database, wrapper, handlers } = this;
     const [name, log, stopped] = [this.#name, this.#log, once(stop, "abort")];
-    const natsOptions = { name: `waljet worker ${name}`, ...connectionOptions(servers) };
+    const natsOptions = { name: `waljet worker ${name}`, ...connectionOptions(servers, log) };
     const context = new AsyncResource("waljet.worker");
 
     const start = new Start(database, { name, types: handlers.types(), start: position, attempts, stream }, log, stop);

@@ -6,12 +6,13 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 import nats.errors
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 
+from ._dev import nats_of_dev
 from ._errors import WorkerError, describe
 from ._log import log
 
@@ -27,7 +28,7 @@ DEFAULTS = {
 class Broker:
     def __init__(self, name: str, options: str | Mapping[str, Any] | None, receive: Callable[[Msg], Awaitable[None]]):
         given = {"servers": options} if isinstance(options, str) else dict(options or {})
-        servers = given.get("servers") or os.environ.get("NATS_URL") or "nats://127.0.0.1:4222"
+        servers = given.get("servers") or os.environ.get("NATS_URL") or _local_server(name)
         urls = [url.strip() for url in servers.split(",")] if isinstance(servers, str) else servers
         if not given.keys() & {"user", "password", "token"}:
             given |= _common_login(urls)
@@ -83,15 +84,32 @@ class Broker:
             log(logging.WARNING, self._name, f"NATS: {text}; trying again")
 
 
+def _local_server(consumer: str) -> str:
+    """Returns the server for a worker that names none."""
+    if not (found := nats_of_dev()):
+        return "nats://127.0.0.1:4222"
+    urls, file = found
+    log(logging.INFO, consumer, f"uses the NATS server of waljet dev, which {file} names")
+    return urls
+
+
 def _common_login(urls: list[str]) -> dict[str, str]:
-    """Returns the login of the URLs as options. Otherwise the client would not use it for the servers it discovers."""
-    logins: set[tuple[str | None, str | None]] = set()
+    """Returns the login of the URLs as options.
+
+    The client does not decode the login of a URL, and does not use it for the servers that it discovers.
+    """
+    logins: set[tuple[str, str | None]] = set()
     # The client reports a URL that is wrong.
     with contextlib.suppress(AttributeError, TypeError, ValueError):
-        logins = {(url.username, url.password) for url in map(urlsplit, urls)}
+        parts = [urlsplit(url if "://" in url else f"nats://{url}") for url in urls]
+        logins = {(url.username, url.password) for url in parts if url.username is not None}
     match list(logins):
-        case [(str(user), str(password))]:
-            return {"user": user, "password": password}
-        case [(str(token), None)]:
-            return {"token": token}
+        case [(user, str(password))]:
+            return {"user": unquote(user), "password": unquote(password)}
+        case [(token, None)]:
+            return {"token": unquote(token)}
+    if any(text and unquote(text) != text for login in logins for text in login):
+        raise WorkerError(
+            "the URLs of NATS have different logins with percent-encoding; expected the same login in all"
+        )
     return {}

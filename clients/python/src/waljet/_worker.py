@@ -37,7 +37,8 @@ class Worker:
         stream: The stream whose events it gets, such as that of another service. The default is the dispatcher's
             `nats.stream`.
         concurrency: How many handlers run at once. Each needs a connection.
-        nats: URLs with commas between them, or keyword arguments for `nats.connect`. The default is `NATS_URL`.
+        nats: URLs with commas between them, or keyword arguments for `nats.connect`. The default is `NATS_URL`,
+            or else the server of `waljet dev`.
         retry_for: For so many seconds a failing event is tried again, and then it is a dead letter. The default is
             3 days, unless `attempts` is set.
         attempts: After so many failures an event is a dead letter. With `retry_for`, the first that ends decides.

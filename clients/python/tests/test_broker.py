@@ -1,0 +1,63 @@
+"""Which NATS server a worker takes, and how it logs in."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from rig.process import PATIENCE
+from rig.servers import Nats, program
+
+import waljet
+from waljet._broker import Broker
+
+
+async def ignore(_: object) -> None:
+    pass
+
+
+def test_the_server_of_dev_counts_only_if_no_other_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for folder, text in {".": '{"nats_url": "nats://dev:1"}', "a": "[]", "a/b": '{"nats_url": '}.items():
+        (tmp_path / folder / ".waljet").mkdir(parents=True)
+        (tmp_path / folder / ".waljet/settings.json").write_text(text)
+    monkeypatch.chdir(tmp_path / "a/b")
+    monkeypatch.setenv("NATS_URL", "")
+    assert Broker("w", {"name": "other"}, ignore)._options["servers"] == "nats://dev:1"
+    monkeypatch.setenv("NATS_URL", "nats://variable:1")
+    assert Broker("w", None, ignore)._options["servers"] == "nats://variable:1"
+    assert Broker("w", "nats://option:1", ignore)._options["servers"] == "nats://option:1"
+
+
+@pytest.mark.parametrize(
+    ("authorization", "url"),
+    [
+        ('user: "a@b", password: "p/w,%"', "nats://a%40b:p%2Fw%2C%25@{0}"),
+        ('user: "a@b", password: "p/w"', "nats://{0},nats://a%40b:p%2Fw@{0}"),
+        ('token: "t:ä"', "t%3A%C3%A4@{0}"),
+    ],
+)
+def test_the_login_in_a_url_is_decoded(
+    authorization: str, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "nats.conf").write_text(f"authorization {{ {authorization} }}")
+    server = Nats(tmp_path, program("WALJET_NATS_SERVER"), config=tmp_path / "nats.conf")
+
+    async def connect() -> None:
+        broker = Broker("w", url.format(server.url.removeprefix("nats://")), ignore)
+        connecting = asyncio.create_task(broker.stay_connected())
+        async with asyncio.timeout(PATIENCE):
+            while not broker.connected:
+                assert "Authorization" not in caplog.text and not connecting.done()
+                await asyncio.sleep(0.01)
+        connecting.cancel()
+        await broker.close()
+
+    try:
+        asyncio.run(connect())
+    finally:
+        server.kill()
+
+
+def test_different_logins_are_refused_if_they_need_decoding() -> None:
+    assert "user" not in Broker("w", "nats://a:1@one:1,nats://b:2@two:1", ignore)._options
+    with pytest.raises(waljet.WorkerError, match="same login"):
+        Broker("w", "nats://a:%31@one:1,nats://b:2@two:1", ignore)
