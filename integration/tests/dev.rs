@@ -7,10 +7,13 @@ use anyhow::{Context, Result, ensure};
 use tokio::sync::watch;
 use tokio_postgres::NoTls;
 use waljet_consumer::Database;
-use waljet_integration::{LIMIT, program, rig, run_cli, settings, sql_on};
-use waljet_testbed::{Pair, PortLease, Program, ProgramOptions, Receiver, Reply, Rig, connect, stored, wait_for};
+use waljet_integration::{Browser, LIMIT, program, rig, run_cli, settings, sql_on};
+use waljet_testbed::{
+    Pair, PortLease, Program, ProgramOptions, Receiver, Reply, Rig, connect, http_send, stored, wait_for,
+};
 
-use crate::pages::prints;
+use crate::pages::{blocks, prints, section};
+use crate::status_page::{press, shows};
 use crate::webhooks::is_signed;
 
 /// A project's folder, and its database, which belongs to a role without special rights.
@@ -46,6 +49,17 @@ impl Project {
         let admin = format!("127.0.0.1:{}", self.rig.admin_port());
         let servers = [("DATABASE_URL", &*self.url), ("NATS_URL", &self.nats), ("WALJET_ADMIN__LISTEN", &admin)];
         self.start(&["dev"], &[&servers[..], &[("PATH", path)]].concat())
+    }
+
+    /// Starts `waljet dev` with the file `.env` of its page, as an editor on Windows saves it, and a server of the rig.
+    fn dev_with_env_file(&self) -> Result<Program> {
+        let page = section("docs/dev.md", "The database")?;
+        let (_, example) = *blocks(&page).first().context("the page has no example")?;
+        let example = example.replace("localhost:5432", &format!("127.0.0.1:{}", self.rig.postgres.port()));
+        let text = format!("\u{feff}{example}export NATS_URL={}\nWALJET_LOG__LEVEL=info\n", self.rig.nats.url());
+        std::fs::write(self.folder.join(".env"), text.replace('\n', "\r\n"))?;
+        let admin = format!("127.0.0.1:{}", self.rig.admin_port());
+        self.start(&["dev"], &[("DATABASE_URL", ""), ("NATS_URL", ""), ("WALJET_ADMIN__LISTEN", &admin)])
     }
 
     /// Runs a command in a terminal that has no variables.
@@ -104,8 +118,12 @@ async fn dev_needs_only_a_database_and_follows_it_when_it_is_dropped_and_migrate
     let mut lonely = project.dev("/nowhere")?;
     ensure!(lonely.wait(LIMIT)?.code() == Some(1) && lonely.log().contains("not on PATH"), "{}", lonely.log());
     let path = Pair::newest()?.nats.with_file_name("").display().to_string();
+    // The exported variables have priority.
+    std::fs::write(project.folder.join(".env"), "DATABASE_URL=mysql://other\nNATS_URL=${MISSING}\n")?;
     let mut dev = project.dev(&path)?;
     prints(&dev, &format!("NATS_URL={}\n", project.nats)).await?;
+    let for_workers = std::fs::read_to_string(project.folder.join(".waljet/settings.json"))?;
+    ensure!(serde_json::from_str::<serde_json::Value>(&for_workers)?["nats_url"] == *project.nats, "{for_workers}");
     let mut second = project.dev(&path)?;
     ensure!(!second.wait(LIMIT)?.success() && second.log().contains("in this folder already"), "{}", second.log());
 
@@ -166,5 +184,43 @@ async fn dev_needs_only_a_database_and_follows_it_when_it_is_dropped_and_migrate
     let left = "SELECT concat((SELECT count(*) FROM pg_replication_slots), ' slots, ', count(*), ' index')
                 FROM pg_indexes WHERE tablename = 'outbox'";
     ensure!(project.value(left).await? == "0 slots, 1 index");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_takes_the_url_of_an_orm_from_the_env_file_and_acts_for_its_own_page_only() -> Result<()> {
+    let project = Project::new().await?;
+    sql_on(&project.rig, "CREATE DATABASE shop OWNER shop").await?;
+    let dev = project.dev_with_env_file()?;
+    prints(&dev, &format!("NATS_URL={}\n", project.rig.nats.url())).await?;
+    prints(&dev, "other clients in DATABASE_URL: schema, connection_limit").await?;
+    prints(&dev, "WALJET_LOG__LEVEL in .env is ignored").await?;
+    let id = project.publish("1").await?;
+    prints(&dev, &format!("aggregate=order/1  id={id}")).await?;
+
+    let (port, request) = (project.rig.admin_port(), format!("GET /event?id={id}"));
+    let status = |header| http_send(port, &request, &[header], "").map(|answer| answer.status);
+    ensure!(status(("Sec-Fetch-Site", "same-origin"))? == 200);
+    ensure!(status(("Sec-Fetch-Site", "cross-site"))? == 403);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
+async fn the_page_of_dev_asks_for_no_token_and_names_no_slot() -> Result<()> {
+    let project = Project::new().await?;
+    sql_on(&project.rig, "CREATE DATABASE shop OWNER shop").await?;
+    let dev = project.dev_with_env_file()?;
+    prints(&dev, "ready: ").await?;
+    prints(&dev, &project.publish("1").await?).await?;
+
+    let mut browser = Browser::start(&project.folder).await?;
+    browser.open(&format!("http://127.0.0.1:{}/", project.rig.admin_port())).await?;
+    shows(&mut browser, "way", "outbox").await?;
+    shows(&mut browser, "changes", "reading").await?;
+    press(&mut browser, None).await?;
+    shows(&mut browser, "state", "Paused").await?;
+    let text = browser.run("document.body.textContent").await?.to_string();
+    ensure!(!text.to_lowercase().contains("slot"), "{text}");
     Ok(())
 }

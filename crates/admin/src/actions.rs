@@ -183,8 +183,11 @@ impl ActionRequest {
     }
 }
 
-/// Checks that the caller has the token.
+/// Checks that the caller has the token, if one is needed. The page of another site is refused in any case.
 fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
+    if config.admin_is_open {
+        return guard::same_site(headers);
+    }
     let Some(token) = &config.admin_token else {
         let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
         let fault = fault.hint("set admin.token_file, or admin.token, and start the process again");

@@ -22,6 +22,9 @@ pub struct DevSettings {
     pub file: Option<PathBuf>,
     /// The values by their keys, written as in environment variables.
     pub values: BTreeMap<String, String>,
+    /// The NATS servers, with commas between them. The libraries for workers read this member, so its name must stay.
+    #[serde(default)]
+    pub nats_url: String,
 }
 
 /// Returns the values for a command with this `--config` and these other values.
@@ -56,7 +59,8 @@ mod tests {
 
     #[test]
     fn they_are_not_for_another_file_or_database() {
-        let settings = DevSettings { file: None, values: [("postgres.url".into(), "postgres://a/dev".into())].into() };
+        let values = [("postgres.url".into(), "postgres://a/dev".into())].into();
+        let settings = DevSettings { values, ..DevSettings::default() };
         let variable = |url: &str| {
             let origin = ValueOrigin::Environment("WALJET_POSTGRES__URL".into());
             [Given { path: "postgres.url".into(), raw: Raw::Untyped(url.into()), origin }]

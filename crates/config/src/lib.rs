@@ -84,8 +84,17 @@ pub struct Config {
     pub admin_listen: Option<String>,
     /// `admin.token`; without it, the admin endpoint allows no actions.
     pub admin_token: Option<Token>,
+    /// Whether the admin endpoint allows actions without a token. No key sets this, only `waljet dev`.
+    pub admin_is_open: bool,
     /// `[log]`.
     pub log: Log,
+}
+
+impl Config {
+    /// Returns whether the admin endpoint allows actions to anybody, with or without a token.
+    pub fn allows_actions(&self) -> bool {
+        self.admin_is_open || self.admin_token.is_some()
+    }
 }
 
 /// How the log is written.

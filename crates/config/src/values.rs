@@ -135,7 +135,8 @@ impl Effective {
         self.list(path).iter().map(named).collect()
     }
 
-    pub(super) fn urls(&self, path: &str) -> Vec<String> {
+    /// Returns the URLs of a key, with their logins.
+    pub fn urls(&self, path: &str) -> Vec<String> {
         if let Some(Value::Urls(urls)) = self.value(path) { urls.clone() } else { Vec::new() }
     }
 }

@@ -4,8 +4,11 @@
 
 mod admission;
 mod database;
+mod database_url;
+mod env_file;
 mod folder;
 mod nats_server;
+mod project;
 mod settings;
 
 use std::any::Any;
@@ -23,6 +26,7 @@ use self::admission::{Origin, admit, until_used_by_another};
 use self::database::{Database, Identity, Prepared};
 use self::folder::Folder;
 use self::nats_server::NatsServer;
+use self::project::Project;
 use crate::deliverer;
 use crate::init::StepReporter;
 use crate::process::{CompanionHandles, Companions, MainPart};
@@ -55,6 +59,8 @@ pub struct Dev {
     folder: Folder,
     /// The port of the NATS server, if this process has to start it.
     nats_port: Option<u16>,
+    /// What to say at the start about the project's variables.
+    remarks: Vec<String>,
 }
 
 impl Dev {
@@ -64,11 +70,15 @@ impl Dev {
     ///
     /// Another process has the folder, or the configuration is wrong.
     pub fn open(inputs: Inputs) -> Result<Self, Failure> {
-        let (settings, nats_port) = settings::complete(&inputs)?;
+        // Faults are reported when the whole configuration is loaded.
+        let (given, _) = waljet_config::read(&inputs);
+        let project = Project::read(&given).map_err(|fault| Failure::usage([fault]))?;
+        let (settings, nats_port) = settings::complete(&inputs, &given, &project);
         let folder = Folder::take(&settings)?;
-        let config = waljet_config::load(&inputs).map_err(Failure::usage)?;
+        let mut config = waljet_config::load(&inputs).map_err(Failure::usage)?;
         settings::check(&config)?;
-        Ok(Self { config: Arc::new(config), inputs, folder, nats_port })
+        config.admin_is_open = settings::opens_admin(&config);
+        Ok(Self { config: Arc::new(config), inputs, folder, nats_port, remarks: project.remarks })
     }
 
     /// Returns whether it starts a NATS server of its own.
@@ -79,6 +89,8 @@ impl Dev {
     /// Runs until it is stopped, or until a person has to act.
     pub fn run<'a>(&'a self, shutdown: Shutdown, host: &'a dyn Host) -> Job<'a, ()> {
         Box::pin(async move {
+            self.remarks.iter().for_each(|remark| host.remark(remark));
+            host.remark(&format!("using the database {}", self.config.relay.source.connect.describe()));
             let database = Database::connect(&self.config).await?;
             let Some(port) = self.nats_port else { return self.follow(&database, shutdown, host).await };
             let name = self.config.relay.source.connect.dbname();

@@ -100,8 +100,10 @@ enum MainStatus {
 #[derive(Debug, Serialize)]
 pub struct ProcessOverview {
     process: &'static str,
-    /// Whether it has a token.
+    /// Whether it allows actions.
     actions: bool,
+    /// Whether these need the token.
+    needs_token: bool,
     #[serde(flatten)]
     overview: Overview,
 }
@@ -171,7 +173,7 @@ impl Process {
                         relay: Box::new(views.snapshot()),
                         history: views.process.history(),
                         webhooks: self.readings.targets.status(),
-                        actions: self.config.admin_token.is_some(),
+                        actions: self.config.allows_actions(),
                     }
                 }
                 MainPart::Dispatcher(monitor) => {
@@ -215,7 +217,8 @@ impl Process {
                 MainPart::Dispatcher(_) => "dispatcher",
                 MainPart::Deliverer(_) => "deliverer",
             };
-            ProcessOverview { process, actions: self.config.admin_token.is_some(), overview }
+            let (actions, needs_token) = (self.config.allows_actions(), !self.config.admin_is_open);
+            ProcessOverview { process, actions, needs_token, overview }
         })
     }
 

@@ -320,7 +320,7 @@ impl Monitor {
         state.source.state = end;
         if end == ConnectionState::Open {
             state.source.fault = None;
-            self.changes.note(Part::Source, None, "reading the slot");
+            self.changes.note(Part::Source, None, "reading the outbox");
         }
     }
 

@@ -118,10 +118,11 @@ fn load_quietly(inputs: &Inputs) -> Result<Config, Failure> {
 pub(crate) enum Command {
     /// Run everything on your own machine, and print each event and each result; needs only DATABASE_URL
     ///
-    /// It creates missing tables, starts the nats-server on PATH unless nats.url or NATS_URL names a running one, and
-    /// allows webhooks to this machine. Its files are in the folder .waljet. While it runs, other commands in the same
-    /// folder use its settings. It follows a database that is dropped WITH (FORCE) and migrated again. It refuses a
-    /// database that another installation has used, until waljet copy --dev says that it is a copy.
+    /// DATABASE_URL may be in the file .env, and may have the options of an ORM. It creates missing tables, starts
+    /// nats-server unless nats.url or NATS_URL names a running one, and allows webhooks to this machine. Its files are
+    /// in the folder .waljet. While it runs, workers and other commands in the same folder use its settings.
+    /// It follows a database that is dropped WITH (FORCE) and migrated again. It refuses a database that another
+    /// installation has used, until waljet copy --dev says that it is a copy.
     Dev,
     /// Publish events until a signal (SIGTERM, SIGINT or SIGQUIT) stops it; a second signal stops it at once
     Run(run::Run),

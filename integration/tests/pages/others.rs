@@ -10,6 +10,7 @@ use super::terminal::{Terminal, interrupt, prints, run_sql};
 /// Pages that have a test of their own, and its file.
 const OWN_TEST: &[(&str, &str)] = &[
     ("docs/access.md", "integration/tests/privileges.rs"),
+    ("docs/dev.md", "integration/tests/dev.rs"),
     ("docs/go.md", "clients/conformance/test_go.py"),
     ("docs/install.md", "integration/tests/pages/install.rs"),
     ("docs/tutorial.md", "integration/tests/pages/tutorial.rs"),
@@ -26,7 +27,7 @@ const NOT_RUN: &[&[&str]] = &[
     // They change the machine, or need other machines.
     &["install ", "systemctl ", "docker ", "kubectl ", "ssh "],
     // They build, test or measure this tree, or fetch tools for that.
-    &["./test", "./bench", ".ci/", "deploy/release", "cargo ", "pip ", "callgrind_annotate "],
+    &["./test", "./bench", ".ci/", "deploy/", "cargo ", "pip ", "callgrind_annotate "],
     // The tests do not require these clients. `echo` writes a file for `nats`.
     &["nats ", "echo ", "curl ", "openssl ", "psql "],
     // They prepare or need a consumer. The tests in `consumers` run the recipes with `waljet test-consumer`.

@@ -5,6 +5,12 @@ import { byId } from './dom.js';
 let token;
 let wasRight = false;
 
+/** Stops asking for the token, since `waljet dev` does not look at it. */
+export function skipToken() {
+  token = 'none';
+  wasRight = true;
+}
+
 /** Sends a request with the token. */
 async function send({ path, body }, reason) {
   const headers = { Authorization: `Bearer ${token}` };

@@ -1,7 +1,7 @@
 // @ts-check
 // The status page of every process: reads /status and /overview again and again, and shows the answers.
 
-import { ask } from './ask.js';
+import { ask, skipToken } from './ask.js';
 import { consumers } from './consumers.js';
 import { byId, input } from './dom.js';
 import { lookUp } from './lookup.js';
@@ -16,7 +16,7 @@ import { way } from './way.js';
 const PAUSE = {
   title: 'Pause the relay?',
   what:
-    'It publishes what is in flight, and no further events. PostgreSQL keeps the WAL until the relay is resumed: watch ' +
+    'It publishes what is in flight, and no further events. They wait in PostgreSQL until the relay is resumed: watch ' +
     'its disk. A restart ends the pause.',
   verb: 'Pause',
   reason: 'optional',
@@ -79,6 +79,7 @@ async function readOverview() {
   if (search !== input('target-search').value.trim()) return;
   overview = read;
   if (overview) {
+    if (!overview.needs_token) skipToken();
     set(byId('process'), overview.process);
     set(byId('actions'), overview.actions ? '' : OFF);
     byId('lookup-section').hidden = !overview.actions;

@@ -50,7 +50,7 @@ function ends(status) {
     ['Received', source.received_lsn ?? '–', behind(source.received_lsn)],
     ['Confirmed', source.confirmed_lsn ?? '–', behind(source.confirmed_lsn)],
     ['Checkpoint', checkpoint.confirmed_lsn ?? '–', kept],
-    status.polling ? ['WAL kept', 'none', 'no slot'] : ['WAL kept', bytes(slot?.retained_bytes), slot && limit],
+    !status.polling && ['WAL kept', bytes(slot?.retained_bytes), slot && limit],
     ['Server', postgres.server_version ?? '–'],
   ]);
   facts(byId('window'), [
@@ -141,6 +141,7 @@ let clock = { relay: Date.now() / 1000, page: performance.now() };
 export function relay(status) {
   if (status) {
     byId('relay').hidden = !status.samples;
+    if (status.polling) for (const word of document.querySelectorAll('.without-polling')) word.remove();
     const last = remember(status.samples);
     if (last && last !== clock.relay) clock = { relay: last, page: performance.now() };
     ends(status);

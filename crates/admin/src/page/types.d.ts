@@ -88,6 +88,7 @@ export interface Overview {
   read_at: string;
   process: string;
   actions: boolean;
+  needs_token: boolean;
   stages: Stage[];
   problems: Problem[];
   consumers: Consumer[];

@@ -1,12 +1,15 @@
 //! What `waljet dev` adds to the configuration.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
 
-use waljet_config::error::{CONFIG_CONFLICT, CONFIG_MISSING};
-use waljet_config::{Config, DevSettings, Inputs};
+use waljet_config::error::CONFIG_CONFLICT;
+use waljet_config::{Config, DevSettings, Effective, Inputs};
 use waljet_job::{Failure, halt};
 
 use super::folder::MASTER_KEY;
+use super::project::Project;
 
 /// The name of the checkpoint. It tells a developer's database from that of a server, in all releases.
 const CHECKPOINT: &str = "waljet_dev";
@@ -37,33 +40,34 @@ const NATS_PORT: u16 = 4222;
 const ADMIN_PORT: u16 = 9464;
 
 /// Returns the settings, and the port of the NATS server if we have to start it.
-pub(super) fn complete(inputs: &Inputs) -> Result<(DevSettings, Option<u16>), Failure> {
-    // Faults are reported when the whole configuration is loaded.
-    let (given, _) = waljet_config::read(inputs);
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let mut settings = DevSettings { file: inputs.file.clone(), ..DevSettings::default() };
-    let mut set = |key: &str, value: &str| drop(settings.values.insert(key.to_owned(), value.to_owned()));
+pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) -> (DevSettings, Option<u16>) {
+    let mut values = BTreeMap::new();
+    let mut set = |key: &str, value: &str| drop(values.insert(key.to_owned(), value.to_owned()));
     FIXED.into_iter().for_each(|(key, value)| set(key, value));
     DEFAULTS.into_iter().filter(|(key, _)| !given.is_given(key)).for_each(|(key, value)| set(key, value));
-    match variable("WALJET_POSTGRES__URL").or_else(|| variable("DATABASE_URL")) {
-        Some(url) if !given.is_given("postgres.host") => set("postgres.url", &url),
-        _ if given.is_set("postgres.url") || given.is_set("postgres.host") => {}
-        _ => {
-            let hint = "export DATABASE_URL=postgres://USER:PASSWORD@localhost/DATABASE";
-            return Err(Failure::usage([halt(CONFIG_MISSING, "DATABASE_URL is not set").hint(hint)]));
-        }
+    if let Some(url) = &project.database_url {
+        set("postgres.url", url);
     }
     if !given.is_given("admin.listen") {
         set("admin.listen", &format!("127.0.0.1:{}", free_port(ADMIN_PORT)));
     }
-    let mut port = None;
+    let (mut port, mut nats_url) = (None, given.urls("nats.url").join(","));
     if !given.is_given("nats.url") {
-        let named = variable("NATS_URL");
+        let named = project.nats_url.as_deref();
         // The variable stays set in a terminal after the server that an earlier run has printed is gone.
-        port = named.as_deref().map_or_else(|| Some(free_port(NATS_PORT)), unused_local_port);
-        set("nats.url", &port.map(|port| format!("nats://127.0.0.1:{port}")).or(named).unwrap_or_default());
+        port = named.map_or_else(|| Some(free_port(NATS_PORT)), unused_local_port);
+        nats_url = port.map_or_else(|| named.unwrap_or_default().to_owned(), |port| format!("nats://127.0.0.1:{port}"));
+        set("nats.url", &nats_url);
     }
-    Ok((settings, port))
+    (DevSettings { file: inputs.file.clone(), values, nats_url }, port)
+}
+
+/// Returns whether the status page needs no token: the developer has set none, and only this machine reaches the page.
+pub(super) fn opens_admin(config: &Config) -> bool {
+    let is_local = |listen: &str| {
+        listen.starts_with("localhost:") || listen.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+    };
+    config.admin_token.is_none() && config.admin_listen.as_deref().is_some_and(is_local)
 }
 
 /// Refuses what an environment variable has changed although it must not change.
@@ -95,7 +99,10 @@ fn unused_local_port(url: &str) -> Option<u16> {
 }
 
 fn is_free(port: u16) -> bool {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let can_bind = TcpListener::bind(address).is_ok();
+    // macOS lets us bind this address although a server listens on all addresses, as one in Docker does.
+    can_bind && (cfg!(target_os = "linux") || TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err())
 }
 
 #[cfg(test)]
@@ -109,5 +116,14 @@ mod tests {
         assert!(free_port(port) > port);
         assert_eq!(unused_local_port(&format!("nats://127.0.0.1:{port}")), None);
         assert_eq!(unused_local_port(&format!("nats://broker.example:{}", free_port(port))), None);
+    }
+
+    #[test]
+    fn the_page_needs_a_token_if_one_is_set_or_if_other_machines_reach_it() {
+        let is_open = |admin: &str| {
+            opens_admin(&waljet_config::parsed(&format!("[postgres]\nurl = 'postgres://a@b/c'\n[admin]\n{admin}")))
+        };
+        assert!(is_open("") && is_open("listen = 'localhost:1'") && is_open("listen = '[::1]:1'"));
+        assert!(!is_open("token = '0123456789abcdef'") && !is_open("listen = '0.0.0.0:1'"));
     }
 }

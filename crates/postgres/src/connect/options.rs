@@ -121,6 +121,33 @@ pub(crate) enum Endpoint {
     },
 }
 
+/// Options of libpq that waljet uses.
+const USED: &[&str] = &[
+    "host",
+    "hostaddr",
+    "port",
+    "user",
+    "password",
+    "passfile",
+    "dbname",
+    "application_name",
+    "fallback_application_name",
+    "options",
+    "sslmode",
+    "sslrootcert",
+    "sslcert",
+    "sslkey",
+    "sslnegotiation",
+    "channel_binding",
+    "target_session_attrs",
+    "connect_timeout",
+    "tcp_user_timeout",
+    "keepalives",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_count",
+];
+
 /// Options of libpq that waljet ignores, and the values that it accepts. An empty list accepts all values.
 const IGNORED: &[(&str, &[&str])] = &[
     ("client_encoding", &[]),
@@ -197,11 +224,16 @@ impl ConnectOptions {
         Ok(options)
     }
 
+    /// Returns whether waljet uses or ignores an option with this name. It refuses all others.
+    #[must_use]
+    pub fn knows(name: &str) -> bool {
+        USED.contains(&name) || IGNORED.iter().any(|(ignored, _)| *ignored == name)
+    }
+
     fn set(&mut self, name: &str, value: &str) -> Result<(), Fault> {
         let text = || value.to_owned();
         match name {
-            // `new` handles these together.
-            "host" | "hostaddr" | "port" | "user" | "sslcert" | "sslkey" => {}
+            _ if !USED.contains(&name) => return accept_ignored(name, value),
             "password" => self.password = Some(text()),
             "dbname" => self.dbname = Some(text()),
             "application_name" => self.application_name = text(),
@@ -248,7 +280,8 @@ impl ConnectOptions {
                     _ => keepalives.count = u32::try_from(given.as_secs()).unwrap_or(u32::MAX),
                 }
             }
-            _ => return accept_ignored(name, value),
+            // `new` handles the addresses, the user and the client's certificate.
+            _ => {}
         }
         Ok(())
     }

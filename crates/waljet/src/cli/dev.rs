@@ -33,7 +33,7 @@ impl Host for Terminal {
     fn ready(&self, config: &Config) {
         let _ = data(&format!("NATS_URL={}\n", printable_urls(&config.relay.nats.servers).join(",")));
         let page = config.admin_listen.as_ref().map(|address| format!("; the status page is http://{address}"));
-        note(&format!("ready: start your workers with this NATS_URL{}", page.unwrap_or_default()));
+        note(&format!("ready: start your workers in this folder, or with this NATS_URL{}", page.unwrap_or_default()));
     }
 
     fn event(&self, event: &Event) {

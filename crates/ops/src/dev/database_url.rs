@@ -1,0 +1,175 @@
+//! Turns the `DATABASE_URL` of a project into a URL of libpq. Each ORM and driver has its own dialect.
+
+use std::path::Path;
+use std::process::Command;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use waljet_config::error::CONFIG_VALUE;
+use waljet_fault::Fault;
+use waljet_job::halt;
+use waljet_postgres::{ConnectOptions, Conninfo};
+
+/// The schemes that mean PostgreSQL. JDBC puts `jdbc:` before them, and SQLAlchemy puts `+driver` after them.
+const SCHEMES: [&str; 5] = ["postgres", "postgresql", "postgis", "pgsql", "psql"];
+/// An unknown option that begins like this is refused, since we would connect with less care, or to another server.
+const NEVER_IGNORED: [&str; 4] = ["ssl", "gss", "require", "service"];
+/// Where the usual builds of PostgreSQL have their socket.
+const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+
+/// A URL that `postgres.url` accepts.
+pub(super) struct DatabaseUrl {
+    pub(super) text: String,
+    /// The names of the options that were left out, because they are for another client.
+    pub(super) ignored: Vec<String>,
+}
+
+impl DatabaseUrl {
+    /// Translates a URL. A text that cannot be read stays as it is: the configuration reports it without its password.
+    ///
+    /// `default` gets the name of the option `user` or `host` if the URL lacks it, and the options that the URL has.
+    pub(super) fn translate(url: &str, default: impl Fn(&str, &Conninfo) -> Option<String>) -> Result<Self, Fault> {
+        // `docker run --env-file` keeps quotes, and a shell keeps the line ends of Windows.
+        let url = url.trim();
+        let url = ['"', '\''].iter().find_map(|quote| url.strip_prefix(*quote)?.strip_suffix(*quote)).unwrap_or(url);
+        let Some(rest) = after_scheme(url)? else { return Ok(Self { text: url.to_owned(), ignored: Vec::new() }) };
+        let text = format!("postgres://{rest}");
+        let Ok(given) = Conninfo::parse(&text) else { return Ok(Self { text, ignored: Vec::new() }) };
+
+        let (address, query) = split_at_query(rest);
+        let (mut options, ignored) = options_of_libpq(query, &given);
+        for name in ["user", "host"].into_iter().filter(|name| given.get(name).is_none()) {
+            let encoded = |value: String| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC));
+            options.extend(default(name, &given).map(encoded));
+        }
+        let separator = if options.is_empty() { "" } else { "?" };
+        Ok(Self { text: format!("postgres://{address}{separator}{}", options.join("&")), ignored })
+    }
+}
+
+/// Returns what follows `://`, or `None` if the text is no URL.
+fn after_scheme(url: &str) -> Result<Option<&str>, Fault> {
+    let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+:_-".contains(c));
+    let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) else { return Ok(None) };
+    let name = scheme.trim_start_matches("jdbc:").split('+').next().unwrap_or_default();
+    if SCHEMES.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+        return Ok(Some(rest));
+    }
+    Err(halt(CONFIG_VALUE, format!("DATABASE_URL begins with {scheme}://, expected postgres://"))
+        .hint("name a server of PostgreSQL: export DATABASE_URL=postgres://USER:PASSWORD@localhost/DATABASE"))
+}
+
+/// As in libpq, a `?` in the password does not begin the options.
+fn split_at_query(rest: &str) -> (&str, &str) {
+    let login_end = rest.find(['@', '/']).filter(|at| rest[*at..].starts_with('@')).unwrap_or(0);
+    rest[login_end..].find('?').map_or((rest, ""), |at| (&rest[..login_end + at], &rest[login_end + at + 1..]))
+}
+
+/// Returns the options as `name=value`, of which the last one with a name counts, and the names of the ignored ones.
+fn options_of_libpq(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>) {
+    let (mut options, mut ignored) = (Vec::new(), Vec::new());
+    let mode = |value: &str| match value.to_ascii_lowercase().as_str() {
+        "true" | "1" | "no-verify" => "sslmode=require".to_owned(),
+        "false" | "0" => "sslmode=disable".to_owned(),
+        _ => format!("sslmode={value}"),
+    };
+    for (name, value) in query.split('&').filter_map(|option| option.split_once('=')) {
+        match &*percent_decode_str(name).decode_utf8_lossy() {
+            // node-postgres and asyncpg have this option. It comes first, so that `sslmode` has priority.
+            "ssl" => options.insert(0, mode(value)),
+            "sslmode" => options.push(mode(value)),
+            "sslaccept" if ["strict", "accept_invalid_certs"].contains(&value) => {}
+            // For Prisma, this is the certificate of the authority.
+            "sslcert" if given.get("sslkey").is_none() => options.push(format!("sslrootcert={value}")),
+            // An `@` may show that the option is a part of a password, which the configuration then reports.
+            other if is_for_another_client(other) && !value.contains('@') => ignored.push(other.to_owned()),
+            _ => options.push(format!("{name}={value}")),
+        }
+    }
+    if given.get("sslaccept") == Some("strict") && given.get("sslmode") != Some("disable") {
+        options.push(mode("verify-full"));
+    }
+    (options, ignored)
+}
+
+fn is_for_another_client(option: &str) -> bool {
+    !ConnectOptions::knows(option) && !NEVER_IGNORED.iter().any(|start| option.to_ascii_lowercase().starts_with(start))
+}
+
+/// Returns the name of the user who runs this process. It is the role of a URL that names none.
+pub(super) fn local_user() -> Option<String> {
+    // A container has no variable for it, and the static program cannot ask the C library.
+    let of_system = || String::from_utf8(Command::new("/usr/bin/id").arg("-un").output().ok()?.stdout).ok();
+    let name = std::env::var("USER").ok().filter(|name| !name.is_empty()).or_else(of_system)?;
+    Some(name.trim().to_owned()).filter(|name| !name.is_empty())
+}
+
+/// Returns the host of a URL that names none: the folder with the server's socket, or else `localhost`.
+pub(super) fn local_host(port: &str) -> &'static str {
+    let has_socket = |folder: &&str| Path::new(folder).join(format!(".s.PGSQL.{port}")).exists();
+    SOCKET_FOLDERS.into_iter().find(has_socket).unwrap_or("localhost")
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_postgres::SslMode;
+
+    use super::*;
+
+    fn translated(url: &str) -> DatabaseUrl {
+        DatabaseUrl::translate(url, |name, _| Some(format!("my {name}"))).unwrap()
+    }
+
+    fn options(url: &str) -> Result<ConnectOptions, String> {
+        ConnectOptions::parse(&translated(url).text).map_err(|fault| fault.summary())
+    }
+
+    #[test]
+    fn the_dialects_name_the_same_database() {
+        for url in [
+            "postgresql://u:p?w@h:5/d?schema=public&connection_limit=5&pool_timeout=10&pgbouncer=true",
+            "postgresql+asyncpg://u@h:5/d?prepared_statement_cache_size=0",
+            "postgis://u@h:5/d",
+            "jdbc:postgresql://h:5/d?user=u&currentSchema=a",
+            " \"postgres://u@h:5/d?pool_max_conns=3\"\r",
+            "host=h port=5 user=u dbname=d password=a://b",
+        ] {
+            assert_eq!(options(url).unwrap().describe(), "u@h:5/d", "{url}");
+        }
+        let url = translated("postgres://u:p?w=1@h/d?schema=a&options=-c%20a%3Db&pool_timeout=1");
+        assert_eq!(url.text, "postgres://u:p?w=1@h/d?options=-c%20a%3Db");
+        assert_eq!(url.ignored, ["schema", "pool_timeout"]);
+    }
+
+    #[test]
+    fn a_missing_user_or_host_is_added() {
+        assert_eq!(options("postgres://h/d").unwrap().describe(), "my user@h:5432/d");
+        assert_eq!(options("postgres://u@:5/d?schema=a").unwrap().describe(), "u@my host:5/d");
+    }
+
+    #[test]
+    fn the_options_for_tls_keep_their_meaning() {
+        for (query, mode) in [
+            ("sslmode=no-verify", SslMode::Require),
+            ("ssl=1", SslMode::Require),
+            ("ssl=false", SslMode::Disable),
+            ("ssl=verify-full", SslMode::VerifyFull),
+            ("sslmode=verify-ca&ssl=true&uselibpqcompat=true", SslMode::VerifyCa),
+            ("sslaccept=strict&sslmode=require", SslMode::VerifyFull),
+            ("sslaccept=accept_invalid_certs", SslMode::Prefer),
+        ] {
+            assert_eq!(options(&format!("postgres://u@h/d?{query}")).unwrap().ssl_mode, mode, "{query}");
+        }
+        assert_eq!(options("postgres://u@h/d?sslcert=ca.pem").unwrap().ssl_root_cert, Some("ca.pem".into()));
+    }
+
+    #[test]
+    fn what_would_lead_elsewhere_or_weaken_tls_is_refused() {
+        for url in ["postgres://u@h/d?sslmod=require", "postgres://u@h/d?SSLMode=require", "postgres://u:1/a?b=c@h/d"] {
+            assert!(options(url).unwrap_err().contains("is not known"), "{url}");
+        }
+        for url in ["mysql://u:hunter2@h/d", "prisma+postgres://h/?api_key=hunter2", "sqlite:///hunter2.db"] {
+            let error = DatabaseUrl::translate(url, |_, _| None).err().unwrap().summary();
+            assert!(error.contains("expected postgres://") && !error.contains("hunter2"), "{error}");
+        }
+    }
+}

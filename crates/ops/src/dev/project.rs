@@ -1,0 +1,93 @@
+//! The variables with which a project names its servers. They are exported, or in its file `.env`.
+
+use waljet_config::Effective;
+use waljet_config::error::CONFIG_MISSING;
+use waljet_fault::Fault;
+use waljet_job::halt;
+use waljet_postgres::Conninfo;
+
+use super::database_url::{DatabaseUrl, local_host, local_user};
+use super::env_file::{ENV_FILE, EnvFile};
+
+const DATABASE_URL: &str = "DATABASE_URL";
+const NATS_URL: &str = "NATS_URL";
+
+/// The servers of a project.
+#[derive(Default)]
+pub(super) struct Project {
+    /// `None` if the configuration names the database.
+    pub(super) database_url: Option<String>,
+    /// `None` if the configuration names the NATS server, or if nothing does.
+    pub(super) nats_url: Option<String>,
+    /// What the developer should know about how these were found.
+    pub(super) remarks: Vec<String>,
+}
+
+impl Project {
+    /// Reads the variables. An exported one and waljet's own configuration have priority over the file.
+    pub(super) fn read(given: &Effective) -> Result<Self, Fault> {
+        let mut project = Self::default();
+        let has_parts = given.is_given("postgres.host");
+        let has_database = has_parts || given.is_given("postgres.url");
+        let file = match EnvFile::read() {
+            Ok(file) => file,
+            Err(fault) if has_database || exported(DATABASE_URL).is_some() => {
+                project.remarks.push(format!("warning: {}", fault.summary()));
+                EnvFile::default()
+            }
+            Err(fault) => return Err(fault),
+        };
+        if let Some(name) = file.names().find(|name| name.starts_with("WALJET_") && exported(name).is_none()) {
+            project.remarks.push(format!(
+                "warning: {name} in {ENV_FILE} is ignored, since only {DATABASE_URL} and {NATS_URL} are read there: \
+                 export it, or use waljet.toml"
+            ));
+        }
+
+        project.database_url = match (exported("WALJET_POSTGRES__URL"), exported(DATABASE_URL)) {
+            _ if has_parts => None,
+            (Some(own), _) => Some(own),
+            (None, Some(url)) => Some(project.translate(&url, given)?),
+            (None, None) if has_database => None,
+            (None, None) => project.take(DATABASE_URL, &file)?.map(|url| project.translate(&url, given)).transpose()?,
+        };
+        // The variable PGHOST can name the database, too.
+        if project.database_url.is_none() && !has_database && !given.is_set("postgres.host") {
+            let hint = format!("export {DATABASE_URL}=postgres://USER:PASSWORD@localhost/DATABASE");
+            let what = format!("{DATABASE_URL} is not set, neither as a variable nor in the file {ENV_FILE}");
+            return Err(halt(CONFIG_MISSING, what).hint(hint));
+        }
+        if !given.is_given("nats.url") {
+            project.nats_url = exported(NATS_URL).map_or_else(|| project.take(NATS_URL, &file), |url| Ok(Some(url)))?;
+        }
+        Ok(project)
+    }
+
+    fn take(&mut self, name: &str, file: &EnvFile) -> Result<Option<String>, Fault> {
+        let value = file.get(name, &exported)?;
+        self.remarks.extend(value.as_ref().map(|_| format!("{name} is read from {ENV_FILE}")));
+        Ok(value)
+    }
+
+    fn translate(&mut self, url: &str, given: &Effective) -> Result<String, Fault> {
+        // The configuration adds the variables of libpq by itself.
+        let default = |option: &str, others: &Conninfo| match option {
+            "user" if exported("PGUSER").is_none() && !given.is_given("postgres.user") => local_user(),
+            "host" if exported("PGHOST").is_none() && others.get("hostaddr").is_none() => {
+                let port = others.get("port").map(str::to_owned).or_else(|| exported("PGPORT"));
+                Some(local_host(port.as_deref().unwrap_or("5432")).to_owned())
+            }
+            _ => None,
+        };
+        let DatabaseUrl { text, ignored } = DatabaseUrl::translate(url, default)?;
+        if !ignored.is_empty() {
+            self.remarks
+                .push(format!("ignoring the options of other clients in {DATABASE_URL}: {}", ignored.join(", ")));
+        }
+        Ok(text)
+    }
+}
+
+fn exported(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
