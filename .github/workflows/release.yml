@@ -1,4 +1,5 @@
-# Builds the packages and the image for a tag, and keeps them with the run. It publishes to no registry.
+# Builds the packages and the image for a tag, tries the packages on new machines, and attaches all files to the release of
+# that tag. It publishes to no registry.
 name: release
 
 on:
@@ -8,22 +9,79 @@ on:
 permissions:
   contents: read
 
+defaults:
+  run:
+    shell: bash
+
 jobs:
-  packages:
+  linux:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
       - run: deploy/release target/packages
       - name: The tag names this version
         run: test -f "target/packages/waljet-${GITHUB_REF_NAME#v}.tgz"
       - uses: actions/upload-artifact@v4
         with:
-          name: packages
+          name: packages-linux
           path: target/packages
           if-no-files-found: error
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
+      - run: deploy/program target/waljet
+      - run: SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) deploy/binaries target/packages target/waljet
+      - name: Write the checksums
+        working-directory: target/packages
+        run: for file in *; do shasum -a 256 "$file" >"$file.sha256"; done
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-macos
+          path: target/packages
+          if-no-files-found: error
+
+  first-invoice:
+    needs: [linux, macos]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [ubuntu-24.04, macos-15]
+        language: [Python, Node]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: packages-*
+          merge-multiple: true
+          path: target/packages
+      - name: Start PostgreSQL
+        run: |
+          programs=$(./tools.sh | sed -n 's/^WALJET_PG_BIN=//p')
+          "$programs/initdb" --username=postgres --auth=trust --encoding=UTF8 --no-locale "$RUNNER_TEMP/postgres"
+          "$programs/pg_ctl" start --pgdata="$RUNNER_TEMP/postgres" --log="$RUNNER_TEMP/postgres.log" --options="-p 54320 -k /tmp"
+      - run: .ci/first-invoice target/packages ${{ matrix.language }}
+        env:
+          DATABASE_URL: postgres://postgres@127.0.0.1:54320/postgres
 
   image:
     runs-on: ubuntu-24.04
@@ -34,9 +92,34 @@ jobs:
           persist-credentials: false
       - run: docker build --tag "waljet:${GITHUB_REF_NAME#v}" .
       - run: test "$(docker run --rm "waljet:${GITHUB_REF_NAME#v}" version)" = "waljet ${GITHUB_REF_NAME#v}"
-      - run: docker save --output waljet-image.tar "waljet:${GITHUB_REF_NAME#v}"
+      - name: Save it, with its checksum
+        run: |
+          file=waljet-image-${GITHUB_REF_NAME#v}.tar.gz
+          docker save "waljet:${GITHUB_REF_NAME#v}" | gzip >"$file"
+          sha256sum "$file" >"$file.sha256"
       - uses: actions/upload-artifact@v4
         with:
           name: image
-          path: waljet-image.tar
+          path: waljet-image-*
           if-no-files-found: error
+
+  # Only this job may write, and it runs no code of the repository.
+  release:
+    needs: [first-invoice, image]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      - run: cat -- *.sha256 >SHA256SUMS && sha256sum --check SHA256SUMS
+      - name: Create the release, unless somebody has done that
+        run: |
+          gh release view "$GITHUB_REF_NAME" >/dev/null ||
+            gh release create "$GITHUB_REF_NAME" --verify-tag --notes "CHANGELOG.md says what is new. docs/packages.md describes the files."
+      - run: gh release upload "$GITHUB_REF_NAME" --clobber -- *
