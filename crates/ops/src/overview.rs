@@ -138,7 +138,8 @@ impl Readings {
                     Some(times) => webhooks.unread_since(&times, &config.relay.stream.subject_space).await,
                     None => None,
                 };
-                let oldest = webhooks.totals.waiting_since.into_iter().chain(unread_since).min();
+                let oldest =
+                    webhooks.totals.waiting_since.map(|time| Timestamp(time.0)).into_iter().chain(unread_since).min();
                 let age = oldest.map_or(0, |since| (now().0 - since.0).max(0));
                 let figures = Figures { count, backlog, lag_seconds: Some(age as f64 / 1e6) };
                 overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks, unread_since), figures);

@@ -73,6 +73,12 @@ impl Puppet {
         Ok(Self { nats, declaration, subject, inbox, replies, database, concurrency: 1, handler, queue, working })
     }
 
+    /// Declares the consumer again, as a worker does when a reply asks for it, and uses the subject that it gets.
+    pub(super) async fn declare_again(&mut self) -> Result<()> {
+        self.subject = self.database.query_one(&self.declaration, &[]).await?.get(0);
+        Ok(())
+    }
+
     pub(super) async fn request(&self, answers: &[Value]) -> Result<()> {
         let Self { concurrency, handler, working, .. } = self;
         let request =
