@@ -1,4 +1,4 @@
-"""Brings part `webhooks` of schema waljet to version 5. The script changes only what is older than itself."""
+"""Brings part `consumers` to version 8, and `webhooks` to 5. The script changes only what is older than itself."""
 
 from django.db import migrations
 
