@@ -253,6 +253,20 @@ def test_of_a_group_only_the_event_that_goes_wrong_fails(shared: Consumer, progr
 
 
 @pytest.mark.long
+def test_a_rollback_that_the_library_cannot_see_doubles_no_other_event(consumer: Consumer, program: Program) -> None:
+    """Behind PgBouncer, if there is one. Some libraries cannot refuse what the faulty handler itself writes later."""
+    needs(program, "group")
+    needs(program, "guard")
+    consumer.start(program, pooler="WALJET_PGBOUNCER" in os.environ, variables={"WORKER_ROLLBACK_AS_TEXT": "1"})
+    faulty = Event("group", {"do": "rollback", "times": 1}, "grouped")
+    others = [Event("group", {}, "grouped") for _ in range(3)]
+    last = Event("group")
+    consumer.publish_ready(faulty, *others, last)
+    consumer.wait_for_effects(last)
+    assert [effect.event_id for effect in consumer.effects(*others)] == [event.id for event in others]
+
+
+@pytest.mark.long
 def test_each_event_of_a_group_has_its_own_time_limit(shared: Consumer, program: Program) -> None:
     needs(program, "group")
     needs(program, "timeout")

@@ -208,14 +208,8 @@ func (a *attempt[Tx]) newEvents(ctx context.Context, tx Tx) ([]Envelope, error) 
 func (a *attempt[Tx]) commit(tx adapter.Transaction[Tx]) error {
 	defer a.awaitDatabase(max(databasePatience, a.handler.timeout), errCommitIsLate)()
 	err := tx.Commit()
-	switch adapter.SQLState(err) {
-	case failedTransaction:
-		return adapter.ErrIgnored
-	case guardIsMissing:
-		return adapter.ErrEnded
-	}
 	a.hasCommitted.Store(err == nil)
-	return err
+	return adapter.ExplainGuard(err)
 }
 
 // rollBack returns the handler's error. Only the rollback tells whether a lost connection is behind that error.

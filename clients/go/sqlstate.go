@@ -5,8 +5,6 @@ const (
 	alreadyClaimed    = "WJ001"
 	foreignTicket     = "WJ002"
 	commitRefused     = "WJ003"
-	guardIsMissing    = "34000"
-	failedTransaction = "25P02"
 	readOnly          = "25006"
 	notSupported      = "0A000"
 	statementCanceled = "57014"

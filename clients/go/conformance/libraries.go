@@ -65,9 +65,13 @@ func openSQL(driver string, concurrency int) library[*sql.Tx] {
 			_, err := tx.ExecContext(ctx, sql, args...)
 			return err
 		},
-		end: func(_ context.Context, tx *sql.Tx, deed string) error {
+		end: func(ctx context.Context, tx *sql.Tx, deed string) error {
 			if deed == "commit" {
 				return tx.Commit()
+			}
+			if os.Getenv("WORKER_ROLLBACK_AS_TEXT") != "" {
+				_, err := tx.ExecContext(ctx, "ROLLBACK")
+				return err
 			}
 			return tx.Rollback()
 		},

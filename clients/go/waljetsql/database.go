@@ -74,9 +74,16 @@ func (*database) Lend(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
 	}
 }
 
-// Share leaves a handler's mistake to the next statement, which fails the group.
+// Share asks the server whether the guard is still there. After the text "ROLLBACK", tx would not notice that its
+// transaction has ended, and the later events of the group would commit their writes without a claim.
 func (*database) Share(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
-	return tx, func() error { return nil }
+	return tx, func() error {
+		_, err := tx.Exec("MOVE 0 IN waljet_guard")
+		if err != nil && adapter.SQLState(err) == "" {
+			return explain(err)
+		}
+		return adapter.ExplainGuard(err)
+	}
 }
 
 func (*database) Statements(tx *sql.Tx) adapter.Statements {

@@ -16,7 +16,7 @@ type Database[Tx any] interface {
 	// Lend prepares the transaction of a test for one call of a handler. takeBack reports the handler's mistake.
 	Lend(tx Tx, log *slog.Logger) (lent Tx, takeBack func() error)
 
-	// Share is like Lend for one event of a group, and sends no statement.
+	// Share is like Lend for one event of a group.
 	Share(tx Tx, log *slog.Logger) (lent Tx, takeBack func() error)
 
 	// Statements runs the library's own statements in tx.

@@ -33,6 +33,18 @@ func SQLState(err error) string {
 	return ""
 }
 
+// ExplainGuard returns the handler's mistake for which a statement on the guard has failed, or else err.
+func ExplainGuard(err error) error {
+	const failedTransaction, guardIsMissing = "25P02", "34000"
+	switch SQLState(err) {
+	case failedTransaction:
+		return ErrIgnored
+	case guardIsMissing:
+		return ErrEnded
+	}
+	return err
+}
+
 // EndsConnection reports whether the error of one of our own statements means that its connection is gone.
 func EndsConnection(err error) bool {
 	const idleForTooLong = "25P03"

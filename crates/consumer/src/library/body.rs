@@ -10,7 +10,7 @@ use waljet_stream::Event;
 use super::delivery::Delivery;
 use super::failure::Failed;
 use super::process::{End, Handlers};
-use crate::sql::Pool;
+use crate::sql::{Pool, Transaction};
 
 /// The work in a transaction of the type `Tx`. It does not run if all events were processed before.
 pub(super) trait Body<Tx> {
@@ -28,6 +28,7 @@ pub(super) struct Apply<'a, F, T: ?Sized> {
 
 impl<Tx, F, T: ?Sized, E> Body<Tx> for Apply<'_, F, T>
 where
+    Tx: Transaction,
     F: AsyncFn(&mut Tx, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
@@ -35,8 +36,10 @@ where
         let Self { handler, input } = self;
         let mut call = 0;
         while let Some(argument) = input(delivery, call) {
-            if let Err(failed) = handlers.handle(async { handler(tx, argument).await }, delivery).await {
-                return Err(Failed { call: Some(call), ..failed });
+            let of_this_call = |failed| Failed { call: Some(call), ..failed };
+            handlers.handle(async { handler(tx, argument).await }, delivery).await.map_err(of_this_call)?;
+            if input(delivery, call + 1).is_some() {
+                handlers.before_next_event(tx).await.map_err(of_this_call)?;
             }
             call += 1;
         }

@@ -53,6 +53,12 @@ impl Guard {
         }
     }
 
+    /// Returns a statement that fails if a handler of a group has ended the transaction. A read-only session needs none,
+    /// since it refuses the writes of the later events.
+    pub(super) fn between_events(self) -> Option<&'static str> {
+        (self == Self::Transaction).then_some("MOVE 0 IN waljet_guard; ")
+    }
+
     /// Returns the last statements before the crate's own `COMMIT`.
     ///
     /// They also fail if the handler has ignored a failed statement. `COMMIT` alone would then roll back, and report

@@ -192,8 +192,20 @@ impl<P: Pool> Handlers<P> {
 
     /// Removes the guard and then runs the statement `last`. If that fails, it explains what the handler has done.
     pub(super) async fn close(&self, tx: &mut dyn Transaction, last: &str) -> Result<(), Failed> {
-        let statements = [self.guard().before_commit(), last].concat();
-        let Err(failed) = self.request(tx.rows(&statements, &[])).await else { return Ok(()) };
+        self.test_guard(tx, &[self.guard().before_commit(), last].concat()).await
+    }
+
+    /// Keeps the next event of a group from writing outside of the transaction, if the last handler has ended it.
+    pub(super) async fn before_next_event(&self, tx: &mut dyn Transaction) -> Result<(), Failed> {
+        match self.guard().between_events() {
+            Some(statement) => self.test_guard(tx, statement).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Runs statements that need the guard. If they fail, it explains what the handler has done.
+    async fn test_guard(&self, tx: &mut dyn Transaction, statements: &str) -> Result<(), Failed> {
+        let Err(failed) = self.request(tx.rows(statements, &[])).await else { return Ok(()) };
         let mistake = match failed.state.as_deref() {
             Some(TRANSACTION_IS_ABORTED) => "the handler has ignored an error of SQL; return it, or use a savepoint",
             Some(GUARD_IS_GONE) => "the handler has ended its transaction; remove its COMMIT or ROLLBACK",
