@@ -13,21 +13,21 @@ pub const ADMIN_TOKEN: Code = Code::halt("admin-token");
 pub const CODES: &[(Code, &str)] = &[
     (
         ADMIN_LISTEN,
-        "waljet cannot listen at `admin.listen`. Another process uses the port, or the address is not one of this \
-         machine. Change the key, or set it to \"off\".",
+        "waljet cannot listen at the address in `admin.listen`. Either another process uses the port, or the address \
+         does not belong to this machine. Set the key to another address, or to \"off\".",
     ),
     (
         ADMIN_REQUEST,
-        "The admin endpoint refused a request and did nothing. An action has to be a POST with the content type \
-         `application/json`, and a browser can send it only from the status page itself. If `admin.listen` is an \
-         address that only this machine reaches, the header `Host` has to name this machine, too. Otherwise a web site \
-         could read the status through your browser.",
+        "The admin endpoint, which is the HTTP server of the status page, refused a request and did nothing. A request \
+         for an action must be a POST with the content type `application/json`. A browser may send such a request only \
+         from the status page itself. If only this machine can reach the address in `admin.listen`, the header `Host` \
+         must also name this machine. Without that rule, a web site could read the status through your browser.",
     ),
     (
         ADMIN_TOKEN,
-        "Actions over HTTP need a token in the header `Authorization: Bearer`. Set `admin.token_file` or \
-         `admin.token`, restart the relay, and send that token. The routes of targets need `deliver.token` in the \
-         same way. `waljet dead-letters` does the same without a token, if you can write to the store of dead \
-         letters.",
+        "An action over HTTP needs a token in the header `Authorization: Bearer`. Set `admin.token_file` or \
+         `admin.token`, restart the relay, and send that token. The routes for webhook targets need the token in \
+         `deliver.token` instead. To repair dead letters without a token, use `waljet dead-letters`, which needs write \
+         access to the store of dead letters.",
     ),
 ];

@@ -31,9 +31,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CONFIG_UNKNOWN_KEY,
-        "waljet does not know a key in the file, or an environment variable that begins with `WALJET_`. It refuses it, \
-         because otherwise a misspelled key would have no effect and nobody would notice. `waljet config reference` \
-         lists all keys.",
+        "waljet does not know a key in the configuration file, or an environment variable that begins with `WALJET_`. \
+         Correct the name or remove it; `waljet config reference` lists all keys. Unknown names are refused because a \
+         misspelled key would otherwise have no effect, and nobody would notice.",
     ),
     (
         CONFIG_VALUE,
@@ -46,7 +46,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CONFIG_CONFLICT,
-        "Two keys exclude each other, or one needs the other. Remove or add the key that the message names.",
+        "Two keys of the configuration cannot be set together, or a key needs a second key that is not set. Remove or \
+         add the key that the message names.",
     ),
     (
         SECRET_FILE,

@@ -29,47 +29,60 @@ pub const CODES: &[(Code, &str)] = &[
     (SETTINGS, "A setting of the consumer cannot be used. The message says which one, and what is expected."),
     (
         DATABASE,
-        "The consumer's database refused a statement of the crate, or could not be reached at the start. The message \
-         has its answer. Often a privilege is missing. `waljet init --consumer --dispatcher ROLE` grants those of a \
-         dispatcher; `waljet_consumer::SCHEMA` lists those of a Rust service that reads the stream itself.",
+        "The consumer's database refused a statement of the dispatcher or of the Rust crate `waljet-consumer`, or \
+         could not be reached at the start. The message contains the database's answer. Often a privilege is missing. \
+         `waljet init --consumer --dispatcher ROLE` grants the privileges of a dispatcher. For a Rust service that \
+         reads the stream itself, the comments in the SQL of `waljet_consumer::SCHEMA` list the privileges.",
     ),
-    (DATABASE_UNAVAILABLE, "The consumer waits for its database, and continues by itself."),
+    (
+        DATABASE_UNAVAILABLE,
+        "The consumer's database does not answer, or cannot do the work at the moment. The consumer waits for the \
+         database, and then continues by itself.",
+    ),
     (
         BROKER,
-        "The NATS server could not be reached at the start, or gave an unexpected answer. Correct the URL or the \
-         credentials; the user needs the permissions to read a stream.",
+        "The consumer could not reach the NATS server at its start, or got an unexpected answer. Correct the URL or \
+         the credentials. The NATS user needs the permissions to read a stream.",
     ),
     (
         STREAM,
-        "There is no stream that the consumer can read. Its subjects must belong to one stream, and the stream must \
-         keep messages until a limit is reached (`retention: limits`).",
+        "There is no stream that the consumer can read. All subjects of the consumer must belong to one stream. That \
+         stream must have `retention: limits`, so that it keeps messages until a limit is reached.",
     ),
     (
         REMOVED,
-        "Somebody removed the consumer with `waljet consumers remove` while it was running. Started again, it begins \
-         as a new one.",
+        "Somebody removed the consumer with `waljet consumers remove` while it was running. If you start the service \
+         again, it begins as a new consumer, without the earlier position.",
     ),
-    (TAKEN_OVER, "Another process has become the owner of the consumer. Roll back; that process does the work."),
+    (
+        TAKEN_OVER,
+        "Only one process at a time works for a consumer, and another process has taken over. If your code gets this \
+         error, roll back its transaction. The other process does the work.",
+    ),
     (
         STREAM_RECREATED,
-        "The stream was deleted and created again, so events may be missing. The message says how to fill the gap, or \
-         to accept it.",
+        "The stream was deleted and created again, so the consumer may have missed events. The error message says how \
+         to fill this gap, or how to continue without the events.",
     ),
     (
         STREAM_WENT_BACK,
-        "The stream has lost its newest messages, as after a restored backup or a power cut. Events may be missing, \
-         and others have their sequences. The message says how to fill the gap, or to accept it.",
+        "The stream has lost its newest messages, for example through a restored backup or a power failure. Events may \
+         be missing, and other events have taken their sequence numbers. The error message says how to fill this gap, \
+         or how to continue without the events.",
     ),
     (
         EVENTS_EXPIRED,
-        "The stream has lost messages that the consumer had not read: they expired or were purged. The message says \
-         how to fill the gap, or to accept it. To avoid it, let the stream keep messages for longer than any outage.",
+        "Messages expired or were purged from the stream before the consumer had read them. The error message says how \
+         to fill this gap, or how to continue without the events. To prevent this, let the stream keep messages for \
+         longer than any outage.",
     ),
     (
         TYPE_UNSURE,
-        "Workers have declared a type right after a restart of their database, and the stream has earlier events of \
-         that type. If the type is new, they are skipped. If a snapshot was put back that lacked the type, they have \
-         to take effect. `waljet consumers accept-gap` prints the command for each case.",
+        "The consumer has stopped, because the dispatcher cannot tell whether an event type is new. Workers declared \
+         the type right after a restart of their database, and the stream has earlier events of that type. If the type \
+         is really new, these events should be skipped: run `waljet consumers accept-gap NAME --yes`. If the database \
+         was reset to a snapshot that lacked the type, these events must be processed: add `--restored` to that \
+         command.",
     ),
 ];
 

@@ -40,76 +40,87 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         TABLES,
-        "The tables of webhooks do not exist, or have a row that this version cannot read. `waljet init --deliver` \
-         creates them.",
+        "The tables for webhooks do not exist, or they have a row that this version of waljet cannot read. `waljet \
+         init --deliver` creates the tables.",
     ),
     (
         STREAM,
-        "The deliverer cannot read the stream. If NATS is unavailable, it retries. It stops while the stream does not \
-         exist, or removes the messages that others have consumed: it needs `retention: limits`.",
+        "The deliverer cannot read the stream. If NATS is unavailable, the deliverer retries. It sends nothing while \
+         the stream does not exist, or while the stream removes messages that other readers have consumed. The stream \
+         needs `retention: limits`.",
     ),
     (
         GAP,
-        "The stream was created again, has lost its newest messages, or has lost messages that the deliverer had \
-         not read. Or the database was restored, which may undo rotations of secrets and deletions of targets: \
-         repeat them first. `waljet deliver` ends with exit code 4; beside a relay, the deliverer waits. \
-         `--accept-gap` [continues](recovery.md#dispatcher-and-deliverer) with what \
-         the stream has. If you publish the missing events with `waljet replay`, first add the name of that replay \
-         to `deliver.replays`.",
+        "The deliverer has stopped for one of two reasons. Either the stream was created again, lost its newest \
+         messages, or lost messages that the deliverer had not read. Or the database was restored. A restore can bring \
+         back replaced secrets and deleted targets, so repeat these changes first. Then start with `--accept-gap` to \
+         [continue](recovery.md#dispatcher-and-deliverer) with the events that the stream has. Until then, `waljet \
+         deliver` ends with exit code 4, and a deliverer inside `waljet run` waits. If you publish the missing events \
+         with `waljet replay`, first add the name of that replay to `deliver.replays`.",
     ),
     (
         ATTEMPTS,
-        "The stream `WALJET_ATTEMPTS` cannot be created or read. Events are delivered without it, but `waljet targets \
-         show` lists no attempts. Give the NATS user the permissions, or the account room for one more stream.",
+        "The deliverer cannot create or read the stream `WALJET_ATTEMPTS`, in which it logs its requests. Webhooks are \
+         still delivered, but `waljet targets show` lists no attempts. Give the NATS user the permissions for that \
+         stream, or raise the account's limits so that one more stream fits.",
     ),
-    (TARGET, "A command about a target cannot be done, and nothing was changed. `waljet targets` lists the names."),
+    (
+        TARGET,
+        "A command about a webhook target was refused, and nothing was changed. The message says why. `waljet targets` \
+         lists the names of all targets.",
+    ),
     (
         CREDENTIALS,
-        "New credentials of a target are not valid, and nothing was changed. Or the stored ones were encrypted with \
-         another master key: use that key, or set them again with `waljet targets credentials NAME`.",
+        "Either the new credentials for a target are not valid; then nothing was changed. Or the target's stored \
+         credentials were encrypted with another master key. In that case, use that master key, or store the \
+         credentials again with `waljet targets credentials NAME`.",
     ),
     (
         MASTER_KEY,
-        "`deliver.master_key_file` has another key than the one that targets have their secrets from. The deliverer \
-         signs with the new secrets, which receivers refuse, and targets with stored credentials get nothing. Put the \
-         earlier key back, or [accept the new one](webhooks-operation.md#the-master-key). New headers for a target \
-         are refused with this code if they would replace an imported secret that cannot be decrypted.",
+        "The key in `deliver.master_key_file` is not the key from which the secrets of the targets were derived. The \
+         deliverer signs with the new secrets, so receivers refuse its requests. Targets with stored credentials get \
+         no requests at all. Put the earlier key back, or [accept the new key](webhooks-operation.md#the-master-key). \
+         You also get this code if you store new headers for a target, and they would replace an imported secret that \
+         cannot be decrypted.",
     ),
     (
         EVENT,
-        "The event that should be discarded is no dead letter. Or the event that should be sent again was not found, or \
-         does not match the target's tenant, types and start. \
-         `waljet targets resend NAME --since TIME` also reaches events that are too far back to be found by their id.",
+        "You tried to discard an event that is not a dead letter of the target. Or you tried to send an event again \
+         that was not found, or that is not meant for the target: it has another tenant or type, or is from before the \
+         target's start. If an event is too old to be found by its id, use `waljet targets resend NAME --since TIME`.",
     ),
     (
         UNHEALTHY,
-        "Five requests in a row to a target have failed, or it has refused 100 without accepting one: then check \
-         its secret. Its events wait, and single requests probe it until one succeeds. `waljet targets show NAME` \
-         lists the last attempts.",
+        "Five requests in a row to a target have failed, or the target has refused 100 requests without accepting any. \
+         In the second case, check that the receiver has the right secret. The target's events wait, and the deliverer \
+         tests the target with single requests until a request succeeds. `waljet targets show NAME` lists the last \
+         attempts.",
     ),
     (
         PAUSED,
-        "The deliverer has paused a target, because it has answered with 410, or has failed for `deliver.max_outage`. \
-         Its events wait for as long as the stream keeps them. `waljet targets resume NAME` sends them, and `waljet \
-         targets remove NAME` drops them.",
+        "The deliverer has paused a target, because the target answered with status 410, or failed for as long as \
+         `deliver.max_outage`. The target's events wait for as long as the stream keeps them. `waljet targets resume \
+         NAME` sends these events. `waljet targets remove NAME` removes the target and drops them.",
     ),
     (
         REFUSED,
-        "A target has refused this event five times while it accepted others, has failed for it for \
-         `deliver.retry_for`, or has answered with one of its `final_statuses`. Or the deliverer has crashed three \
-         times in a row while it sent only this event. `waljet dead-letters list --target NAME` lists such events. \
-         Retry, edit or discard them.",
+        "An event has become a dead letter of a target, for one of four reasons. The target refused the event five \
+         times while it accepted other events. Or the event failed for as long as `deliver.retry_for`. Or the target \
+         answered with a status in its `final_statuses`. Or the deliverer crashed three times in a row while it was \
+         sending only this event. `waljet dead-letters list --target NAME` lists such events. You can retry, edit or \
+         discard them.",
     ),
     (
         EXPIRED,
-        "Events have left the stream before a target got them. Its later events are delivered. To send the missing \
-         ones, add a name to `deliver.replays` and run `waljet replay` with that name. To avoid it, let the stream \
-         keep messages for longer than `deliver.max_outage`.",
+        "Events were removed from the stream before a target got them. Later events are still delivered to the target. \
+         To send the missing events, choose a name for a replay, add the name to `deliver.replays`, and run `waljet \
+         replay` with `--run` and that name. To prevent this, let the stream keep messages for longer than \
+         `deliver.max_outage`.",
     ),
     (
         CLOCK,
-        "The header `Date` of a target's answer differs from the deliverer's clock by a minute or more. Receivers \
-         refuse signatures from 5 minutes on. If this is logged for many targets, correct the clock of the deliverer's \
-         machine.",
+        "The header `Date` in a target's answer differs from the deliverer's clock by a minute or more. Receivers \
+         refuse signatures if the clocks differ by 5 minutes or more. If this is logged for many targets, correct the \
+         clock of the deliverer's machine.",
     ),
 ];

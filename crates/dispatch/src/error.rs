@@ -16,25 +16,33 @@ pub const STREAM_NOT_SERVED: Code = Code::halt("dispatch-stream");
 
 /// All codes of this crate, each with what it means and what to do.
 pub const CODES: &[(Code, &str)] = &[
-    (TABLES, "A database of `dispatch.databases` has no functions for workers. Run `waljet init --consumer` for it."),
+    (
+        TABLES,
+        "A database that the dispatcher serves lacks the SQL functions for workers. Run `waljet init --consumer \
+         --database URL` with the URL of that database.",
+    ),
     (
         POOLER,
-        "The dispatcher holds a lock for as long as its session lasts, so it cannot use a pooler. Set \
-         `dispatch.databases` to a direct connection. Workers can use a pooler.",
+        "The dispatcher reaches a database through a connection pooler. This cannot work, because the dispatcher holds \
+         a lock for as long as its session lasts. Put the address of PostgreSQL itself into `dispatch.databases`. \
+         Workers can use a pooler.",
     ),
     (
         STALLED,
-        "The dispatcher gives out no events of a consumer: NATS or the database does not answer, or the dispatcher \
-         may not publish to inboxes. The log has the cause. It continues by itself.",
+        "The dispatcher cannot give the events of a consumer to its workers. Either NATS or the database does not \
+         answer, or the dispatcher's NATS user may not publish to the workers' inboxes. The log shows the cause. When \
+         the cause is gone, the dispatcher continues by itself.",
     ),
     (
         RESTORING,
-        "The tables of consumers lack their primary keys, as they do while a dump is being restored. Dispatcher and \
-         workers wait until the restore has ended. If it has failed, restore the dump again, into an empty database.",
+        "The tables of the consumers lack their primary keys, which usually means that a dump is being restored. The \
+         dispatcher and the workers wait until the restore has ended. If the restore has failed, restore the dump \
+         again, into an empty database.",
     ),
     (
         STREAM_NOT_SERVED,
-        "Workers name a stream that no running dispatcher of their database reads. Add it to `dispatch.streams`, or \
-         correct the name in the workers and with `waljet consumers move`.",
+        "Workers name a stream that no running dispatcher of their database reads. If the name is right, add the \
+         stream to `dispatch.streams`. If the name is wrong, correct it in the workers, and move the consumer to the \
+         right stream with `waljet consumers move`.",
     ),
 ];

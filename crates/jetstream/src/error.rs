@@ -119,25 +119,27 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CONSUMER_RETENTION,
-        "The start of the consumer cannot be changed: the stream has work-queue or interest retention and removes \
-         consumed messages, or the consumer is not durable. Publish the events again with `waljet replay`.",
+        "`waljet seek` cannot change where this JetStream consumer starts. Either the consumer is not durable, or the \
+         stream removes consumed messages because it has work-queue or interest retention. Publish the events again \
+         with `waljet replay` instead.",
     ),
     (
         EVENT_NOT_FOUND,
-        "The stream has no event with the id of `waljet seek --event`. It may have expired, or have been in an \
-         earlier stream. `waljet trace` says what is known about it.",
+        "The stream has no event with the id that you gave to `waljet seek --event`. The event may have expired, or \
+         may have been in an earlier stream. `waljet trace ID` shows what is known about the event.",
     ),
     (
         CONSUMER_LOST,
-        "`waljet seek --consumer` changes the start of a consumer: it deletes the consumer and creates it again. The \
-         second step failed. Create it with the configuration in the hint; its readers wait until it exists.",
+        "To change where a JetStream consumer starts, `waljet seek --consumer` deletes the consumer and creates it \
+         again. The consumer was deleted, but could not be created. Create it yourself with the configuration in the \
+         hint. The programs that read from the consumer wait until it exists.",
     ),
     (SERVER_VERSION, "The NATS server is too old. Upgrade it to 2.9 or newer."),
     (
         JETSTREAM_UNAVAILABLE,
-        "JetStream does not answer: it is off, it is not enabled for the account, or its cluster has no leader. Enable \
-         it (`jetstream {}` in the server's configuration, and for the account), or wait for the election. Also check \
-         `nats.domain`.",
+        "JetStream does not answer. Either JetStream is off, or it is not enabled for the account, or its cluster has \
+         no leader. Enable JetStream with `jetstream {}` in the server's configuration, and for the account. If the \
+         cluster has no leader, wait for the election. Also check `nats.domain`.",
     ),
     (
         TIMEOUT,
@@ -167,13 +169,13 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         STREAM_OVERLAP,
-        "Another stream stores subjects that events are published to, and two streams must not share a subject. Edit \
-         its subjects, or choose another prefix in `route.subject`.",
+        "Another stream already stores subjects to which the relay publishes, and two streams must not share a \
+         subject. Edit the subjects of the other stream, or choose another prefix in `route.subject`.",
     ),
     (
         STREAM_CAPTURES_REPLIES,
-        "The stream's subjects match replies of the broker (`>` or an inbox), so that it would store acknowledgements \
-         as messages. Restrict its subjects with `nats stream edit`.",
+        "The stream's subjects also match the replies of the broker, because they include `>` or an inbox. So the \
+         stream would store acknowledgements as messages. Restrict its subjects with `nats stream edit`.",
     ),
     (
         STREAM_NO_ACK,
@@ -190,22 +192,22 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         STREAM_FULL,
-        "The stream has reached one of its own limits, and refuses new messages. The message shows which one: bytes, \
-         messages, or messages of a subject. Raise it with `nats stream edit`, or free space with consumers or `nats \
-         stream purge`; waljet continues by itself.",
+        "The stream has reached one of its own limits, and refuses new messages. The message names the limit: bytes, \
+         messages, or messages per subject. Raise the limit with `nats stream edit`, or free space with consumers or \
+         `nats stream purge`. Then waljet continues by itself.",
     ),
     (STREAM_CREATE, "The stream could not be created. The message contains the broker's reason."),
     (
         STREAM_WENT_BACK,
-        "The stream was deleted and created again, or lost messages that it had acknowledged, for example in a power \
-         failure. `waljet run --catch-up` publishes the rows of the outbox table that the stream lacks, and `waljet \
-         run --accept-gap` continues without them.",
+        "The stream was deleted and created again, or it lost messages that it had acknowledged, for example in a \
+         power failure. Run `waljet run --catch-up` to publish the rows of the outbox table that the stream lacks. Or \
+         run `waljet run --accept-gap` to continue without these events.",
     ),
     (
         RESOURCES,
-        "The account, the server or the disk has no space left for the stream, whatever the stream's own limits are. \
-         The message shows which one. Raise the JetStream limits of the account or the server, or free space; waljet \
-         continues by itself.",
+        "The NATS account, the server or the disk has no space left for the stream. The stream's own limits are not \
+         the cause. The message shows which resource is used up. Raise the JetStream limits of the account or the \
+         server, or free some space. Then waljet continues by itself.",
     ),
     (
         OVERLOADED,
@@ -214,62 +216,68 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         FENCE,
-        "The stream's last sequence was not the expected one: a message was lost, or another publisher writes to the \
-         stream. waljet reads the end of the stream and continues from there. If this is repeated, use a separate \
-         stream for the outbox.",
+        "The stream's last sequence number was not the number that the relay expected. Either a message was lost, or \
+         another publisher writes to the stream. waljet reads the end of the stream, and continues from there. If this \
+         happens often, give the outbox a stream of its own.",
     ),
     (
         BATCH,
-        "The broker ended a batch before its last message: a message was lost, or the stream has a new leader. waljet \
-         reads which events the stream contains, and continues from there. In mode `auto`, it uses another mode for \
-         ten minutes after three such failures in a row without progress.",
+        "The broker ended a batch of messages before the last message. Either a message was lost, or the stream has a \
+         new leader. waljet reads which events the stream contains, and continues from there. If `publisher.mode` is \
+         `auto` and this happens three times in a row without progress, the relay uses another mode for ten minutes.",
     ),
     (
         STREAM_NO_BATCHES,
-        "`publisher.mode` is `fast`, but the stream does not accept fast-ingest batches: they need nats-server 2.14 or \
-         newer, and `allow_batched` in the stream's settings. Upgrade the server or edit the stream, and waljet \
-         continues by itself; or set `publisher.mode` to `auto`.",
+        "`publisher.mode` is `fast`, but the stream does not accept fast-ingest batches. They need nats-server 2.14 or \
+         newer, and `allow_batched` in the stream's settings. If you upgrade the server or edit the stream, waljet \
+         continues by itself. Otherwise set `publisher.mode` to `auto`.",
     ),
     (
         STREAM_NOT_ATOMIC,
-        "`publisher.mode` is `atomic`, but the stream does not accept atomic batches: they need nats-server 2.12.1 or \
-         newer, and `allow_atomic` in the stream's settings. Upgrade the server or edit the stream, and waljet \
-         continues by itself; or set `publisher.mode` to `auto`.",
+        "`publisher.mode` is `atomic`, but the stream does not accept atomic batches. They need nats-server 2.12.1 or \
+         newer, and `allow_atomic` in the stream's settings. If you upgrade the server or edit the stream, waljet \
+         continues by itself. Otherwise set `publisher.mode` to `auto`.",
     ),
     (
         BATCH_DUPLICATE,
-        "The broker refused the batch of a transaction: it already knows the id of one of the events, or two of them \
-         have the same id. waljet reads the stream back and skips events that are stored. If they are not stored, two \
-         events have the same id. Then the events of the transaction are published one by one, with the header \
-         `Waljet-Atomic: split`, and the second event with the same id becomes a dead letter (`same-id`). Make the ids \
-         unique.",
+        "The broker refused the batch with the events of one transaction. Either the broker already knows the id of an \
+         event, or two events of the batch have the same id. waljet reads the stream, and skips the events that are \
+         stored. If the events are not stored, two events have the same id. The relay then publishes the events of the \
+         transaction one by one, with the header `Waljet-Atomic: split`. The second event with the same id becomes a \
+         dead letter with the code `same-id`. To prevent this, make the ids unique.",
     ),
     (
         DUPLICATE_IN_PROCESS,
-        "An earlier copy of the message is still being stored. waljet sends it again until the result is known.",
+        "The broker is still storing an earlier copy of the message. waljet sends the message again until the result \
+         is known.",
     ),
     (
         ACK_TIMEOUT,
-        "The broker did not acknowledge a message in time, so it is unknown whether it is stored. waljet reads the end \
-         of the stream and continues from there.",
+        "The broker did not acknowledge a message in time, so the relay does not know whether the message is stored. \
+         waljet reads the end of the stream to see which events are stored, and continues from there.",
     ),
     (
         ACK_ORDER,
-        "Acknowledgements came out of order, so that one may be lost. waljet reads the end of the stream and continues \
-         from there.",
+        "The acknowledgements of the stream arrived out of order, so an acknowledgement may be lost. waljet reads the \
+         end of the stream to see which events are stored, and continues from there.",
     ),
     (
         ACK_STREAM,
-        "Another stream than the configured one acknowledged a message. Remove the subject from that stream with `nats \
-         stream edit`.",
+        "A message was acknowledged by a stream other than `nats.stream`, so that other stream stores the message's \
+         subject. Remove the subject from the other stream with `nats stream edit`.",
     ),
-    (MODE_CHANGE, "The publisher changes between `fast`, `chain` and `serial` by itself. You need not do anything."),
+    (
+        MODE_CHANGE,
+        "The relay is changing its publisher mode between `fast`, `chain` and `serial`, which it does by itself. You \
+         need not do anything.",
+    ),
     (
         MESSAGE_TOO_LARGE,
-        "Headers and payload together are larger than the server accepts (`max_payload`, for which an account or a \
-         user may have its own value), larger than the stream's `max_msg_size`, or larger than 32 MiB, the limit of a \
-         message in a file. Write smaller events, or raise the limit and publish the event with `waljet dead-letters \
-         retry`. With `dead_letter.order = \"halt\"`, waljet retries it every 30 s.",
+        "The headers and the payload of an event together exceed one of three limits. The first limit is the server's \
+         `max_payload`, for which an account or a user may have its own value. The second is the stream's \
+         `max_msg_size`. The third is 32 MiB, the limit of a message in file storage. Write smaller events, or raise \
+         the limit and publish the event with `waljet dead-letters retry`. With `dead_letter.order = \"halt\"`, waljet \
+         retries the event every 30 s.",
     ),
     (
         HEADERS_TOO_LARGE,
@@ -280,7 +288,11 @@ pub const CODES: &[(Code, &str)] = &[
         "Subject and reply subject together are too long for one line of the protocol (4,096 bytes). Shorten \
          `route.subject` or `nats.inbox_prefix`.",
     ),
-    (MISUSE, "waljet used the sink incorrectly. This is a bug: report it with the message."),
+    (
+        MISUSE,
+        "waljet used its own code for publishing to NATS incorrectly. This is a bug. Please report it with the \
+         message.",
+    ),
 ];
 
 /// JetStream's own error codes, and the code here that determines the consequence.

@@ -18,12 +18,13 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         ABORTED,
-        "A second signal ended the relay before all events that it had received were acknowledged. Nothing is lost: \
-         the next start finds out which of them are stored, and sends the others again.",
+        "A second signal ended the relay before the stream had acknowledged all events that the relay had received. \
+         Nothing is lost. At its next start, the relay finds out which of these events are stored, and sends the \
+         others again.",
     ),
     (
         CONFIRMATION,
-        "The command would lose data, or publish events again, so it has only shown what it would do. Read the range \
-         and the count that it printed, and add `--yes` to do it.",
+        "The command would lose data or publish events again, so it has only shown what it would do. Read the range \
+         and the count that it printed. If they are right, repeat the command with `--yes`.",
     ),
 ];

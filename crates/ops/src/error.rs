@@ -27,56 +27,62 @@ pub const COPY_STREAM: Code = Code::halt("copy-stream");
 pub const CODES: &[(Code, &str)] = &[
     (
         DEAD_LETTER,
-        "A command about dead letters cannot be done as you typed it. There is no dead letter with that number, its \
-         state does not allow it, or the command does not say which ones or what to change. Nothing was changed.",
+        "A command about dead letters was refused, and nothing was changed. Either no dead letter has that number, or \
+         the state of the dead letter does not allow the command. Or the command does not say which dead letters it \
+         means, or what to change. `waljet dead-letters list` shows numbers and states.",
     ),
     (
         CONSUMER,
-        "A command about a consumer cannot be done, and nothing was changed. No database has a consumer of that name, \
-         several have one, it lacks the type or the kind of tables that the command needs, or the stream is not the \
-         one that it has read. `waljet consumers --database URL` lists the consumers of a database.",
+        "A command about a consumer was refused, and nothing was changed. The message says why. Either no database has \
+         a consumer of that name, or several databases have one. Or the consumer lacks the event type or the kind of \
+         tables that the command needs. Or the stream is not the stream that the consumer has read so far. `waljet \
+         consumers --database URL` lists the consumers of a database.",
     ),
     (
         CONSUMER_IN_USE,
-        "Workers ask for events of the consumer or the type that the command would remove, and would declare it again. \
-         Stop them, or deploy them without the handler. A worker that was killed counts for 10 s.",
+        "The command would remove a consumer or an event type for which workers still ask for events. These workers \
+         would declare the consumer or the type again. Stop the workers, or deploy them without the handler, and \
+         repeat the command. A worker that was killed still counts as running for 10 s.",
     ),
     (
         NO_GAP,
-        "No dispatcher has stopped at a gap of this consumer, or the gap is accepted already. Nothing was changed.",
+        "This consumer has no gap to accept, so nothing was changed. Either no dispatcher has stopped at a gap of the \
+         consumer, or the gap is accepted already.",
     ),
     (
         NOT_CONFIRMED,
-        "`waljet consumers pause` or `resume` has stored the change, but the running dispatcher has not confirmed it. \
-         So events may still start. A dispatcher before 0.3.0 does not know pauses: upgrade it. Otherwise repeat the \
-         command, which is safe.",
+        "`waljet consumers pause` or `resume` has stored the change, but the running dispatcher has not confirmed the \
+         change. So workers may still get events despite a pause. Repeat the command, which is safe. If the dispatcher \
+         is older than 0.3.0, upgrade it, because it does not support pauses.",
     ),
     (
         CONSUMER_HANDLER,
-        "The handler of a consumer has failed for this event, or for an earlier one of its aggregate. `waljet \
-         dead-letters show NUMBER --consumer NAME` prints the handler's error. Fix the service or edit the event, then \
-         retry it; or discard it.",
+        "The handler of a consumer has failed for this event, or for an earlier event of the same aggregate. `waljet \
+         dead-letters show NUMBER --consumer NAME` prints the handler's error. Fix the service or edit the event, and \
+         then retry the event. If you do not need the event, discard it.",
     ),
     (
         DEV,
-        "`waljet dev` cannot use its folder `.waljet`, or the nats-server that it starts. Only one can run in a \
-         folder. The server's log is `.waljet/nats-server.log`. To use a server of your own, set `NATS_URL`.",
+        "`waljet dev` cannot use its folder `.waljet`, or cannot use the nats-server that it starts. Check that no \
+         other `waljet dev` runs in the same folder. The log of the server is `.waljet/nats-server.log`. To use a NATS \
+         server of your own, set `NATS_URL`.",
     ),
     (
         DATABASE_IN_USE,
-        "`waljet dev` or `waljet copy` has changed nothing, because a process of waljet uses the database, or a \
-         dump is being restored into it. Check that the URL does not name production. If it names a copy, stop the \
-         processes there, and let the restore finish.",
+        "`waljet dev` or `waljet copy` has changed nothing, because a process of waljet uses the database, or because \
+         a dump is being restored into the database. First check that the URL does not name your production database. \
+         If the URL names a copy, stop the processes that use the copy, and let the restore finish.",
     ),
     (
         OTHER_INSTALLATION,
-        "`waljet dev` refuses a database that another installation has used: it would publish old events, and send \
-         them to the customers. If the database is a copy, such as a restored dump, run `waljet copy --dev --yes`.",
+        "`waljet dev` refuses a database that another installation of waljet has used. With such a database, it would \
+         publish old events, and send them to your customers as webhooks. If the database is a copy, such as a \
+         restored dump, run `waljet copy --dev --yes`.",
     ),
     (
         COPY_STREAM,
-        "`waljet copy` has changed nothing, because `nats.stream` may be the original's stream: the database has used \
-         it, or it has stored messages. Give the copy its own NATS account or stream. If the stream is left from an \
-         earlier copy, remove it.",
+        "`waljet copy` has changed nothing, because `nats.stream` may be the stream of the original database. Either \
+         the copied database has used this stream before, or the stream has stored messages. Give the copy its own \
+         NATS account or its own stream. If the stream is left from an earlier copy, remove the stream.",
     ),
 ];

@@ -102,8 +102,8 @@ pub const POLL_ROWS: Code = Code::gap("poll-rows-changed");
 pub const CODES: &[(Code, &str)] = &[
     (
         CONNECTING,
-        "The relay is checking the database and the broker, and connecting to them. This usually takes less than a \
-         second. If one of them does not answer, its own code appears within seconds.",
+        "The relay is connecting to PostgreSQL and NATS, and is checking both. This usually takes less than a second. \
+         If a server does not answer, the code of that problem replaces this code within seconds.",
     ),
     (
         STALLED,
@@ -112,15 +112,16 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         UNDECODABLE,
-        "A message of the replication stream does not follow the PostgreSQL manual for its protocol version. Nothing \
-         after it is confirmed, and the relay reconnects with growing pauses. Report this as a bug, with the \
-         PostgreSQL version.",
+        "A replication message of PostgreSQL does not have the format that the PostgreSQL manual describes for its \
+         protocol version. The relay confirms nothing after this message, and reconnects with growing pauses. Please \
+         report this as a bug, with the PostgreSQL version.",
     ),
     (
         PROTOCOL,
-        "The messages of the replication stream came in an order that the protocol does not allow, such as a row \
-         outside a transaction. Nothing after it is confirmed, and the relay reconnects with growing pauses. Check \
-         that PostgreSQL itself answers at the address, and report this as a bug, with the PostgreSQL version.",
+        "PostgreSQL's replication messages came in an order that the protocol does not allow, such as a row outside a \
+         transaction. The relay confirms nothing after that point, and reconnects with growing pauses. Check that \
+         PostgreSQL itself answers at the address. If it does, please report this as a bug, with the PostgreSQL \
+         version.",
     ),
     (
         ROW_UNREADABLE,
@@ -130,10 +131,11 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         MESSAGE_UNREADABLE,
-        "A logical message with the prefix `outbox.message_prefix` is not an event: it is neither a JSON object nor a \
-         block of `waljet/1` with a payload, or PostgreSQL cannot store one of its members as text. It is a dead \
-         letter, whose payload is the whole message. Write messages with `waljet.emit`, which `waljet init` installs. \
-         Complete the event with `waljet dead-letters edit`, or discard it.",
+        "A logical message has the prefix in `outbox.message_prefix`, but is not an event. Either the message is \
+         neither a JSON object nor a block in the format `waljet/1` with a payload, or PostgreSQL cannot store one of \
+         its members as text. The whole message becomes the payload of a dead letter. Complete the event with `waljet \
+         dead-letters edit`, or discard it. To prevent this, write messages with the SQL function `waljet.emit`, which \
+         `waljet init` installs.",
     ),
     (
         COLUMN_EMPTY,
@@ -148,174 +150,184 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         PAYLOAD_INVALID,
-        "The payload is not JSON, but must be: `outbox.payload_format` is \"json\", or the message is a structured \
-         CloudEvent whose content type is JSON. The event is a dead letter; correct it with `waljet dead-letters edit \
-         --payload FILE`, or its `Content-Type` with `--set headers=JSON`.",
+        "The payload is not JSON, although it must be. Either `outbox.payload_format` is \"json\", or the message is a \
+         structured CloudEvent whose content type is JSON. Correct the payload of the dead letter with `waljet \
+         dead-letters edit --payload FILE`, or correct its `Content-Type` with `--set headers=JSON`.",
     ),
     (
         HEADER_RESERVED,
-        "The headers of the row contain a reserved one, which the broker obeys or which is waljet's own: `Nats-…`, \
-         `Waljet-…`, `Status`, `Description` or `KV-Operation`. The event is a dead letter; remove the header with \
-         `waljet dead-letters edit --set headers=JSON`.",
+        "The headers of the outbox row contain a name that is reserved for the broker or for waljet: `Nats-…`, \
+         `Waljet-…`, `Status`, `Description` or `KV-Operation`. Remove that header from the dead letter with `waljet \
+         dead-letters edit --set headers=JSON`.",
     ),
     (
         HEADER_INVALID,
-        "The headers of the row cannot be sent. The column is not a JSON object; or a name is empty, or contains a \
-         space, a colon or a non-ASCII character; or a value is an object or an array, or contains a control character \
-         or a line break. The event is a dead letter; correct it with `waljet dead-letters edit --set headers=JSON`.",
+        "The headers of the outbox row cannot be sent. The column must be a JSON object. A name must not be empty, and \
+         must not contain a space, a colon or a non-ASCII character. A value must not be an object or an array, and \
+         must not contain a control character or a line break. Correct the dead letter with `waljet dead-letters edit \
+         --set headers=JSON`.",
     ),
     (
         SUBJECT_INVALID,
-        "The row has no valid subject: a field that `route.subject` needs is empty, the subject is longer than 1,024 \
-         bytes, or a field contains a dot, a wildcard or white space and `route.unsafe_token` is \"refuse\". The event \
-         is a dead letter; correct it with `waljet dead-letters edit --set COLUMN=VALUE`, or give it another subject \
-         with `--subject`.",
+        "The relay cannot make a valid subject for the row. Either a field that `route.subject` needs is empty, or the \
+         subject is longer than 1,024 bytes. Or a field contains a dot, a wildcard or white space, and \
+         `route.unsafe_token` is \"refuse\". Correct the dead letter with `waljet dead-letters edit --set \
+         COLUMN=VALUE`, or give it another subject with `--subject`.",
     ),
     (
         OUTBOX_COLUMNS,
-        "The outbox table lacks a mapped column: it was dropped or renamed while the relay was running. This concerns \
-         all events, so none of them becomes a dead letter, and the relay stops at the first one. Rename the column \
-         back, or correct `[outbox.columns]` and restart the relay.",
+        "A column that the relay needs was dropped from the outbox table, or renamed, while the relay was running. \
+         This affects all events, so the relay makes no dead letters, and stops at the first affected event. Rename \
+         the column back, or correct `[outbox.columns]` and restart the relay.",
     ),
     (
         PARKED,
-        "The event itself is valid. It waits behind a dead letter of the same aggregate, to keep the order. It is \
-         published by itself after that dead letter was retried or discarded. With `dead_letter.order = \"pass\"`, \
-         such events do not wait.",
+        "This event is valid, but an earlier event of the same aggregate is a dead letter. The event waits so that the \
+         order is kept. After you have retried or discarded that dead letter, the relay publishes this event by \
+         itself. With `dead_letter.order = \"pass\"`, such events do not wait.",
     ),
     (
         DEAD_LETTERS_UNAVAILABLE,
-        "The store of dead letters does not answer. An event that can never be published waits until it can be stored \
-         there. When the window is full, later events wait, too. Nothing is lost; the cause in the message shows what \
-         to fix.",
+        "The table or bucket for dead letters does not answer. An event that can never be published waits in the \
+         relay's memory until it can be stored as a dead letter. When that memory (`[window]`) is full, all later \
+         events wait, too. Nothing is lost. The cause in the message shows what to fix.",
     ),
     (
         DEAD_LETTERS_MISSING,
-        "The store of dead letters does not exist, or the role is not allowed to use it. An event that can never be \
-         published would wait, and finally all later events, too. `waljet init` creates the store, and the hint shows \
-         the privileges to grant. If the role is not allowed to write to the database, keep dead letters in JetStream: \
-         `dead_letter.store = \"nats\"`.",
+        "The table or bucket for dead letters does not exist, or the role may not use it. So an event that can never \
+         be published would wait, and in the end all later events would wait, too. `waljet init` creates the table or \
+         bucket, and the hint shows the privileges to grant. If the role may not write to the database, keep dead \
+         letters in JetStream with `dead_letter.store = \"nats\"`.",
     ),
     (
         DEAD_LETTERS_TAKEN,
-        "Another relay had the slot while this one was suspended, and has taken over the dead letters. It also handles \
-         the events that this relay was about to store as dead letters. When this relay has the slot again, it reads \
-         all dead letters and continues.",
+        "While this relay was suspended, another relay read the slot and took over the dead letters. The other relay \
+         also handles the events that this relay was about to store as dead letters. When this relay gets the slot \
+         again, it reads all dead letters and continues.",
     ),
     (
         DEAD_LETTERS_FULL,
-        "The number of dead letters and parked events has reached `dead_letter.max_events`. The next one waits, and \
-         when the window is full, later events wait, too. Nothing is lost: retry or discard dead letters, or raise the \
-         limit.",
+        "The number of dead letters, together with the events that wait behind them, has reached \
+         `dead_letter.max_events`. The next such event waits in the relay's memory. When that memory (`[window]`) is \
+         full, all later events wait, too. Nothing is lost. Retry or discard dead letters, or raise the limit.",
     ),
     (
         STREAM_AHEAD,
-        "The last event in the stream does not belong to the history of the connected database. It is from another \
-         cluster, from a timeline that had ended before the event, or from WAL that the server no longer has, for \
-         example after a restore or after a failover that lost transactions. Events that the database lost stay in the \
-         stream. If it is the same cluster, `waljet run --catch-up` publishes what the database has and the stream \
-         lacks. If it is another one, use another stream, or continue with this stream: `waljet run --accept-gap`.",
+        "The last event in the stream does not belong to the history of the connected database. This happens, for \
+         example, after a restore, or after a failover that lost transactions. The event comes from another cluster, \
+         from a timeline that had ended before the event, or from WAL that the server no longer has. Events that the \
+         database lost stay in the stream. If the cluster is the same as before, `waljet run --catch-up` publishes the \
+         events that the database has and the stream lacks. If it is another cluster, use another stream, or continue \
+         with this stream with `waljet run --accept-gap`.",
     ),
     (
         OTHER_CLUSTER,
-        "The server has another system identifier than before: another cluster answers at the address. Nothing was \
-         reported to its slot. Correct `postgres.url`, or find out what happened to the database; then continue with \
-         `waljet run --accept-gap`. If the database of a [polling relay](polling.md#after-a-failover-or-a-restore) was \
-         restored into another cluster, use `waljet run --catch-up`.",
+        "Another PostgreSQL cluster than before answers at the address: the server has a different system identifier. \
+         The relay has confirmed nothing to the slot of that cluster. If the address is wrong, correct `postgres.url`. \
+         Otherwise find out what happened to the database, and then continue with `waljet run --accept-gap`. If the \
+         database of a [polling relay](polling.md#after-a-failover-or-a-restore) was restored into another cluster, \
+         use `waljet run --catch-up` instead.",
     ),
     (
         DATABASE_CHANGED,
-        "The database lacks transactions whose events were published: it was restored, its volume went back to a \
-         snapshot, or the server that took over never had them. These events stay in the stream, and consumers may \
-         have processed them. `waljet run --catch-up` publishes what the database has and the stream lacks. A polling \
-         relay also reports this after each change of the timeline.",
+        "The database lacks transactions whose events were already published. Either the database was restored, or its \
+         volume was reset to a snapshot, or the server that took over in a failover never had these transactions. \
+         Their events stay in the stream, and consumers may have processed them. `waljet run --catch-up` publishes the \
+         events that the database has and the stream lacks. A polling relay also reports this code after each change \
+         of PostgreSQL's timeline, such as a promotion.",
     ),
     (
         OUTBOX_RENAMED,
-        "The outbox table was renamed, or moved to another schema, while the relay was running, and it has rows under \
-         the new name. Nothing after them is confirmed. Set `outbox.table` to the new name and restart the relay, or \
-         rename the table back. The waiting rows are published in both cases.",
+        "The outbox table was renamed or moved to another schema while the relay was running, and rows were written \
+         under the new name. The relay confirms nothing after these rows. Either set `outbox.table` to the new name \
+         and restart the relay, or rename the table back. The waiting rows are published in both cases.",
     ),
     (
         READ_BACK,
-        "The relay has read the stream back from the position where publishing must resume. The messages do not show \
-         whether the events at that position are stored, so reading them again would never end. Nothing is published \
-         meanwhile. Report this as a bug, with the `Waljet-Position` headers of the messages around that position.",
+        "The relay has read the stream from the position at which publishing must resume. The messages there do not \
+         show whether the events at that position are stored, and reading them again would not help. The relay \
+         publishes nothing meanwhile. Please report this as a bug, with the `Waljet-Position` headers of the messages \
+         around that position.",
     ),
     (
         READ_BACK_INCOMPLETE,
-        "A warning: some events may be duplicated. Before the relay sends anything, it reads from the stream which \
-         events past the confirmed position are already stored. The stream no longer contains all of these messages: \
-         it was purged, messages expired, were deleted, rolled up or consumed from a work queue, or too many of them \
-         have no readable position. The relay sends the events again, because a loss would be worse. If the stream had \
-         stored one of them longer ago than its duplicate window, it contains or delivers that event twice, with the \
-         same `Nats-Msg-Id`. `waljet_read_back_unsure_events_total` counts the events that may be duplicated, and the \
-         log shows the first one. To prevent this, let the stream keep its messages for longer than the relay or its \
-         slot may be behind.",
+        "This is a warning that some events may be duplicated. Before the relay sends anything, it reads the stream to \
+         see which events after its confirmed position are already stored. The stream no longer has all of these \
+         messages: they were purged, deleted, rolled up or consumed from a work queue, or they expired. Or too many of \
+         the messages have no readable position. The relay sends these events again, because a loss would be worse \
+         than a duplicate. If the stream first stored such an event longer ago than its duplicate window, the stream \
+         contains or delivers the event twice, with the same `Nats-Msg-Id`. `waljet_read_back_unsure_events_total` \
+         counts the events that may be duplicated, and the log shows the first of them. To prevent this, let the \
+         stream keep its messages for longer than the relay or its slot can be behind.",
     ),
     (
         SAME_ID,
-        "Two events have the same id, and the broker stores only the first one within its duplicate window. The second \
-         one is a dead letter: give it another id with `waljet dead-letters edit NUMBER --set id=VALUE`, and retry it. \
-         A catch-up or a backfill publishes nothing and ends with exit code 4 until the rows that it names have other \
-         ids. Make the ids unique: with a primary key on the id alone, and with `outbox.id_prefix` if other relays \
-         publish to the stream. As a warning, the code means: the broker already had an event's id, but the stream no \
-         longer has the message. It is unknown then whether that message was the same event; the event counts as \
-         stored.",
+        "Two events have the same id, and within its duplicate window the broker stores only the first event. The \
+         second event becomes a dead letter. Give it another id with `waljet dead-letters edit NUMBER --set id=VALUE`, \
+         and retry it. To prevent this, give the outbox a primary key on the id alone, and set `outbox.id_prefix` if \
+         other relays publish to the same stream. A catch-up or a backfill that finds such rows names them, publishes \
+         nothing, and ends with exit code 4 until the rows have other ids. If this code is only a warning, the broker \
+         already knew an event's id, but the stream no longer has the message with that id. The relay cannot tell \
+         whether that message was the same event, and counts the event as stored.",
     ),
     (
         CHECKPOINT_UNSAVED,
-        "The checkpoint cannot be stored. Events are still published, but no later position is reported to PostgreSQL, \
-         so that it keeps the WAL. The relay retries until it succeeds. The cause in the message shows what to fix, \
-         such as a revoked privilege or a full disk.",
+        "The relay cannot store its checkpoint. It still publishes events, but confirms no later position to \
+         PostgreSQL, so PostgreSQL keeps more and more WAL. The relay retries until it succeeds. The cause in the \
+         message shows what to fix, such as a revoked privilege or a full disk.",
     ),
     (
         POLL_START,
-        "`postgres.source` is `poll`, but the checkpoint comes from a relay that read a slot, was created after a \
-         relay had run, or does not cover a table that has rows. `waljet run --catch-up` publishes \
-         the rows that the stream lacks, and then polls: see [Change the source](polling.md#change-the-source).",
+        "`postgres.source` is `poll`, but the checkpoint does not tell the relay where to start polling. Either a \
+         relay that read a slot wrote the checkpoint, or the checkpoint was created after a relay had already run. Or \
+         the checkpoint does not cover a table that has rows. `waljet run --catch-up` publishes the rows that the \
+         stream lacks, and then polls. See [Change the source](polling.md#change-the-source).",
     ),
     (
         POLL_ROWS,
-        "A polling relay had counted rows that it does not find any more, and that are not confirmed as stored. \
-         Somebody deleted them, or their table was replaced or removed from the configuration. Or a partition with \
-         unread rows was detached: attach it again. `waljet run --catch-up` publishes the rows that \
-         are left; you can [rebuild the others](backfill.md). As a warning: a dropped or \
-         unreadable partition may have had unread rows.",
+        "A polling relay no longer finds rows that it had counted, and these rows are not known to be stored in the \
+         stream. Either somebody deleted the rows, or their table was replaced or removed from the configuration. Or a \
+         partition with unread rows was detached; in that case, attach the partition again. `waljet run --catch-up` \
+         publishes the rows that still exist, and you can [rebuild the others](backfill.md). If this code is only a \
+         warning, a partition was dropped or cannot be read, and it may have had unread rows.",
     ),
     (
         CHECKPOINT_MISSING,
-        "The relay continues without a stored checkpoint, because the table or bucket does not exist or the role is \
-         not allowed to use it. It cannot detect then what happens to the slot or the stream while it is not running. \
-         `waljet init` creates the store. If the role is not allowed to write to the database, keep the checkpoint in \
-         JetStream: `checkpoint.store = \"nats\"`. `checkpoint.store = \"none\"` turns the checkpoint off. A [polling \
-         relay](polling.md) does not start without its checkpoint.",
+        "The relay runs without a stored checkpoint, because the checkpoint's table or bucket does not exist, or the \
+         role may not use it. Without a checkpoint, the relay cannot detect changes of the slot or the stream that \
+         happen while it is stopped. `waljet init` creates the table or bucket. If the role may not write to the \
+         database, keep the checkpoint in JetStream with `checkpoint.store = \"nats\"`. To run without a checkpoint on \
+         purpose, set `checkpoint.store = \"none\"`. A [polling relay](polling.md) does not start without its \
+         checkpoint.",
     ),
     (
         PUBLICATION_CHANGED,
-        "The publication was changed, or did not contain the outbox table for some time. PostgreSQL skips rows during \
-         that time without a message. When the publication is correct again, the relay publishes the missing events \
-         from the table and continues, without an operator. It ends with exit code 4 if it cannot do this: the role is \
-         not allowed to read the table (`GRANT SELECT`), or `outbox.columns.sequence` is not set. Then run `waljet run \
-         --catch-up` later, or continue without these events: `waljet run --accept-gap`.",
+        "The publication was changed, or did not contain the outbox table for some time. PostgreSQL skips the rows of \
+         that time without an error. Usually you only have to correct the publication: the relay then publishes the \
+         missing events from the table, and continues by itself. The relay ends with exit code 4 only if it cannot do \
+         so, because its role lacks `SELECT` on the table, or because `outbox.columns.sequence` is not set. In that \
+         case, fix the cause and run `waljet run --catch-up`. Or continue without these events with `waljet run \
+         --accept-gap`.",
     ),
     (
         GAP_PENDING,
-        "An earlier run of the relay detected that events may be missing, and no operator has decided how to continue. \
-         The message repeats what was detected. `waljet run --catch-up` publishes from the table what the stream \
-         lacks, and `waljet run --accept-gap` continues without it.",
+        "An earlier run of the relay detected that events may be missing, and nobody has decided yet how to continue. \
+         The message repeats what was detected. Run `waljet run --catch-up` to publish the missing events from the \
+         outbox table. Or run `waljet run --accept-gap` to continue without them.",
     ),
     (
         CATCH_UP_BLIND,
-        "A catch-up or a backfill compares the ids of the table's rows with those of the stream's messages. The \
-         stream no longer has all messages that it received, and the checkpoint does not show which rows are \
-         stored. Some events would be published again, so nothing was done. Compare the table with what consumers \
-         have. Publish what is missing with `waljet replay`, then continue with `waljet run --accept-gap`.",
+        "A catch-up or a backfill has published nothing, because it cannot tell which events are missing. It compares \
+         the ids of the table's rows with the ids of the stream's messages. But the stream no longer has all messages \
+         that it received, and the checkpoint does not show which rows were stored. So some events would be published \
+         a second time. Compare the table with what your consumers have processed, and publish the missing events with \
+         `waljet replay`. Then continue with `waljet run --accept-gap`.",
     ),
     (
         NOT_DRAINED,
-        "The relay was asked to stop, and some events were not acknowledged within `shutdown.drain_timeout`. Or it had \
-         not reached the database yet, so it does not know whether an earlier run left any. Nothing is lost: they were \
-         not confirmed, and the next start checks whether the stream contains them.",
+        "The relay was asked to stop, and the stream did not acknowledge some events within `shutdown.drain_timeout`. \
+         Or the relay had not reached the database yet, so it does not know whether an earlier run left such events. \
+         Nothing is lost. These events were not confirmed to PostgreSQL, and the next start checks whether the stream \
+         contains them.",
     ),
 ];

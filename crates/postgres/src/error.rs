@@ -113,7 +113,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         UNREACHABLE,
-        "No address of the server answered in time. waljet retries until one does. Check host, port and firewall.",
+        "PostgreSQL did not answer in time at any of its addresses. Check the host, the port and the firewall. waljet \
+         retries until the server answers.",
     ),
     (UNAVAILABLE, "The server is starting, stopping or recovering. waljet retries until it is ready."),
     (
@@ -127,20 +128,21 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         POOLER,
-        "A connection pooler answered. Poolers do not support replication: configure the address of PostgreSQL itself, \
-         or [poll the table](polling.md).",
+        "The configured address leads to a connection pooler, such as PgBouncer. Poolers do not support replication. \
+         Configure the address of PostgreSQL itself, or [poll the table](polling.md).",
     ),
     (
         TLS,
-        "The TLS session could not be started: the server has no TLS, its certificate is not valid, or it rejected the \
-         certificate of this client. The message says what was expected and what was found. The hint names the setting \
-         or the certificate to correct. waljet sends no password and no data over such a connection.",
+        "The TLS session with PostgreSQL could not be started. Either the server has no TLS, or its certificate is not \
+         valid, or it rejected the certificate of this client. The message says what was expected and what was found. \
+         The hint names the setting or the certificate to correct. waljet sends no password and no data over such a \
+         connection.",
     ),
     (
         AUTHENTICATION,
-        "The server rejected the role, its password, its certificate or the address of this client. Or it requires a \
-         password and none is configured. Check these settings and pg_hba.conf. waljet reads passwords in files again \
-         for each connection.",
+        "PostgreSQL rejected the role, its password, its certificate or the address of this client. Or PostgreSQL \
+         requires a password, and no password is configured. Check these settings and pg_hba.conf. If the password is \
+         in a file, waljet reads the file again for each connection.",
     ),
     (
         AUTHENTICATION_METHOD,
@@ -154,8 +156,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         ROLE_MISSING,
-        "`waljet init` is to grant privileges to a role that does not exist. The hint holds the statement that creates \
-         it.",
+        "`waljet init` was asked to grant privileges to a role that does not exist. Create the role with the statement \
+         in the hint, and repeat the command.",
     ),
     (
         ROW_SECURITY,
@@ -164,8 +166,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SCHEMA_NEWER,
-        "A newer waljet has upgraded a part of schema `waljet` to a version that this program cannot use. Use the \
-         program that the message names, or a later one.",
+        "A newer version of waljet has upgraded a part of the database schema `waljet`, and this older program cannot \
+         use that part. Run the version that the message names, or a later version.",
     ),
     (DATABASE_MISSING, "The database does not exist. Check its name in the URL."),
     (VERSION, "The server is older than PostgreSQL 14, the first version that waljet supports. Upgrade the server."),
@@ -174,7 +176,11 @@ pub const CODES: &[(Code, &str)] = &[
         "The server is a standby and cannot do what waljet needs, for example decode its WAL. Connect to the primary, \
          or list all hosts in the URL.",
     ),
-    (WAL_LEVEL, "The setting wal_level is not logical. Change it and restart the server."),
+    (
+        WAL_LEVEL,
+        "PostgreSQL's setting `wal_level` is not `logical`. Set it to `logical`, and restart the server. If you cannot \
+         change the setting, [poll the table](polling.md).",
+    ),
     (
         TOO_MANY_CONNECTIONS,
         "All connections or WAL senders of the server are in use. Raise max_connections or max_wal_senders, or end \
@@ -192,18 +198,18 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SERVER,
-        "The server reported an error that has no code of its own here. waljet retries. The server's message and \
-         SQLSTATE describe the error.",
+        "PostgreSQL reported an error for which waljet has no code of its own. The message contains PostgreSQL's text \
+         and the SQLSTATE.",
     ),
     (
         TIMERS,
-        "The relay cannot move [timers](timers.md#your-own-outbox-table) into the outbox. They wait, and other events \
-         are published. Do what the hint says; the relay notices it within seconds.",
+        "The relay cannot move due [timers](timers.md#your-own-outbox-table) into the outbox. The timers wait, and \
+         other events are still published. Do what the hint says. The relay notices the fix within seconds.",
     ),
     (
         TIMER_REFUSED,
-        "The outbox has [refused the event of a timer](timers.md#timers-that-are-late). The relay tries it again, and \
-         other timers fire. `waljet trace ID` shows the error.",
+        "A timer is due, but the outbox table has [refused its event](timers.md#timers-that-are-late). The relay tries \
+         this timer again, and other timers still fire. `waljet trace ID` shows the error.",
     ),
     (
         SLOT_NAME,
@@ -212,92 +218,103 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SLOT_MISSING,
-        "The replication slot does not exist. If the relay has never run, `waljet init` creates the slot. If it has, \
-         the events since its last position are in no slot, and `waljet run` ends with exit code 4. `waljet run \
-         --catch-up` then creates a new slot and publishes the missing events from the outbox table.",
+        "The replication slot does not exist. If the relay has never run, create the slot with `waljet init`. If the \
+         relay has run before, no slot can send the events since its last position, and `waljet run` ends with exit \
+         code 4. In that case, run `waljet run --catch-up`, which creates a new slot and publishes the missing events \
+         from the outbox table.",
     ),
     (
         SLOT_ACTIVE,
-        "Another session reads the slot. End that session, or wait: the server detects a dead reader within \
-         wal_sender_timeout. With polling, another relay has the lease: this one stands by.",
+        "Another session reads the replication slot. This is normal for a second relay, which stands by until the \
+         first relay ends. Otherwise end that session, or wait: PostgreSQL detects a dead reader within \
+         `wal_sender_timeout`. With polling, the code means that another relay has the lease, and that this relay \
+         stands by.",
     ),
     (
         POLL_XID,
-        "A polling relay finds rows by the column with their transaction id. That column is missing, or the trigger \
-         that corrects ids which were written by hand. `waljet init` creates the trigger, `waljet verify` finds rows \
-         that were missed without it, and `waljet init --backfill` publishes them. As a warning of an INSERT: the \
-         trigger has corrected the id, and the event is published.",
+        "A polling relay finds new rows by a column with their transaction id (`outbox.columns.xid`). A trigger \
+         corrects that id if an INSERT supplies its own value. Either the column or the trigger is missing. `waljet \
+         init` creates the trigger. `waljet verify` finds rows that the relay missed without the trigger, and `waljet \
+         init --backfill` publishes them. If an INSERT gets this code as a warning, the trigger has corrected the id, \
+         and the event is published.",
     ),
     (
         POLL_SEQUENCE,
-        "A polling relay orders rows by their sequence column. It must be an integer from an ascending sequence with \
-         `CACHE 1`. If it is a key, the sequence must have `INCREMENT BY 1`. The sequence must not be behind the rows. \
-         Otherwise events of one aggregate can be reordered. The hint has the statement that fixes it.",
+        "A polling relay orders rows by the column that `outbox.columns.sequence` names. This column does not meet a \
+         condition, so the events of one aggregate could be published in the wrong order. Run the statement in the \
+         hint. The column must be an integer from an ascending sequence with `CACHE 1`. If the column is a key, the \
+         sequence must have `INCREMENT BY 1`. The sequence must not be behind the values in the table.",
     ),
     (
         POLL_DELETE,
-        "Other roles than the relay's may delete from or truncate a polled table. A row that is deleted before it was \
-         read would be lost without a trace. Run the REVOKE statements of the hint, and let the relay delete stored \
-         rows (`retention.mode`).",
+        "The relay polls the outbox table, and a role other than the relay's may delete its rows or truncate it. If a \
+         row were deleted before the relay had read it, the event would be lost and nobody would notice. Run the \
+         REVOKE statements in the hint. To remove old rows, let the relay delete them with `retention.mode`.",
     ),
     (
         SLOT_PLUGIN,
-        "The slot is physical, or uses another output plugin than pgoutput. Choose another slot name, or drop the \
-         slot.",
+        "A slot with the name in `postgres.slot` exists, but it is a physical slot, or its output plugin is not \
+         pgoutput. Choose another slot name, or drop the slot.",
     ),
     (SLOT_DATABASE, "The slot belongs to another database. Connect to that database, or choose another slot name."),
     (
         SLOT_TWO_PHASE,
-        "The slot sends transactions when they are prepared, even if they are rolled back later. Drop the slot and \
-         create it again with two_phase off.",
+        "The slot has the option `two_phase`. Such a slot sends transactions when they are prepared, even if they are \
+         rolled back later. Drop the slot, and create it again with `two_phase` off.",
     ),
     (
         SLOT_INVALIDATED,
-        "The server removed WAL that the slot still needed, and invalidated the slot, so events are missing from it. \
-         `waljet run --catch-up` publishes them from the outbox table and continues with a new slot.",
+        "PostgreSQL removed WAL that the slot still needed, and invalidated the slot. So the slot cannot send some \
+         events. `waljet run --catch-up` publishes these events from the outbox table, and continues with a new slot.",
     ),
     (
         SLOT_MOVED,
-        "The slot's confirmed position is after the position in the stored checkpoint. Another program read or \
-         advanced the slot, or somebody dropped it and created it again. The events between the two positions were not \
-         published. Find out who did it. `waljet run --catch-up` publishes these events from the table, and `waljet \
-         run --accept-gap` continues without them.",
+        "The slot is ahead of the position that the relay stored in its checkpoint, so the events between the two \
+         positions were not published. Either another program read or advanced the slot, or somebody dropped the slot \
+         and created it again. Find out who did this. Then run `waljet run --catch-up` to publish these events from \
+         the table, or `waljet run --accept-gap` to continue without them.",
     ),
     (
         SLOT_WAITS,
-        "`synchronized_standby_slots` names the slot of a standby, and nobody reads that slot. If a slot is copied to \
-         standbys, PostgreSQL sends its events only after this standby has received them, so that a failover loses no \
-         published event. Start the standby, or remove it from the setting.",
+        "Events wait for a PostgreSQL standby. The setting `synchronized_standby_slots` names the slot of this \
+         standby, and nobody reads that slot. Start the standby, or remove its slot from the setting. The reason for \
+         the wait: if the relay's slot is copied to standbys, PostgreSQL sends an event only after this standby has \
+         received it. So a failover loses no published event.",
     ),
     (
         SLOT_BLOCKED,
-        "PostgreSQL can create a slot only after all older transactions have ended, and one of them did not end. End \
-         it and try again. No slot was created.",
+        "No slot was created, because an open transaction did not end in time. PostgreSQL can create a slot only after \
+         all older transactions have ended. End that transaction, and try again.",
     ),
-    (SLOT_ADVANCE, "A slot's confirmed position can only move forward. Choose a position after the current one."),
+    (
+        SLOT_ADVANCE,
+        "`waljet slot advance` can move a slot's confirmed position only forward. Choose a position after the current \
+         position, which `waljet slot show` prints.",
+    ),
     (
         CATCH_UP,
-        "A catch-up from the outbox table started but did not finish. Events of the lost slot may be missing from the \
-         stream. A relay that runs a catch-up repeats it after a lost connection. If that relay has ended, start the \
-         catch-up again with `waljet run --catch-up`; if `postgres.on_gap` is \"catch-up\", start the relay. Events \
-         that are already stored are not sent again.",
+        "A catch-up from the outbox table started but did not finish, so events of the lost slot may be missing from \
+         the stream. If the relay only lost a connection, it repeats the catch-up by itself. If the relay has ended, \
+         run `waljet run --catch-up` again. If `postgres.on_gap` is \"catch-up\", it is enough to start the relay. \
+         Events that are already stored are not sent again.",
     ),
     (
         REPLAY_WINDOW,
-        "The start position of the replay is before the slot's position, and the server no longer keeps that WAL for \
-         the slot. Choose a later position, or replay by time from the table (`waljet replay --since`). Set \
-         `replay.window` to keep WAL for longer.",
+        "The replay would start before the slot's position, and PostgreSQL no longer keeps that WAL for the slot. \
+         Choose a later position, or replay from the outbox table by time, with `waljet replay --since`. To keep WAL \
+         for longer in the future, set `replay.window`.",
     ),
     (
         REPLAY_TABLE,
-        "A replay from the outbox table stopped because its connection was lost. Start it again with `--run` and the \
-         name that it printed. Events that are already stored are not published again.",
+        "A replay from the outbox table stopped because it lost its connection. Repeat `waljet replay` with `--run` \
+         and the name that the replay printed. Events that are already stored are not published again.",
     ),
     (
         WAL_BEHIND,
-        "The server has less WAL than this relay confirmed: it was restored from a backup, or lost WAL in a failover. \
-         The events that it lost are in the stream. If the relay continued from the old position, it would skip new \
-         events. `waljet run --catch-up` publishes the events that the database has and the stream lacks.",
+        "PostgreSQL's WAL ends before the position that this relay has confirmed. The database was restored from a \
+         backup, or lost WAL in a failover. The events that the database lost are still in the stream. The relay \
+         stops, because it would skip new events if it continued from its old position. `waljet run --catch-up` \
+         publishes the events that the database has and the stream lacks.",
     ),
     (
         WAL_REMOVED,
@@ -306,55 +323,67 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         UNCONFIRMED,
-        "The server did not confirm the last position before the connection was closed. It will send some events \
-         again, and waljet recognizes them as duplicates.",
+        "The connection was closed before PostgreSQL confirmed the relay's last position. PostgreSQL will send some \
+         events again, and waljet recognizes them as duplicates. You need not do anything.",
     ),
     (
         TABLE_MISSING,
-        "An outbox table does not exist in this database. `waljet init` creates a table with the columns of preset \
-         \"waljet\". A table with another layout must be created by the program that writes to it. If the name is \
-         wrong, correct `outbox.table`.",
+        "An outbox table does not exist in this database. If the name is wrong, correct `outbox.table`. If \
+         `outbox.preset` is \"waljet\", create the table with `waljet init`. A table with another layout must be \
+         created by the program that writes to it.",
     ),
     (
         ROW_TOO_LONG,
-        "The server cannot send a row because its text would be longer than 1 GB; the text of a `bytea` value is twice \
-         as long as the value. The relay then requests the values in binary form. This works, but the event becomes a \
-         dead letter, because no message can be that large. If waljet does not know the binary form of a mapped \
-         column, the relay cannot continue: `waljet slot advance` skips the transaction.",
+        "PostgreSQL cannot send a row as text, because the text would be longer than 1 GB. The text of a `bytea` value \
+         is twice as long as the value. The relay then requests the values in binary form, and continues. The event \
+         becomes a dead letter, because no message can be that large. If waljet does not know the binary form of a \
+         column that it needs, the relay cannot continue. In that case, skip the transaction with `waljet slot \
+         advance`.",
     ),
     (
         MESSAGE_PREFIX,
-        "`waljet.emit` writes messages with another prefix than `outbox.message_prefix`, and the relay would ignore \
-         them. Run the statement in the hint, or change the key.",
+        "The SQL function `waljet.emit` writes logical messages with a prefix that differs from \
+         `outbox.message_prefix`. The relay would ignore these events. Run the statement in the hint, or change the \
+         key.",
     ),
     (
         TABLE_KIND,
-        "The relation is a view, a foreign table, unlogged or temporary, so its rows are not sent. Use an ordinary or \
-         a partitioned table.",
+        "The configured outbox is a view, a foreign table, an unlogged table or a temporary table. PostgreSQL does not \
+         send the rows of such a relation. Use an ordinary or a partitioned table.",
     ),
-    (COLUMN_MISSING, "The table lacks columns that the mapping names. Correct [outbox.columns] or the table."),
+    (
+        COLUMN_MISSING,
+        "The outbox table lacks columns that `[outbox.columns]` or `outbox.preset` names. Correct the configuration, \
+         or add the columns to the table.",
+    ),
     (
         COLUMN_UNPUBLISHED,
-        "A mapped column is never sent, because it is generated or the column list of the publication omits it. \
-         Correct the publication or the mapping.",
+        "The relay needs a column of the outbox table that PostgreSQL never sends. Either the column is generated, or \
+         the column list of the publication omits it. Correct the publication, or name another column in \
+         `[outbox.columns]`.",
     ),
     (
         PUBLICATION_MISSING,
-        "The publication does not exist, or did not exist at the slot's position in the WAL. The server skips the rows \
-         that were written without it, and never sends them later. Create it with `waljet init`. If the slot existed \
-         while it was missing, the relay ends with exit code 4: then `waljet run --catch-up` publishes these rows from \
-         the table.",
+        "The publication does not exist, or did not exist yet at the slot's position in the WAL. Create the \
+         publication with `waljet init`. PostgreSQL skips the rows that were written while the publication was \
+         missing, and never sends them later. If the slot existed during that time, the relay ends with exit code 4. \
+         Then `waljet run --catch-up` publishes these rows from the table.",
     ),
     (
         PUBLICATION_TABLE,
-        "The publication does not contain the outbox table, so the server skips its rows without an error. Add the \
-         table.",
+        "The publication does not contain the outbox table, so PostgreSQL skips the table's rows without an error. Add \
+         the table with `ALTER PUBLICATION`.",
     ),
-    (PUBLICATION_INSERT, "The publication does not publish inserts. Set publish = 'insert'."),
+    (
+        PUBLICATION_INSERT,
+        "The publication does not publish inserts, so PostgreSQL sends no events. Set `publish = 'insert'` with `ALTER \
+         PUBLICATION`.",
+    ),
     (
         PUBLICATION_ROOT,
-        "The publication sends the rows under the name of another table of the partition tree. Set \
-         publish_via_partition_root, or name that table in outbox.table.",
+        "The outbox table is partitioned or is a partition, and the publication sends its rows under the name of \
+         another table of the same partition tree. Set `publish_via_partition_root` for the publication, or name that \
+         other table in `outbox.table`.",
     ),
 ];
 

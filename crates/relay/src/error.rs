@@ -12,20 +12,22 @@ pub const TRACE_EXPORT: Code = Code::retry("trace-export");
 pub const CODES: &[(Code, &str)] = &[
     (
         REPLAY,
-        "A replay cannot be done as you asked, and nothing was published. The message says why. The table has no LSN, \
-         so ranges of positions need the WAL. The name of a run has at most 64 letters, digits, `-`, `_` and `.`. A \
-         template of subjects begins with fixed text. A relay in mode `chain` or `atomic` needs its stream for itself, \
-         so stop it first, or replay to another stream.",
+        "`waljet replay` was refused, and nothing was published. The message says which of these rules applies. A \
+         range of LSNs can be read only from the WAL, because the outbox table has no LSNs. The name in `--run` has at \
+         most 64 characters: letters, digits, `-`, `_` and `.`. The template in `--subject` must begin with fixed \
+         text. A relay whose publisher mode is `chain` or `atomic` must be the only publisher of its stream, so stop \
+         that relay first, or replay to another stream.",
     ),
     (
         RETENTION,
-        "`waljet retention` cannot do anything now. Either a relay cleans up by itself, or it is not known which \
-         rows are stored. The hint says what helps.",
+        "`waljet retention` cannot clean up the outbox at the moment. Either a running relay already does the \
+         clean-up, or it is not known which rows are stored in the stream. The hint says what to do.",
     ),
     (
         TRACE_EXPORT,
-        "Some or all traces do not reach the collector at `tracing.endpoint`. Events do not wait for it. Spans wait in \
-         a short queue until the collector answers. Once the queue is full, waljet drops spans and counts them in \
-         `waljet_trace_spans_total{outcome=\"dropped\"}`. The log says this once, and again when it is over.",
+        "Some or all traces do not reach the collector at `tracing.endpoint`. Events are not delayed by this. Spans \
+         wait in a short queue until the collector answers. When the queue is full, waljet drops spans and counts them \
+         in `waljet_trace_spans_total{outcome=\"dropped\"}`. The log has one line when the problem begins, and one \
+         when it ends.",
     ),
 ];

@@ -8,7 +8,7 @@ pub const VERIFY: Code = Code::halt("verify");
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[(
     VERIFY,
-    "`waljet verify` could not compare the events; this says nothing about whether they are correct. The message names \
+    "`waljet verify` could not compare the events, so you do not know yet whether they are correct. The message names \
      the cause: a wrong time span, a file or a schema that cannot be read, a stream that removes consumed messages, or \
      no space for the temporary file.",
 )];

@@ -14,13 +14,14 @@ pub(crate) const DEMO: Code = Code::halt("demo-failed");
 pub(crate) const CODES: &[(Code, &str)] = &[
     (
         DEMO,
-        "The demo or its servers could not start, or a step took too long. The cause says which one. With \
-         `WALJET_KEEP=1`, the logs of the servers are kept.",
+        "The demo or its servers could not start, or a step of the demo took too long. The line `cause:` says what \
+         failed. To keep the logs of the servers, run the demo with the environment variable `WALJET_KEEP=1`.",
     ),
     (
         PANIC,
-        "waljet ended because of a bug. Nothing is lost: PostgreSQL sends again what was not confirmed. Report the \
-         line with its `location`. With the environment variable `RUST_BACKTRACE=1`, it says more.",
+        "waljet ended because of a bug. Nothing is lost: PostgreSQL sends all events again that the relay had not \
+         confirmed. Please report the bug with the line of the log, including its field `location`. With the \
+         environment variable `RUST_BACKTRACE=1`, the log has more details.",
     ),
     (OUTPUT, "The result could not be written to standard output. The cause says why. Usually the disk is full."),
 ];
