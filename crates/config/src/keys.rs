@@ -27,8 +27,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "postgres.user",
         Kind::Text,
-        "The role to log in as. A relay with a slot needs `REPLICATION`. In the environment, it replaces the role of a \
-         `postgres.url` in the file.",
+        "The role to log in as. A relay that reads a slot needs a role with `REPLICATION`. If you set this key in the \
+         environment, it replaces the role in a `postgres.url` of the configuration file.",
     ),
     unset("postgres.password", Kind::Secret, "The role's password."),
     unset(
@@ -51,8 +51,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "postgres.sslrootcert",
         Kind::Path,
-        "The certificates of the authorities that may have signed the server's certificate. `system`, or not set: \
-         those that the machine trusts.",
+        "The CA certificates that are used to verify the server's certificate. If the value is `system` or is not set, \
+         waljet uses the CAs that the machine trusts.",
     ),
     unset("postgres.sslcert", Kind::Path, "The client's certificate."),
     unset("postgres.sslkey", Kind::Path, "The client's key."),
@@ -87,50 +87,50 @@ pub const KEYS: &[Key] = &[
         "postgres.slot",
         Kind::Slot,
         "waljet",
-        "The logical replication slot. Only one relay can use it at a time. With polling, only the name of the \
-         checkpoint.",
+        "The name of the logical replication slot. Only one relay can read a slot at a time. A polling relay has no \
+         slot, and uses this name for its checkpoint.",
     ),
     key("postgres.publication", Kind::Name, "waljet", "The publication that contains the outbox table."),
     key(
         "postgres.heartbeat",
         Kind::Duration { min: "0s", max: "1h" },
         "30s",
-        "For slots that standbys copy: how long an idle slot may stay at one position before the relay writes an empty \
-         logical message. A standby keeps its copy only of a slot that moves. 0s: never.",
+        "Only for a slot that standbys copy. If the slot has not moved for this long, the relay writes an empty \
+         logical message, because a standby keeps its copy only if the slot moves. 0s turns this off.",
     ),
     key(
         "postgres.on_gap",
         Kind::Choice(&["halt", "catch-up"]),
         "halt",
         "What the relay does if events may be missing in the stream. `halt`: it ends with exit code 4. `catch-up`: it \
-         publishes them from the outbox table and continues, as `waljet run --catch-up` does. That also holds for \
-         [the parts of `--with`](recovery.md#dispatcher-and-deliverer).",
+         publishes them from the outbox table and continues, as `waljet run --catch-up` does. The key also affects [a \
+         dispatcher and a deliverer that run with `--with`](recovery.md#dispatcher-and-deliverer).",
     ),
     key(
         "poll.interval",
         Kind::Duration { min: "1ms", max: "5s" },
         "25ms",
-        "With `postgres.source = \"poll\"`: the time from one round to the next while there are events. An event waits \
-         half of it on average.",
+        "With `postgres.source = \"poll\"`: the time between two looks for new rows while events arrive. On average, \
+         an event waits for half of this time.",
     ),
     key(
         "poll.idle_interval",
         Kind::Duration { min: "1ms", max: "5s" },
         "500ms",
-        "Without events, the time between two rounds grows up to this.",
+        "While no events arrive, the time between two looks grows up to this value.",
     ),
     key(
         "outbox.table",
         Kind::OptionalTable,
         "public.outbox",
-        "The outbox table as `schema.name`, with upper and lower case as in the catalog. Quote a part that has a dot. \
-         \"\" if all events are logical messages.",
+        "The outbox table as `schema.name`, with upper and lower case as in PostgreSQL's catalog. Put double quotes \
+         around a part that contains a dot. Set \"\" if all events are logical messages.",
     ),
     key(
         "outbox.preset",
         Kind::Choice(&Columns::PRESETS),
         "waljet",
-        "The layout of the table: which column names apply if `outbox.columns` does not set them.",
+        "The layout of the table. The preset gives the names of all columns that `outbox.columns` does not set.",
     ),
     key(
         "outbox.payload_format",
@@ -141,36 +141,37 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.id_prefix",
         Kind::Prefix,
-        "A string before the ids in `Nats-Msg-Id`, for tables whose ids are not unique in the whole stream.",
+        "A text that is put before each event id in `Nats-Msg-Id`. Set it if other events in the stream can have the \
+         same ids as this table's rows.",
     ),
     unset(
         "outbox.message_prefix",
         Kind::Name,
-        "Also publishes logical messages with this prefix (`pg_logical_emit_message`). `waljet init` then creates the \
-         SQL function `waljet.emit`, which writes them.",
+        "If this is set, the relay also publishes logical messages (`pg_logical_emit_message`) with this prefix. \
+         `waljet init` then creates the SQL function `waljet.emit`, which writes such messages.",
     ),
     key(
         "outbox.timers",
         Kind::BoolOrAuto,
         "auto",
-        "Moves due [timers](timers.md) into `public.outbox` if that is one of the tables, and otherwise into the first \
-         table. `auto`: unless another relay reads `public.outbox`. Only one relay of a database and its standbys \
-         should move them.",
+        "Whether this relay moves due [timers](timers.md) into the outbox. It uses `public.outbox` if it reads that \
+         table, and otherwise its first table. `auto`: yes, unless another relay reads `public.outbox`. Among all \
+         relays of a database and its standbys, only one should move timers.",
     ),
     unset("outbox.columns.id", Kind::Column, "The event id, sent as `Nats-Msg-Id`."),
     unset(
         "outbox.columns.aggregate_type",
         Kind::Column,
-        "The kind of thing that the event is about, such as `order`. Events with the same aggregate type and id stay \
-         in order.",
+        "The type of the aggregate, which is the thing that the event is about, such as `order`. Events with the same \
+         aggregate type and id stay in order.",
     ),
-    unset("outbox.columns.aggregate_id", Kind::Column, "Which one it is, such as `42`."),
+    unset("outbox.columns.aggregate_id", Kind::Column, "The id of the aggregate, such as `42`."),
     unset("outbox.columns.event_type", Kind::Column, "What happened, such as `created`."),
     unset(
         "outbox.columns.payload",
         Kind::Column,
-        "The body of the message, of any type. Each of these keys accepts a second name for a column that was renamed \
-         while events waited: `body\\|payload` finds `payload` in rows that were written before.",
+        "The body of the message; the column can have any type. If you rename any column of this section while events \
+         wait, give both names: `body\\|payload` reads `body`, and `payload` in older rows.",
     ),
     unset(
         "outbox.columns.headers",
@@ -182,14 +183,14 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.columns.sequence",
         Kind::OptionalColumn,
-        "A column that grows with each insert. It gives the order of events that come from the table: in a catch-up, a \
-         backfill or a replay.",
+        "A column whose value grows with each insert. The relay orders events by it when it reads them from the table: \
+         with polling, and in a catch-up, a backfill or a replay.",
     ),
     unset(
         "outbox.columns.xid",
         Kind::OptionalColumn,
-        "An `xid8` column with the transaction that inserted the row. With it, a catch-up skips rows that are known to \
-         be stored. Without it, all ids of the table are compared with all ids of the stream.",
+        "An `xid8` column with the id of the transaction that inserted the row. With this column, a catch-up skips \
+         rows that are known to be stored. Without it, a catch-up compares all ids of the table and the stream.",
     ),
     unset(
         "outbox.columns.created_at",
@@ -199,8 +200,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.columns.renamed",
         Kind::List,
-        "Earlier names of other columns that the subject or a header uses: `region\\|area` finds `area` in rows that \
-         were written before it was renamed. `region\\|` says that these rows had no such column.",
+        "Earlier names of other columns that the subject or a header uses. `region\\|area` reads `region`, and `area` \
+         in rows from before the renaming. `region\\|` says that older rows had no such column.",
     ),
     unset(
         "outbox.tables.*.table",
@@ -236,9 +237,9 @@ pub const KEYS: &[Key] = &[
         "route.subject",
         Kind::Text,
         "outbox.{aggregate_type}.{event_type}",
-        "The template for subjects. In braces: `id`, `aggregate_type`, `aggregate_id`, `event_type`, `tenant_id`, \
-         `schema_version`, `column.NAME` for any other column, `header.NAME` for a header of the row, `partition:16` \
-         for the aggregate's partition of 16.",
+        "The template for subjects. These names in braces are replaced: `id`, `aggregate_type`, `aggregate_id`, \
+         `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, and `header.NAME` for a \
+         header of the row. `partition:16` gives each aggregate one of 16 partition numbers.",
     ),
     key(
         "route.unsafe_token",
@@ -263,22 +264,32 @@ pub const KEYS: &[Key] = &[
         "The values of `column`, as PostgreSQL writes them: a boolean is `t` or `f`. NULL matches no value.",
     ),
     unset("route.rules.*.subject", Kind::Text, "The template for the subjects of these events."),
-    key("route.rules.*.drop", Kind::Bool, "false", "Publishes none of these events. They are counted."),
+    key(
+        "route.rules.*.drop",
+        Kind::Bool,
+        "false",
+        "If true, the relay only counts the matching events, and does not publish them.",
+    ),
     key(
         "headers.aggregate_type",
         Kind::BoolOrAuto,
         "auto",
-        "Sends `Aggregate-Type`. `auto`: if neither the row's headers nor `headers.columns` have this name. `true`: \
-         always, in place of the row's.",
+        "Whether messages get the header `Aggregate-Type`. `auto`: yes, unless the row's headers or `headers.columns` \
+         already have this name. `true`: always, replacing a header of the row.",
     ),
-    key("headers.event_type", Kind::BoolOrAuto, "auto", "Sends `Event-Type`, in the same way."),
-    key("headers.schema_version", Kind::BoolOrAuto, "auto", "Sends `Schema-Version`, in the same way."),
-    key("headers.tenant_id", Kind::BoolOrAuto, "auto", "Sends `Tenant-Id` if the event has a tenant, in the same way."),
+    key("headers.event_type", Kind::BoolOrAuto, "auto", "The same choice for `Event-Type`."),
+    key("headers.schema_version", Kind::BoolOrAuto, "auto", "The same choice for `Schema-Version`."),
+    key(
+        "headers.tenant_id",
+        Kind::BoolOrAuto,
+        "auto",
+        "The same choice for `Tenant-Id`, which is sent only if the event has a tenant.",
+    ),
     unset("headers.content_type", Kind::Text, "Sends `Content-Type` with this value if the row's headers have none."),
     unset(
         "headers.columns",
         Kind::List,
-        "More columns to send as headers: `region`, or `region:X-Region` for another name.",
+        "More columns to send as headers. `region:X-Region` sends the column `region` under another name.",
     ),
     key(
         "cloudevents.mode",
@@ -320,19 +331,19 @@ pub const KEYS: &[Key] = &[
         "nats.duplicate_window",
         Kind::Duration { min: "100ms", max: "7d" },
         "2m",
-        "How long the created stream remembers the ids of its messages, to refuse duplicates.",
+        "For a stream that `waljet init` creates: how long it remembers message ids, to refuse duplicates.",
     ),
     key(
         "nats.max_age",
         Kind::Duration { min: "0s", max: "3650d" },
         "0s",
-        "How long the created stream keeps messages. 0s: for ever.",
+        "For a stream that `waljet init` creates: how long it keeps messages. 0s means for ever.",
     ),
     key(
         "nats.max_bytes",
         Kind::Bytes { min: "0", max: "1024TiB" },
         "0",
-        "How large the created stream can become. 0: no limit of its own.",
+        "For a stream that `waljet init` creates: its largest size. 0 means that it has no limit of its own.",
     ),
     unset("nats.credentials", Kind::Path, "A credentials file (`.creds`) with JWT and key."),
     unset("nats.nkey", Kind::Secret, "The seed of an NKey (`SU…`)."),
@@ -364,11 +375,12 @@ pub const KEYS: &[Key] = &[
         "publisher.mode",
         Kind::Choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
         "auto",
-        "How the relay keeps events in order. `fast`: in the broker's fast-ingest batches (nats-server 2.14, stream \
-         with `allow_batched`). `chain`: each message names the expected last sequence. `lanes`: one event of each \
-         aggregate at a time. `serial`: one event at a time. `auto` uses the first of these that keeps the order. \
-         `atomic`, which `auto` never uses, stores all events of a transaction at once (nats-server 2.12.1, stream \
-         with `allow_atomic`); a large transaction is split.",
+        "How the relay keeps events in order. `auto` uses the first of the next four modes that keeps the order. \
+         `fast` sends fast-ingest batches, and needs nats-server 2.14 and a stream with `allow_batched`. With `chain`, \
+         each message names the last sequence number that it expects in the stream. `lanes` sends one event of each \
+         aggregate at a time. `serial` sends one event at a time. `auto` never chooses `atomic`, which stores all \
+         events of a transaction at once, but splits a large transaction. `atomic` needs nats-server 2.12.1 and a \
+         stream with `allow_atomic`.",
     ),
     key(
         "publisher.ack_timeout",
@@ -386,22 +398,22 @@ pub const KEYS: &[Key] = &[
         "window.max_bytes",
         Kind::Bytes { min: "64KiB", max: "4GiB" },
         "8MiB",
-        "How much memory these events can use, with all that waljet stores about them.",
+        "How much memory the events in flight can use, including all that waljet stores about them.",
     ),
     key(
         "checkpoint.store",
         Kind::Choice(&["postgres", "nats", "none"]),
         "postgres",
-        "Where the relay stores its position, so that the next start notices a slot or a stream that was changed in \
-         between. `postgres`: in the table `waljet.checkpoint`. `nats`: in the JetStream bucket `waljet`, for roles \
-         that may not write and for standbys. `none`: nowhere.",
+        "Where the relay stores its position, so that its next start notices if the slot or the stream was changed \
+         meanwhile. `postgres`: in the table `waljet.checkpoint`. `nats`: in the JetStream bucket `waljet`; use this \
+         if the role may not write, or if the relay reads a standby. `none`: nowhere.",
     ),
     key(
         "checkpoint.interval",
         Kind::Duration { min: "10ms", max: "1m" },
         "1s",
-        "The shortest time between two writes of the checkpoint. A position is confirmed to PostgreSQL after it was \
-         written.",
+        "The shortest time between two writes of the checkpoint. The relay confirms a position to PostgreSQL only \
+         after it has written that position to the checkpoint.",
     ),
     key(
         "replay.window",
@@ -420,9 +432,9 @@ pub const KEYS: &[Key] = &[
         "retention.mode",
         Kind::Choice(&["off", "delete", "partitions"]),
         "off",
-        "Whether the relay removes rows from the outbox tables. `delete`: in small batches. `partitions`: it drops \
-         whole partitions and creates new ones, for tables that are partitioned by time (`waljet init --partitioned`). \
-         It removes only rows that are stored in the stream, and no dead letters.",
+        "Whether the relay removes old rows from the outbox tables. `delete`: it deletes rows in small batches. \
+         `partitions`: it drops whole partitions and creates new ones, which needs a table that is partitioned by time \
+         (`waljet init --partitioned`). It removes only rows that are stored in the stream, and no dead letters.",
     ),
     key(
         "retention.keep",
@@ -453,43 +465,43 @@ pub const KEYS: &[Key] = &[
         "retry.initial",
         Kind::Duration { min: "1ms", max: "1m" },
         "50ms",
-        "The longest first pause after a failure. It doubles with each further failure.",
+        "The upper limit of the relay's first pause after a failure. The limit doubles with each further failure.",
     ),
     key("retry.max", Kind::Duration { min: "10ms", max: "10m" }, "5s", "The longest pause between two attempts."),
     key(
         "dead_letter.store",
         Kind::Choice(&["postgres", "nats"]),
         "postgres",
-        "Where dead letters are stored: events that can never be published as they are. `postgres`: in the table \
-         `waljet.dead_letter`. `nats`: in the JetStream bucket `waljet_dead_letters`, for roles that may not write and \
-         for standbys.",
+        "Where the relay stores dead letters: events that can never be published as they are. `postgres`: in the table \
+         `waljet.dead_letter`. `nats`: in the JetStream bucket `waljet_dead_letters`; use this if the role may not \
+         write, or if the relay reads a standby.",
     ),
     key(
         "dead_letter.order",
         Kind::Choice(&["park", "pass", "halt"]),
         "park",
-        "What happens to later events of the same aggregate. `park`: they wait until the dead letter is retried or \
-         discarded, so that their order stays. `pass`: they are published. `halt`: there are no dead letters, and the \
-         relay stops at such an event.",
+        "What happens to the later events of a dead letter's aggregate. `park`: they wait until the dead letter is \
+         retried or discarded, which keeps their order. `pass`: they are published. `halt`: the relay makes no dead \
+         letters, and stops at an event that it cannot publish.",
     ),
     key(
         "dead_letter.max_events",
         Kind::Integer { min: 1, max: 10_000_000 },
         "100000",
-        "How many events can wait: dead letters, and later events of their aggregates. At the next one, the \
-         relay stops publishing. Each uses about 200 bytes of memory.",
+        "The limit for dead letters and the later events that wait behind them, counted together. If one more event \
+         would exceed the limit, the relay stops publishing. Each such event uses about 200 bytes of memory.",
     ),
     key(
         "dead_letter.keep",
         Kind::Duration { min: "1m", max: "3650d" },
         "30d",
-        "How long a dead letter is stored after it was published or discarded. One that waits is stored for ever.",
+        "How long a dead letter is kept after it was published or discarded. Until then, it is kept without a limit.",
     ),
     key(
         "dead_letter.keep_payload",
         Kind::Duration { min: "0s", max: "3650d" },
         "7d",
-        "How long its payload is stored after that.",
+        "How long the payload of a dead letter is kept after it was published or discarded.",
     ),
     key(
         "dead_letter.redact",
@@ -502,14 +514,14 @@ pub const KEYS: &[Key] = &[
         "admin.listen",
         Kind::Listen,
         "127.0.0.1:9464",
-        "The address of the status page, `/livez`, `/readyz`, `/status` and `/metrics`, or \"off\". Whoever reaches it \
-         can read them, so do not use a public address.",
+        "The address of the status page, `/livez`, `/readyz`, `/status` and `/metrics`, or \"off\". Anyone who can \
+         reach the address can read these pages, so do not use a public address.",
     ),
     unset(
         "admin.token",
         Kind::Secret,
-        "Allows actions to whoever has this token: look up events, repair dead letters, pause and resume. At \
-         least 16 characters, for instance from `openssl rand -hex 16`.",
+        "Anyone who has this token can act over HTTP: look up events, repair dead letters, pause and resume. The token \
+         needs at least 16 characters, for example from `openssl rand -hex 16`.",
     ),
     key(
         "metrics.event_type",
@@ -517,46 +529,53 @@ pub const KEYS: &[Key] = &[
         "false",
         "Also counts stored events by event type, as `waljet_stored_events_total`.",
     ),
-    key("metrics.tenant", Kind::Bool, "false", "Also counts them by tenant, alone or together with the event type."),
+    key(
+        "metrics.tenant",
+        Kind::Bool,
+        "false",
+        "Also counts stored events by tenant, alone or together with the event type.",
+    ),
     key(
         "metrics.max_series",
         Kind::Integer { min: 1, max: 10_000 },
         "100",
-        "How many different event types, tenants, or pairs of both have a series of their own. Later ones count as \
-         `other`.",
+        "How many different event types, tenants, or pairs of both get a time series of their own. All further values \
+         are counted as `other`.",
     ),
     unset(
         "consumers.databases",
         Kind::Databases,
-        "Other databases with workers or the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their \
-         consumers in its metrics and on the status page, like those of its own database. If one of them has the name \
-         of its own, it counts as that one. If its role there may, it also deletes their discarded \
-         events after `dead_letter.keep`.",
+        "Other databases that have consumers (workers or the crate `waljet-consumer`), as `postgres://` URLs. The \
+         relay shows these consumers in its metrics and on the status page, like the consumers of its own database. A \
+         URL with the same database name as the relay's own database counts as that database. If the URL's role has \
+         the privilege, the relay also deletes the consumers' discarded events after `dead_letter.keep`.",
     ),
     unset(
         "dispatch.databases",
         Kind::Databases,
-        "The databases whose workers the dispatcher serves, as `postgres://` URLs without a pooler. `postgres.url` if \
-         it is not set. A URL can have several hosts, also in a variable or a file: \
-         `postgres://u@db1,db2/shop,postgres://u@db3/shipping`.",
+        "The databases whose workers the dispatcher serves, as `postgres://` URLs that do not lead to a pooler. If \
+         this is not set, the dispatcher uses `postgres.url`. Each URL can have several hosts, also in a variable or a \
+         file. This value names two databases: `postgres://u@db1,db2/shop,postgres://u@db3/shipping`.",
     ),
     unset(
         "dispatch.streams",
         Kind::List,
-        "Streams of other services, which the dispatcher reads for the workers that name them. It always reads \
-         `nats.stream`.",
+        "Streams of other services that the dispatcher also reads, for workers that name such a stream. The dispatcher \
+         always reads `nats.stream`.",
     ),
     unset(
         "dispatch.subjects",
         Kind::List,
-        "The subjects that the dispatcher reads in `nats.stream`. All of waljet's if it is not set.",
+        "The subjects that the dispatcher reads in `nats.stream`. If this is not set, it reads all subjects of the \
+         relay.",
     ),
     key(
         "dispatch.max_moved_events",
         Kind::Integer { min: 1, max: 100_000_000 },
         "1000000",
-        "How many waiting events of a consumer are moved into its database, so that a slow, limited or paused handler \
-         holds back no other. Beyond that, the rest stays in the stream, and `waljet status` says so.",
+        "The dispatcher moves waiting events into the consumer's database, so that a slow, limited or paused handler \
+         does not delay other handlers. This is the limit for such events of one consumer. Further events stay in the \
+         stream, and `waljet status` says so.",
     ),
     key(
         "dispatch.listen",
@@ -574,26 +593,21 @@ pub const KEYS: &[Key] = &[
     unset(
         "deliver.allow_networks",
         Kind::Networks,
-        "Networks that all targets may be in, besides public addresses. For a test installation: whoever can add a \
-         target can send requests there.",
+        "Networks that webhooks may reach in addition to public addresses. Use this only in a test installation, \
+         because anyone who can add a target can then send requests into these networks.",
     ),
-    key(
-        "deliver.allow_http",
-        Kind::Bool,
-        "false",
-        "Allows unencrypted requests to all targets. For a test installation.",
-    ),
+    key("deliver.allow_http", Kind::Bool, "false", "Allows `http://` for all targets. Use it only for tests."),
     unset(
         "deliver.ca",
         Kind::Path,
-        "The certificates of the authorities that may have signed those of targets. Those that the machine trusts if \
-         it is not set.",
+        "The CA certificates with which the deliverer verifies the certificates of targets. If this is not set, it \
+         uses the CAs that the machine trusts.",
     ),
     unset(
         "deliver.proxy",
         Kind::Secret,
-        "The URL of an HTTP proxy that allows `CONNECT`, for the requests to all targets. It resolves names again, \
-         so it has to refuse private addresses itself.",
+        "The URL of an HTTP proxy that allows `CONNECT`, for the requests to all targets. The proxy resolves host \
+         names again, so the proxy itself must refuse private addresses.",
     ),
     key(
         "deliver.timeout",
@@ -605,15 +619,15 @@ pub const KEYS: &[Key] = &[
         "deliver.retry_initial",
         Kind::Duration { min: "10ms", max: "1h" },
         "5s",
-        "The first pause before a failed event is tried again, and before an unhealthy target is probed.",
+        "The first pause before a failed event is tried again, and before an unhealthy target gets a test request.",
     ),
     key("deliver.retry_max", Kind::Duration { min: "10ms", max: "6h" }, "5m", "The longest of these pauses."),
     key(
         "deliver.retry_for",
         Kind::Duration { min: "100ms", max: "3650d" },
         "3d",
-        "An event that has failed for this long is a dead letter. The time does not run while its target is paused \
-         or unhealthy.",
+        "An event that has failed for this long becomes a dead letter. The time during which its target is paused or \
+         unhealthy does not count.",
     ),
     key(
         "deliver.max_outage",
@@ -632,13 +646,18 @@ pub const KEYS: &[Key] = &[
         "deliver.max_concurrency",
         Kind::Integer { min: 1, max: 1000 },
         "100",
-        "The limit for the column `concurrency` of `waljet.target`. A higher value counts as this one.",
+        "The upper limit for the column `concurrency` of `waljet.target`. A target with a higher value gets this \
+         limit.",
     ),
-    unset("deliver.max_rate", Kind::Rate, "The limit for the column `rate` of `waljet.target`, also where it is NULL."),
+    unset(
+        "deliver.max_rate",
+        Kind::Rate,
+        "The upper limit for the column `rate` of `waljet.target`. It also applies to targets whose `rate` is NULL.",
+    ),
     unset(
         "deliver.replays",
         Kind::List,
-        "The names of the runs of `waljet replay` whose copies are delivered. All other copies are ignored.",
+        "The names of replays (`waljet replay --run`) whose events are sent as webhooks. Other replays are ignored.",
     ),
     key(
         "deliver.listen",
@@ -650,23 +669,27 @@ pub const KEYS: &[Key] = &[
     unset(
         "deliver.token",
         Kind::Secret,
-        "Turns on the routes `/targets/…` at `deliver.listen`, for whoever has this token. At least 16 characters, \
-         for instance from `openssl rand -hex 16`.",
+        "Turns on the HTTP routes `/targets/…` at `deliver.listen`, for anyone who has this token. The token needs at \
+         least 16 characters, for example from `openssl rand -hex 16`.",
     ),
     key("deliver.log_successes", Kind::Bool, "false", "Logs each request that succeeds, too."),
-    unset("targets.*.name", Kind::Name, "The name of an endpoint of your own. Its secret is derived from it."),
-    unset("targets.*.url", Kind::Secret, "Where its events are sent."),
-    key("targets.*.events", Kind::List, "*", "The types of its events, such as `order.*`."),
-    unset("targets.*.tenant_id", Kind::Text, "The tenant of its events. All tenants if it is not set."),
+    unset(
+        "targets.*.name",
+        Kind::Name,
+        "The name of a webhook endpoint of your own. The target's secret is derived from this name.",
+    ),
+    unset("targets.*.url", Kind::Secret, "The URL to which the target's events are sent."),
+    key("targets.*.events", Kind::List, "*", "The event types that the target gets, such as `order.*`."),
+    unset("targets.*.tenant_id", Kind::Text, "The target gets only this tenant's events. If not set: all tenants."),
     unset(
         "targets.*.schema_versions",
         Kind::Numbers(&[(0, 1_000_000_000)]),
-        "The schema versions of its events. All if it is not set.",
+        "The target gets only events with these schema versions. If this is not set, it gets all versions.",
     ),
     unset(
         "targets.*.final_statuses",
         Kind::Numbers(&[(400, 409), (411, 428), (430, 599)]),
-        "The statuses that make an event a dead letter at once.",
+        "The HTTP statuses that make an event a dead letter at once.",
     ),
     key(
         "targets.*.order",
@@ -689,8 +712,8 @@ pub const KEYS: &[Key] = &[
         "With `ed25519`, the receiver needs only a public key.",
     ),
     unset("targets.*.timeout", Kind::Duration { min: "100ms", max: "5m" }, "Replaces `deliver.timeout`."),
-    unset("targets.*.allow_networks", Kind::Networks, "Private networks that it may be in."),
-    key("targets.*.allow_http", Kind::Bool, "false", "Allows unencrypted requests to it."),
+    unset("targets.*.allow_networks", Kind::Networks, "Private networks in which this target may be."),
+    key("targets.*.allow_http", Kind::Bool, "false", "Allows `http://` for this target."),
     unset("targets.*.headers", Kind::HeaderTable, "Further headers of each request. They are never printed."),
     key(
         "targets.*.title_case_headers",
@@ -701,11 +724,11 @@ pub const KEYS: &[Key] = &[
     unset(
         "targets.*.proxy",
         Kind::Secret,
-        "Replaces `deliver.proxy`. With its own proxy, waljet does not check the target's address.",
+        "Replaces `deliver.proxy`. If a target has its own proxy, waljet does not check the target's address.",
     ),
     unset("targets.*.ca", Kind::Path, "Replaces `deliver.ca`."),
     unset("targets.*.cert", Kind::Path, "A client certificate, as PEM."),
-    unset("targets.*.key", Kind::Path, "Its key, as PEM, not encrypted."),
+    unset("targets.*.key", Kind::Path, "The key of the client certificate, as PEM, not encrypted."),
     key(
         "tracing.endpoint",
         Kind::Endpoint,
@@ -721,8 +744,8 @@ pub const KEYS: &[Key] = &[
         "tracing.sample_ratio",
         Kind::Share,
         "0",
-        "The share of events without a `traceparent` that get a trace of their own. If an event has one, its sampled \
-         flag decides.",
+        "For events without a `traceparent` header: the share that gets a new trace. For an event with that header, \
+         the header's sampled flag decides.",
     ),
     unset(
         "tracing.service_name",
@@ -743,8 +766,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "tracing.ca",
         Kind::Path,
-        "The certificates of the authorities that may have signed the collector's certificate. Those that the machine \
-         trusts if it is not set.",
+        "The CA certificates that are used to verify the collector's certificate. If this is not set, waljet uses the \
+         CAs that the machine trusts.",
     ),
     key(
         "log.format",

@@ -8,24 +8,52 @@ use super::lookup::header;
 /// The text before the tables.
 const INTRODUCTION: &str = "# Configuration
 
-This page is made by `waljet config reference`.
+This page lists every configuration key of the program `waljet`. You need it if you run the program on a server and want to change a
+setting. The options of workers are not here, but in [Workers](workers.md). The *relay* is the process `waljet run`, which publishes the
+events of the outbox table to a stream in NATS. The [glossary](glossary.md) explains the other terms.
 
-waljet takes each value from the first of these that has it: a flag, an environment variable, the configuration file, the default. The file
-is the one that `--config` names, or `waljet.toml` if it exists. Every key is also an environment variable: `outbox.columns.id` is
-`WALJET_OUTBOX__COLUMNS__ID`. `waljet config show` prints the values in use and where each one comes from, without secrets.
+Most keys have a default. A small `waljet.toml` names only the two servers:
 
-- *or file*: the key can also end in `_file`, such as `nats.password_file`. Then it names a file that contains the value, which you can
-  [replace while waljet runs](access.md#rotation). A line break at its end is ignored.
-- A default such as `PGHOST` is a variable of libpq. It is used if neither the key nor `postgres.url` has the value. waljet ignores libpq's
-  other variables.
-- A key such as `postgres.password_file` has priority over `postgres.url`, unless the URL comes from an earlier source, such as the
-  environment.
-- `[tracing]` also uses [the variables of OpenTelemetry](tracing.md#configuration).
-- A section in double brackets can be repeated. The first one is number 0 in the environment: `WALJET_ROUTE__RULES__0__SUBJECT`.
-- Durations are written `\"250ms\"`, `\"5s\"`, `\"1m30s\"`, `\"2h\"` or `\"7d\"`, and sizes `\"512KiB\"`, `\"8MiB\"`, `\"1GiB\"` or as a number of bytes.
-- Paths are relative to the folder in which waljet was started.
+```toml
+[postgres]
+url = \"postgres://waljet@db.example:5432/shop\"
 
-waljet refuses keys and variables that it does not know, and reports all errors at once.
+[nats]
+url = \"nats://nats.example:4222\"
+```
+
+To look up a key such as `nats.max_age`, go to the section [`[nats]`](#nats), and find the row `max_age`. `waljet config show` prints the
+values in use and where each value comes from, without secrets. `waljet config validate` checks your configuration without connecting to
+a server. waljet refuses keys and `WALJET_` variables that it does not know, and reports all errors at once.
+
+## Where values come from
+
+For each key, waljet uses the first of these sources that has a value:
+
+1. A flag on the command line.
+2. An environment variable. Its name is `WALJET_` and the key in upper case, with two underscores for each dot. For example,
+   `outbox.columns.id` is `WALJET_OUTBOX__COLUMNS__ID`.
+3. The configuration file. This is the file that `--config` names, or else `waljet.toml` if it exists.
+4. The default.
+
+`postgres.url` and a single key such as `postgres.password_file` can both give the same value. Then the single key has priority, unless the
+URL comes from an earlier source in this list. For example, a password in `WALJET_POSTGRES__URL` has priority over a password in the file.
+
+The section `[tracing]` also uses [the variables of OpenTelemetry](tracing.md#configuration).
+
+## How to read the tables
+
+- Write durations like `\"250ms\"`, `\"5s\"`, `\"1m30s\"`, `\"2h\"` or `\"7d\"`. Write sizes like `\"512KiB\"`, `\"8MiB\"` or `\"1GiB\"`, or as a number of
+  bytes. Paths are relative to the folder in which waljet was started.
+- *or file* means that you can keep the value in a file. Add `_file` to the key, as in `nats.password_file`, and give the file's path. A
+  line break at the end of the file is ignored. You can [replace the file while waljet runs](access.md#rotation).
+- A default such as `PGHOST` is an environment variable of libpq, PostgreSQL's client library. waljet uses the variable if neither the key
+  nor `postgres.url` has the value. waljet ignores libpq's other variables.
+- The default *by preset* means that `outbox.preset` gives the name of the column.
+- A section in double brackets, such as `[[route.rules]]`, can be repeated. In the environment, these sections are numbered from 0, as in
+  `WALJET_ROUTE__RULES__0__SUBJECT`.
+
+The command `waljet config reference` generates this page.
 ";
 
 const HEAD: &str = "| key | value | default | meaning |\n| --- | --- | --- | --- |\n";
