@@ -61,8 +61,8 @@ pub(crate) struct Cli {
 const QUIET: &str = "error";
 
 /// Shown after the help of the program.
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 a check found a fault, \
-4 events may be missing, and a person has to decide.";
+const EXIT_CODES: &str = "Exit codes: 0 means success, 1 a failure, 2 wrong usage or a wrong configuration, and 3 that \
+a check found a problem. 4 means that events may be missing, and that a person has to decide how to continue.";
 
 /// The flags of all commands.
 #[derive(Debug, Args)]
@@ -116,61 +116,84 @@ fn load_quietly(inputs: &Inputs) -> Result<Config, Failure> {
 /// What waljet can do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run everything on your own machine, and print each event and each result; needs only DATABASE_URL
+    /// Run all parts of waljet on your own machine, and print each event and each result; needs only `DATABASE_URL`.
     ///
-    /// DATABASE_URL may be in the file .env, and may have the options of an ORM. It creates missing tables, starts
-    /// nats-server unless nats.url or NATS_URL names a running one, and allows webhooks to this machine. Its files are
-    /// in the folder .waljet. While it runs, workers and other commands in the same folder use its settings.
-    /// It follows a database that is dropped WITH (FORCE) and migrated again. It refuses a database that another
-    /// installation has used, until waljet copy --dev says that it is a copy.
+    /// The command creates missing tables, and allows webhooks to this machine. It starts nats-server, unless
+    /// `nats.url` or `NATS_URL` names a running server. `DATABASE_URL` may be in the file `.env`, and may have the
+    /// options of an ORM.
+    ///
+    /// The command keeps its files in the folder `.waljet`. While it runs, workers and other commands in the same
+    /// folder use its settings.
+    ///
+    /// If you drop the database `WITH (FORCE)` and run your migrations again, the command continues with the new
+    /// database. It refuses a database that another installation has used. If that database is a copy, first run
+    /// `waljet copy --dev --yes`.
     Dev,
-    /// Publish events until a signal (SIGTERM, SIGINT or SIGQUIT) stops it; a second signal stops it at once
-    Run(run::Run),
-    /// Check both servers, then create what is missing: tables, publication, slot and stream
-    Init(init::Init),
-    /// Say that a database is a copy, such as staging: pause its consumers, targets and timers, and begin a new stream
+    /// Run the relay, which publishes the events of the outbox to the stream.
     ///
-    /// Run it before anything else connects to the copy, as the role that runs waljet init. It removes the original's
-    /// positions, waiting events and dead letters. It refuses while a process of waljet works with the database, and if
-    /// nats.stream may be the original's.
+    /// The relay runs until it gets SIGTERM, SIGINT or SIGQUIT. A second signal stops it at once.
+    Run(run::Run),
+    /// Check PostgreSQL and NATS, then create what is missing: tables, publication, slot and stream
+    Init(init::Init),
+    /// Prepare a copy of a database, such as staging: pause its consumers, targets and timers, and begin a new stream.
+    ///
+    /// Run this command before anything else connects to the copy. Use the role that runs `waljet init`. The command
+    /// removes the positions, waiting events and dead letters that were copied from the original database.
+    ///
+    /// The command refuses to run while a process of waljet uses the database, or if `nats.stream` may be the stream of
+    /// the original database.
     Copy(copy::Declare),
-    /// Print the SQL that a service needs, for its migration tool; needs no configuration
+    /// Print the SQL of waljet's tables and functions, for the migration tool of your service; needs no configuration
     Schema(schema::Schema),
-    /// Check the configuration against both servers, and print how to fix each fault; exit code 3 if there is one
+    /// Check the configuration against PostgreSQL and NATS, and print how to fix each problem.
+    ///
+    /// The exit code is 3 if a check fails.
     Check(check::Check),
-    /// Show whether events flow, and if not, why: lag, events in flight, slot and stream
+    /// Show whether events flow, what stops them, the lag, and the state of the slot and the stream
     Status(status::Status),
     /// Print the events of the stream as they arrive
     Tail(tail::Tail),
     /// Show, create, drop or advance the replication slot
     #[command(subcommand)]
     Slot(slot::Command),
-    /// Publish events again, as marked copies, while the relay runs
+    /// Publish earlier events again, marked as copies; the relay can keep running
     Replay(replay::Replay),
-    /// List, show, retry, edit or discard events that cannot be published
+    /// List, show, retry, edit or discard dead letters: events that could not be published, processed or delivered.
+    ///
+    /// By default, these commands work on the dead letters of the relay. Add `--consumer` for events that a consumer
+    /// could not process, or `--target` for webhooks that could not be delivered.
     DeadLetters(dead_letters::DeadLetters),
-    /// Show which subjects the last events would get, and which stream would store each
+    /// Show which subjects the newest rows of the outbox would get, and which stream would store each subject
     Route(route::RouteSample),
-    /// Show which rows the clean-up of the outbox tables would remove, or remove them once
+    /// Show which old rows the clean-up would remove from the outbox tables, or remove these rows once
     Retention(retention::Retention),
-    /// Follow an event, or all events of an aggregate, from the row to the stream, and to each consumer and target
+    /// Follow an event, or all events of an aggregate, from the outbox through the stream to each consumer and target
     Trace(trace::Trace),
-    /// Compare the outbox tables with the stream: missing, duplicated, changed and reordered events (exit code 3)
+    /// Compare the outbox tables with the stream, and list missing, duplicated, changed and reordered events.
+    ///
+    /// The exit code is 3 if the command finds a difference.
     Verify(verify::Verify),
-    /// Find the first event after an LSN or a time in the stream, and let a consumer start there
+    /// Find a place in the stream by LSN, time or event id, and let a durable JetStream consumer start there
     Seek(seek::Seek),
-    /// Show lag, owner and waiting events of all consumers, also durable ones; change one of workers or of the crate
+    /// Show the lag and the waiting events of all consumers; pause, rewind, move or remove a consumer.
+    ///
+    /// Without a subcommand, this lists all consumers, including durable JetStream consumers, and shows which process
+    /// works for each (its owner). The subcommands change only consumers that use workers or the Rust crate
+    /// `waljet-consumer`.
     Consumers(consumers::Consumers),
-    /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if
-    /// not
+    /// Test that your consumer processes each event once and in order, even if it is killed or frozen.
+    ///
+    /// The command starts your program, sends events, and causes faults. Then it compares the events with the effects,
+    /// which are the rows that your program has written. The exit code is 3 if the consumer fails the test. Use test
+    /// servers.
     TestConsumer(test_consumer::TestConsumer),
-    /// Give the events of the stream to the workers of all declared consumers, until a signal stops it
+    /// Run the dispatcher, which gives the events of the stream to your workers, until a signal stops it
     Dispatch,
-    /// Send the events of the stream to HTTP endpoints as signed webhooks, until a signal stops it
+    /// Run the deliverer, which sends the events of the stream as signed webhooks, until a signal stops it
     Deliver(run::Deliver),
-    /// List, show, test, pause, resume or remove the endpoints of webhooks; print a secret; send events again
+    /// List, test, pause or remove targets (the endpoints of webhooks), print a secret, or send events again
     Targets(targets::Targets),
-    /// Resume the timers of a copy
+    /// Resume the timers that `waljet copy` has paused in a copy of a database
     #[command(subcommand)]
     Timers(timers::Command),
     /// Show, check or explain the configuration

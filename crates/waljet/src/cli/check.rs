@@ -13,7 +13,8 @@ use crate::render::{Style, plain_text, print, table};
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
 pub(crate) struct Check {
-    /// Also require what these parts of `waljet run --with` need; those of a running relay count without this flag
+    /// Also check what these parts of `waljet run --with` need. The parts that a running relay has are checked without
+    /// this flag, too
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
     with: Vec<Part>,
     /// Print JSON: an array with an object for each check

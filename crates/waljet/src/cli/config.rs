@@ -23,10 +23,10 @@ pub(crate) enum Command {
     Reference,
     /// Print the permissions that this configuration needs, for a user in the configuration of nats-server
     NatsPermissions {
-        /// Whose permissions
+        /// Whose permissions to print: `process` for all processes and commands of waljet, `worker` for your workers
         #[arg(long = "for", value_name = "USER", default_value = "process")]
         user: User,
-        /// The prefix of inboxes that the workers set in their client of NATS
+        /// The inbox prefix that your workers set in their NATS client
         #[arg(long, value_name = "PREFIX", default_value = DEFAULT_INBOX, value_parser = inbox_prefix)]
         worker_inbox: String,
         /// Print JSON: an object with the lists publish and subscribe

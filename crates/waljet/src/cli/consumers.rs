@@ -19,8 +19,9 @@ const CONFIRMATION: Duration = Duration::from_secs(10);
 /// Lists consumers, unless a command follows.
 #[derive(Debug, Args)]
 pub(crate) struct Consumers {
-    /// The database of the consumers, as a URL [default: consumers.databases, and dispatch.databases
-    /// or else postgres.url]
+    /// The database of the consumers, as a URL. Without this flag, the command looks in the databases of
+    /// `consumers.databases` and `dispatch.databases`. If `dispatch.databases` is not set, `postgres.url` takes its
+    /// place [default: from the configuration]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,
     /// Print JSON
@@ -32,34 +33,36 @@ pub(crate) struct Consumers {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Give the workers of a consumer no more events, or none of a type; the pause survives restarts
+    /// Pause a consumer, or only one event type, so that its workers get no more of these events; a restart does not
+    /// end the pause
     Pause(Types),
-    /// End the pauses of a consumer or a type, and try its failed events now
+    /// End the pause of a consumer or of one event type, and retry its failed events at once
     Resume(Types),
-    /// Move a consumer's position back, so that the effects of events happen again; its service can keep running
+    /// Let a consumer process earlier events again, which repeats their effects; the service can keep running
     Rewind {
-        /// Process the events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
+        /// Process all events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
         #[arg(long, value_name = "TIME", value_parser = time)]
         since: Timestamp,
-        /// Also process the events that are older than the declaration of their type, as to build a read model
+        /// Also process events from before the workers first declared a handler for their type, for example to build a
+        /// read model
         #[arg(long)]
         before_declaration: bool,
         #[command(flatten)]
         consumer: Named,
     },
-    /// Let a consumer of workers read another stream; its service can keep running
+    /// Let the workers of a consumer read another stream; the service can keep running
     Move {
-        /// The stream
+        /// The stream that the consumer reads after the move
         #[arg(long, value_name = "STREAM")]
         stream: String,
-        /// Begin with the events that this stream has stored since this time, not with its first one: RFC 3339, or how
-        /// long ago, such as 10m
+        /// Begin with the events that the new stream has stored since this time: RFC 3339, or how long ago, such as
+        /// 10m. Without this flag, the consumer begins with the stream's first event
         #[arg(long, value_name = "TIME", value_parser = time)]
         since: Option<Timestamp>,
         #[command(flatten)]
         consumer: Named,
     },
-    /// Let only one role and its members run the workers of a consumer
+    /// Let only one PostgreSQL role and its members run the workers of a consumer
     Bind {
         /// The name of the consumer
         #[arg(value_name = "NAME")]
@@ -67,28 +70,31 @@ enum Command {
         /// The role in the consumer's database
         #[arg(value_name = "ROLE", required_unless_present = "none")]
         role: Option<String>,
-        /// Let every role of a worker run them again
+        /// Remove the binding, so that every role with the privileges of a worker may run this consumer
         #[arg(long, conflicts_with = "role")]
         none: bool,
     },
     /// Remove a consumer with its position, its waiting events and its dead letters
     Remove(Named),
-    /// Let a consumer of workers continue after the stream has lost events that it had not read
+    /// Let the workers of a consumer continue after a gap: the stream has lost events that the consumer had not read
     AcceptGap {
-        /// Let the copies of this run of waljet replay take effect; can be repeated
+        /// Process the events that `waljet replay` published again under this name; workers ignore other replays. May
+        /// be given several times
         #[arg(long, value_name = "RUN")]
         replay: Vec<String>,
-        /// For a consumer that has stopped at a new type: its database was restored, so process the type's earlier events
+        /// Use this if the consumer has stopped with `consumer-type-unsure` and its database was restored. The consumer
+        /// then processes the earlier events of that type, instead of skipping them
         #[arg(long)]
         restored: bool,
         #[command(flatten)]
         consumer: Named,
     },
-    /// Give a consumer of workers no more events of a declared type, and skip those that wait
+    /// Remove an event type from a consumer: its workers get no more events of this type, and waiting events are
+    /// skipped
     DropType {
         #[command(flatten)]
         consumer: Named,
-        /// The type or pattern, as it was declared
+        /// The event type or pattern, exactly as the workers declared it
         #[arg(value_name = "TYPE")]
         pattern: String,
     },
@@ -99,7 +105,7 @@ struct Named {
     /// The name of the consumer
     #[arg(value_name = "NAME")]
     name: String,
-    /// Do it; without this flag, the command only shows what it would do
+    /// Make the change; without this flag, the command only shows what it would do
     #[arg(long)]
     yes: bool,
 }
@@ -109,7 +115,7 @@ struct Types {
     /// The name of the consumer
     #[arg(value_name = "NAME")]
     name: String,
-    /// Only this type, or those that match a pattern such as 'order.*'
+    /// Only this event type, or the types that match a pattern such as 'order.*'
     #[arg(value_name = "TYPE")]
     pattern: Option<String>,
 }

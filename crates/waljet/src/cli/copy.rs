@@ -13,13 +13,14 @@ use crate::render::{lines, print};
 /// Say that a database is a copy.
 #[derive(Debug, Args)]
 pub(crate) struct Declare {
-    /// Change only this database, and leave NATS alone; for one that has only consumers [default: postgres.url]
+    /// Change only this database, and nothing in NATS. Use this for a database that has consumers but no outbox
+    /// [default: postgres.url]
     #[arg(long, value_name = "URL")]
     database: Option<String>,
-    /// Change the database that waljet dev uses in this folder, so that it accepts that database
+    /// Prepare the database that `waljet dev` uses in this folder, so that `waljet dev` accepts it
     #[arg(long, conflicts_with = "database")]
     dev: bool,
-    /// Do it; without this flag, the command only shows what it would do
+    /// Make the change; without this flag, the command only shows what it would do
     #[arg(long)]
     yes: bool,
     /// Print JSON

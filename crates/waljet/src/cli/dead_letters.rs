@@ -20,14 +20,15 @@ use crate::render::{lines, list_of, plain_text, print, word};
 /// List, show, retry, edit or discard events that cannot be published.
 #[derive(Debug, Args)]
 pub(crate) struct DeadLetters {
-    /// The dead letters of this consumer, instead of the relay's
+    /// Work on the dead letters of this consumer, instead of the relay's
     #[arg(long, global = true, value_name = "NAME")]
     consumer: Option<String>,
-    /// The database of that consumer, as a URL [default: consumers.databases, and dispatch.databases or else
-    /// postgres.url]
+    /// The database of the consumer, as a URL. Without this flag, the command looks in the databases of
+    /// `consumers.databases` and `dispatch.databases`. If `dispatch.databases` is not set, `postgres.url` takes its
+    /// place [default: from the configuration]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,
-    /// The dead letters of this target of webhooks, instead of the relay's
+    /// Work on the dead letters of this webhook target, instead of the relay's
     #[arg(long, global = true, value_name = "NAME")]
     target: Option<String>,
     #[command(subcommand)]
@@ -36,15 +37,17 @@ pub(crate) struct DeadLetters {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List dead letters and the events that wait for them, without payloads
+    /// List dead letters and the later events that wait behind them, without payloads
     List(List),
     /// Show one dead letter, its error and its history
     Show(Show),
-    /// Try dead letters again, and then the later events that wait for them; of a consumer, also its failed events
+    /// Try dead letters again, and then the later events that wait behind them.
+    ///
+    /// With `--consumer`, the command also retries failed events that are not dead letters yet.
     Retry(Retry),
-    /// Correct a dead letter; what was there before is kept
+    /// Correct a dead letter; its history keeps the earlier values
     Edit(EditDeadLetter),
-    /// Discard dead letters: their events are never published, and the later ones are
+    /// Discard dead letters: these events are never published, and the events that waited behind them continue
     Discard(Discard),
 }
 

@@ -18,9 +18,9 @@ use crate::render::data;
 /// Print documentation.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print docs/cli.md
+    /// Print the reference of all commands as Markdown (docs/cli.md)
     Cli,
-    /// Print docs/errors.md
+    /// Explain one error code, or print all codes as Markdown (docs/errors.md)
     Errors {
         /// Print only the section of this code. You find the code in brackets after an error, and as `code` in the log
         code: Option<String>,
@@ -79,19 +79,40 @@ fn completions(shell: Shell) -> String {
 /// The text before the sections of the codes.
 const ERRORS: &str = "# Errors
 
-This page is made by `waljet docs errors`. `waljet docs errors CODE` prints one section.
+This page is for you if waljet has reported an error, and you want to know what it means and what to do. Each error has a code, which
+stands in brackets at the end of the message:
 
-Each error has a code: in brackets at the end of a message, as `code` in the log and in `/status`, as `reason` in metrics. If a section ends
-with one of these lines, it says what the relay does:
+```text
+error: configuration file \"shop.toml\" cannot be read [config-file]
+cause: No such file or directory (os error 2)
+hint: check the path that --config names
+```
 
-| last line | meaning |
-| --- | --- |
-| The relay tries again by itself. | It does so for ever, with pauses up to `retry.max`, and skips no event. It continues once the cause is gone, without a restart unless the section asks for one. |
-| The event becomes a dead letter. | The error concerns one event, which can never be published as it is. [Dead letters](dead-letters.md) says how to fix it, and what happens to later events. |
-| A person has to fix this. | `waljet run` does not start before that. A relay that runs already waits, or ends with exit code 1; with 4 if the section says so. |
-| The relay ends with exit code 4. | Events may be missing. A restart does not help: [recovery](recovery.md) says how to continue. |
+Read the line `hint:` first, because it is about your case. Then search this page for the code, here [config-file](#config-file). In a
+terminal, `waljet docs errors config-file` prints the same section. The log and `/status` have the code in the field `code`, and metrics
+have it in the label `reason`.
 
-If a server answers with an error that waljet does not know, the relay tries again. The numbers after *JetStream* are error codes of NATS.
+## How to read a section
+
+The *relay* is the process `waljet run`, which publishes the events of the outbox table to a stream in NATS (the *broker*). The relay
+*confirms* a position when it tells PostgreSQL that all events up to there are stored. A *catch-up* publishes the events that the stream
+lacks from the outbox table. The [glossary](glossary.md) explains the other terms.
+
+Many sections end with one of these lines, which says what the relay does about the error:
+
+- **The relay tries again by itself.** It never gives up, and it skips no event. Its pauses grow up to `retry.max`. You may still have to
+  remove the cause. The relay then continues without a restart, unless the section asks for a restart.
+- **The event becomes a dead letter.** The error concerns one event, which can never be published as it is.
+  [Dead letters](dead-letters.md) explains how to fix the event, and what happens to later events.
+- **A person has to fix this.** `waljet run` does not start until the cause is fixed. A relay that is already running either waits, or ends
+  with exit code 1. It ends with exit code 4 if the section says so.
+- **The relay ends with exit code 4.** Events may be missing from the stream, and a restart does not help. [Recovery](recovery.md) explains
+  how to continue.
+
+The numbers after *JetStream* in such a line are the error codes of NATS that lead to this error. If a server answers with an error that
+waljet does not know, the relay tries again.
+
+The command `waljet docs errors` generates this page.
 ";
 
 /// Writes all codes as Markdown, each with a section of its own.
@@ -131,16 +152,41 @@ fn effect(code: Code) -> Option<String> {
     Some(format!("{effect}{answers}"))
 }
 
+/// The text before the sections of the commands.
+const COMMANDS: &str = "\
+This page lists every command of the program `waljet` with its arguments. Use it when you need the exact name, meaning or default of a flag.
+If you are new to waljet, begin with the [tutorial](tutorial.md). The [glossary](glossary.md) explains the terms.
+
+To look something up, search this page for the command, or add `--help` to the command in a terminal. For example, `waljet tail --help`
+shows the flag `--aggregate`, and `waljet tail --aggregate order/42` then prints only the events of order 42.
+
+| task | commands |
+| --- | --- |
+| develop a service | [dev](#waljet-dev), [schema](#waljet-schema), [tail](#waljet-tail), [test-consumer](#waljet-test-consumer) |
+| set up a server | [init](#waljet-init), [check](#waljet-check), [config](#waljet-config) |
+| run on a server | [run](#waljet-run), [dispatch](#waljet-dispatch), [deliver](#waljet-deliver) |
+| see what happens | [status](#waljet-status), [trace](#waljet-trace), [verify](#waljet-verify), [route](#waljet-route) |
+| manage workers and webhooks | [consumers](#waljet-consumers), [targets](#waljet-targets) |
+| repair | [dead-letters](#waljet-dead-letters), [replay](#waljet-replay), [seek](#waljet-seek) |
+| maintain | [slot](#waljet-slot), [retention](#waljet-retention), [copy](#waljet-copy), [timers](#waljet-timers) |
+
+Commands take the addresses of PostgreSQL and NATS from the [configuration](config.md). In a usage line, `<NAME>` is required, `[NAME]` is
+optional, and `|` separates alternatives. A `TIME` is either a time in the format of RFC 3339, such as `2026-01-31T12:00:00Z`, or says how
+long ago, such as `10m`. An `LSN` is a position in PostgreSQL's write-ahead log (WAL), such as `16/B374D848`.
+
+The command `waljet docs cli` generates this page.
+";
+
 /// Writes all commands as Markdown.
 fn cli_page() -> String {
     let mut root = Cli::command();
     root.build();
     let mut text = format!(
-        "# Command line\n\nThis page is made by `waljet docs cli`.\n\n{}\n\n{EXIT_CODES}\n\n\
-         Results go to standard output, everything else to standard error. An error is printed as `error:` with its\n\
-         [code](errors.md), then `cause:` and `hint:`. Colours are used only on a terminal, and only if `NO_COLOR` is \
-         not set.\n\n\
-         ## All commands\n\n",
+        "# Command line\n\n{COMMANDS}\n## All commands\n\n{}\n\n{EXIT_CODES}\n\n\
+         Results go to standard output, and everything else goes to standard error. An error is printed as a line\n\
+         `error:` with its [code](errors.md), and then the lines `cause:` and `hint:`. Colours are used only on a\n\
+         terminal, and only if `NO_COLOR` is not set.\n\n\
+         Every command accepts these arguments:\n\n",
         about(&root)
     );
     text.push_str(&arguments(root.get_arguments().filter(|arg| arg.is_global_set())));

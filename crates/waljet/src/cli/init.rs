@@ -13,35 +13,35 @@ use crate::render::{note, verbatim};
 /// Create what is missing.
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// Print the SQL, and the settings of the stream as comments, without connecting to a server; only grants need
-    /// postgres.url, for the name of the database
+    /// Only print the SQL, and the settings of the stream as comments; connect to no server. To print grants, the
+    /// command needs the name of the database from `postgres.url`
     #[arg(long)]
     print: bool,
-    /// Create the table partitioned by `created_at`
+    /// Create the outbox as a table that is partitioned by `created_at`
     #[arg(long)]
     partitioned: bool,
     /// Let standbys copy the slot (PostgreSQL 17 and later)
     #[arg(long)]
     failover: bool,
-    /// Also publish the rows that are in the table already
+    /// Also publish the rows that are already in the outbox table
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
-    /// Also create what these parts of `waljet run --with` need. The role of `--grant-to` may then run them, and the
-    /// role of `--producer` may run workers and manage targets
+    /// Also create what these parts of `waljet run --with` need. The role in `--grant-to` may then run these parts, and
+    /// the role in `--producer` may run workers and manage targets
     #[arg(long, value_name = "PARTS", value_delimiter = ',', conflicts_with_all = ["deliver", "consumer"])]
     with: Vec<Part>,
-    /// Create only the tables of webhooks; without this flag, they are created with the rest if deliver.master_key_file
-    /// is set
+    /// Create only the tables for webhooks. Without this flag, they are created together with everything else if
+    /// `deliver.master_key_file` is set
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "consumer"])]
     deliver: bool,
-    /// Create only the tables and SQL functions for a service that consumes events, with workers or without
+    /// Create only the tables and SQL functions for a service that consumes events, with or without workers
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "producer"])]
     consumer: bool,
-    /// The database of that service, as a URL [default: postgres.url]
+    /// With `--consumer`: the database of the consuming service, as a URL [default: postgres.url]
     #[arg(long, value_name = "URL", requires = "consumer")]
     database: Option<String>,
-    /// Grant this role the privileges that a relay with this configuration needs, and no others; with `--consumer`,
-    /// those for its functions; with `--deliver`, the deliverer's
+    /// Grant this role exactly the privileges that a relay with this configuration needs. With `--consumer`, grant the
+    /// privileges of a consumer instead, and with `--deliver` the privileges of the deliverer
     #[arg(long, value_name = "ROLE")]
     grant_to: Option<String>,
     /// Allow this role to insert events, to set timers, and to manage the targets of webhooks; use it for the role of your service
@@ -50,8 +50,8 @@ pub(crate) struct Init {
     /// With `--consumer`: grant this role the privileges that waljet dispatch needs
     #[arg(long, value_name = "ROLE", requires = "consumer")]
     dispatcher: Option<String>,
-    /// With `--consumer`: let this role see the state of consumers, but not their events; use it for the role of a relay
-    /// that does not dispatch
+    /// With `--consumer`: let this role see the state of consumers, but not their events. Use it for the role of a
+    /// relay that runs no dispatcher
     #[arg(long, value_name = "ROLE", requires = "consumer")]
     watcher: Option<String>,
 }

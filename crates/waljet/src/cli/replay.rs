@@ -24,11 +24,11 @@ pub(crate) struct Replay {
     /// Select events committed before this LSN
     #[arg(long, value_name = "LSN")]
     to_lsn: Option<Lsn>,
-    /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. For the table, the time
-    /// in the row counts
+    /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. A replay from the table
+    /// compares with the row's `created_at` column
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
-    /// Select events committed before this time. For the table, the time in the row counts
+    /// Select events committed before this time. A replay from the table compares with the row's `created_at` column
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<Timestamp>,
     /// Select the event with this id; may be given several times
@@ -37,7 +37,8 @@ pub(crate) struct Replay {
     /// Select the events of this aggregate, such as order/42; may be given several times
     #[arg(long = "aggregate", value_name = "TYPE/ID", value_parser = aggregate)]
     aggregates: Vec<(String, String)>,
-    /// Read from the WAL that the slot holds, or from the outbox table
+    /// Where to read the events: in the WAL that the slot keeps, or in the outbox table. `auto` uses the WAL if it has
+    /// the whole range
     #[arg(long, value_enum, default_value = "auto", value_name = "SOURCE")]
     from: Origin,
     /// Publish to subjects of this template instead of `route.subject`
@@ -49,7 +50,8 @@ pub(crate) struct Replay {
     /// Publish at most this many events a second
     #[arg(long, value_name = "EVENTS")]
     rate: Option<NonZeroU32>,
-    /// Name the replay, or continue one that ended early, with the range that it printed: nothing is published twice
+    /// The name of this replay. To continue a replay that was interrupted, give the name and the range that it printed;
+    /// no event is then published twice
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
     /// Publish the events; without this flag, only their number is shown

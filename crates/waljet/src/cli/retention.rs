@@ -11,7 +11,7 @@ use crate::render::{print, table_of};
 /// Show what the clean-up of the outbox would remove, or do it once.
 #[derive(Debug, Args)]
 pub(crate) struct Retention {
-    /// Clean up once, whatever retention.mode says
+    /// Remove the rows once, even if `retention.mode` is "off"
     #[arg(long)]
     yes: bool,
     /// Print JSON

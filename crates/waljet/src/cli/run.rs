@@ -22,13 +22,15 @@ use crate::telemetry;
 /// Publish events until a signal stops it.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// Start despite a detected gap, also the parts of --with: events may be missing or duplicated
+    /// Start although a gap was detected, so events may be missing or duplicated. This also applies to the parts that
+    /// `--with` names
     #[arg(long)]
     accept_gap: bool,
-    /// Publish missing events from the table first, as postgres.on_gap = "catch-up" does
+    /// First publish the events that the stream lacks from the outbox table, as `postgres.on_gap = "catch-up"` does
     #[arg(long, conflicts_with = "accept_gap")]
     catch_up: bool,
-    /// Also run these parts, each on a thread of its own; if one has a fault, it keeps trying, and the relay continues
+    /// Also run the dispatcher, the deliverer or both (separated by a comma) in this process, each on its own thread.
+    /// If such a part fails, it keeps trying, and the relay continues
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
     with: Vec<Part>,
 }

@@ -9,10 +9,10 @@ use crate::render::verbatim;
 /// Print SQL for a migration tool.
 #[derive(Debug, Args)]
 pub(crate) struct Schema {
-    /// What the service needs [default: all]
+    /// The parts whose SQL is printed [default: all]
     #[arg(value_name = "PART")]
     parts: Vec<Part>,
-    /// Only what has changed since this release, such as 0.1.0
+    /// Print only what has changed since this release, such as 0.1.0
     #[arg(long, value_name = "VERSION")]
     since: Option<String>,
 }

@@ -22,10 +22,11 @@ pub(crate) struct Seek {
     /// Find the event with this id
     #[arg(long, value_name = "ID")]
     event: Option<String>,
-    /// Let this durable consumer begin there: it is created, or moved with `--yes`
+    /// Let this durable JetStream consumer start at that event. A consumer that does not exist is created; an existing
+    /// consumer is moved only with `--yes`
     #[arg(long, value_name = "NAME", value_parser = consumer_name)]
     consumer: Option<String>,
-    /// The subjects that the consumer reads if it is new [default: all of the relay's]
+    /// The subjects that the consumer reads, if the command creates it [default: all subjects of the relay]
     #[arg(long, value_name = "FILTER", requires = "consumer")]
     subject: Option<String>,
     /// Move a consumer that exists: it then receives some messages again, or skips some

@@ -15,9 +15,10 @@ use crate::render::{plain_text, print, table, table_of, word};
 /// Show, create, drop or advance the replication slot.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print the slot's state, how much WAL the server keeps for it, how fast that grows, and for how long it is safe
+    /// Print the slot's state, how much WAL PostgreSQL keeps for it, how fast that WAL grows, and how long the slot
+    /// stays safe
     Show {
-        /// Measure the growth for this long; 0s: do not measure
+        /// Measure the growth of the WAL for this long; 0s skips the measurement
         #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1s")]
         sample: Duration,
         /// Print all slots of the server
@@ -36,7 +37,7 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Drop the slot: events that were not confirmed can never be read from it again
+    /// Drop the slot; events that the relay has not confirmed can then no longer be read from the WAL
     Drop {
         /// Drop the slot; without this flag, only show what would be lost
         #[arg(long)]

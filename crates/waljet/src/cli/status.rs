@@ -21,10 +21,11 @@ pub(crate) struct Status {
     /// Print JSON
     #[arg(long)]
     json: bool,
-    /// Ask the running relay one question; exit code 3 if the answer is no
+    /// Ask the running relay one question; the exit code is 3 if the answer is no. `live` asks whether the relay
+    /// responds, `ready` whether it publishes events, and `standby` whether it publishes or is ready to take over
     #[arg(long, value_name = "QUESTION", conflicts_with = "json")]
     probe: Option<Probe>,
-    /// Refresh until Ctrl-C: a terminal is redrawn, any other output gets one line each time
+    /// Refresh the status until Ctrl-C. A terminal is redrawn; a file or a pipe gets one line for each refresh
     #[arg(long, conflicts_with = "probe")]
     watch: bool,
     /// The time between two refreshes

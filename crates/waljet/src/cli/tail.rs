@@ -33,13 +33,13 @@ pub(crate) struct Tail {
     /// Only events of this aggregate, such as order/42
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Option<String>,
-    /// Only events of this type, with or without its aggregate type
+    /// Only events of this type, such as order.created or just created
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
     /// Stop after this number of events
     #[arg(long, value_name = "EVENTS", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Print payload and headers as they were sent, also the values that `dead_letter.redact` names
+    /// Print payload and headers as they were sent, including the values that `dead_letter.redact` hides
     #[arg(long)]
     raw: bool,
     /// Print JSON: one object a line

@@ -41,7 +41,7 @@ enum Command {
     Secret {
         #[command(flatten)]
         target: Named,
-        /// Change the secret first; the previous one signs, too, for 24 hours
+        /// Change the secret first. For 24 hours, requests are signed with both the new and the previous secret
         #[arg(long)]
         rotate: bool,
     },
@@ -49,23 +49,25 @@ enum Command {
     Test(Named),
     /// Send nothing to a target; its events wait in the stream
     Pause(Named),
-    /// End a pause, or try an unhealthy target now
+    /// End the pause of a target, or try an unhealthy target again at once
     Resume(Named),
     /// List the last attempts of a target, the newest one first
     Attempts {
         #[command(flatten)]
         target: Named,
-        /// Only those of the event with this id
+        /// Only the attempts for the event with this id
         #[arg(long, value_name = "ID")]
         event: Option<String>,
         /// Print at most this many
         #[arg(long, value_name = "N", default_value_t = 50)]
         limit: usize,
-        /// Continue after an earlier page
+        /// Print the next page. Give the value of `cursor` from the output of the previous page with `--json`
         #[arg(long)]
         cursor: Option<Cursor>,
     },
-    /// Store a customer's own secret or headers, encrypted: {"secret": "whsec_...", "headers": {"NAME": "VALUE"}}
+    /// Store a secret or headers that the customer has chosen; they are stored encrypted.
+    ///
+    /// The command reads JSON of this form: `{"secret": "whsec_...", "headers": {"NAME": "VALUE"}}`.
     Credentials {
         #[command(flatten)]
         target: Named,
@@ -73,27 +75,28 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
     },
-    /// Send a target's events again, with the same ids; its new events do not wait for them
+    /// Send events to a target again, with the same ids; new events do not wait for these repeats
     #[command(group = ArgGroup::new("which").required(true))]
     Resend {
         #[command(flatten)]
         target: Named,
-        /// Those that the stream has stored since this time: RFC 3339, or how long ago, such as 24h
+        /// Send the events that the stream has stored since this time: RFC 3339, or how long ago, such as 24h
         #[arg(long, value_name = "TIME", value_parser = time, group = "which")]
         since: Option<Timestamp>,
-        /// The event with this id, in any state
+        /// Send the event with this id, whatever its state is
         #[arg(long, value_name = "ID", group = "which")]
         event: Option<String>,
-        /// All its dead letters
+        /// Send all dead letters of the target
         #[arg(long, group = "which")]
         dead: bool,
         /// Not needed, since receivers ignore ids that they know; accepted as for the other commands that repeat events
         #[arg(long = "yes", hide = true)]
         _yes: bool,
     },
-    /// Declare that the master key was changed on purpose; until then, the deliverer and `waljet check` report it
+    /// Confirm that you changed the master key on purpose; until then, the deliverer and `waljet check` report the
+    /// change
     AcceptKey {
-        /// Do it; without this flag, the command only shows what it would do
+        /// Make the change; without this flag, the command only shows what it would do
         #[arg(long)]
         yes: bool,
     },
@@ -101,7 +104,7 @@ enum Command {
     Remove {
         #[command(flatten)]
         target: Named,
-        /// Do it; without this flag, the command only shows what it would do
+        /// Make the change; without this flag, the command only shows what it would do
         #[arg(long)]
         yes: bool,
     },

@@ -15,25 +15,27 @@ use crate::render::{lines, print};
 #[derive(Debug, Args)]
 #[command(after_help = ENVIRONMENT)]
 pub(crate) struct TestConsumer {
-    /// A query that returns the event id of each effect, in their order: SELECT event_id FROM invoice ORDER BY n
+    /// A query that returns the event id of each effect, in the order of the effects, such as `SELECT event_id FROM
+    /// invoice ORDER BY n`
     #[arg(long, value_name = "SQL")]
     effects: String,
     /// The database of the consumer, as a URL [default: postgres.url]
     #[arg(long, value_name = "URL")]
     database: Option<String>,
-    /// How many events
+    /// How many events the test sends
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
     events: u32,
     /// How many aggregates the events are about
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = value_parser!(u32).range(1..=1_000_000))]
     keys: u32,
-    /// How often the consumer is killed at each of three moments, and about how often its database fails
+    /// How often the consumer is killed at each of three moments: at work, before it acknowledges, and after it
+    /// acknowledges. Its database connection is cut about as often
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(0..=1000))]
     kills: u32,
-    /// How many processes run if the command starts a worker
+    /// How many copies of your program run, if it is a worker
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(2..=32))]
     replicas: u32,
-    /// Repeat the faults and the order of keys of another test, which printed this number
+    /// Repeat the faults and the order of aggregates of an earlier test, which printed this number
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// The aggregate type of the events

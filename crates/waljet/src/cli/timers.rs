@@ -10,9 +10,9 @@ use crate::render::{lines, print};
 /// Change the timers.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Let the timers fire that waljet copy has paused; those that are due fire at once
+    /// Resume the timers that `waljet copy` has paused; timers that are already due fire at once
     Resume {
-        /// Only those of this type, or of the types that match a pattern such as 'order.*'
+        /// Only timers of this event type, or of the types that match a pattern such as 'order.*'
         #[arg(value_name = "TYPE")]
         pattern: Option<String>,
         /// Print JSON

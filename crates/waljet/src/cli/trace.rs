@@ -23,16 +23,18 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("wanted").args(["id", "aggregate"]).required(true)))]
 pub(crate) struct Trace {
-    /// The event id; or an aggregate such as order/42, if no event has that id
+    /// The id of the event. If no event has this id, it is read as an aggregate, such as order/42
     #[arg(value_name = "ID")]
     id: Option<String>,
-    /// List the events and timers of this aggregate, such as order/42; without a slash, of any type with this id
+    /// List the events and timers of this aggregate, such as order/42. An id without a type, such as 42, matches
+    /// aggregates of all types
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Option<String>,
     /// Search the stream back to this time, and no further: RFC 3339, or how long ago, such as 2h
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
-    /// Continue a search for an aggregate before this sequence, which its last line names
+    /// Continue an earlier search for an aggregate before this sequence number of the stream. The last line of the
+    /// earlier search names the number
     #[arg(long, value_name = "SEQUENCE", conflicts_with = "id")]
     before: Option<u64>,
     /// Print JSON

@@ -33,7 +33,7 @@ pub(crate) struct Verify {
     /// Also validate the stored payloads with the JSON Schemas in DIR/AGGREGATE_TYPE/EVENT_TYPE/VERSION.json
     #[arg(long, value_name = "DIR")]
     schemas: Option<PathBuf>,
-    /// How long to wait for events in flight
+    /// How long to wait for events that the relay is still publishing
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
     wait: Duration,
     /// An event that has waited for the relay for longer than this counts as missing

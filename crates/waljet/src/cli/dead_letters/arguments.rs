@@ -19,13 +19,13 @@ use crate::cli::{duration, effect, time};
 pub(super) struct List {
     #[command(flatten)]
     pub(super) which: Selection,
-    /// Only those with this error code, and the events that wait for them
+    /// Only dead letters with this error code, and the events that wait behind them
     #[arg(long, alias = "reason", value_name = "CODE")]
     pub(super) code: Option<String>,
-    /// Only those in this state: dead, parked, retry, stored or discarded
+    /// Only events in this state: dead, parked (waits behind a dead letter), retry, stored (was published) or discarded
     #[arg(long, value_name = "STATE", value_parser = state)]
     pub(super) state: Option<DeadLetterState>,
-    /// Also list those that were published or discarded
+    /// Also list dead letters that were already published or discarded
     #[arg(long)]
     pub(super) all: bool,
     /// Print at most this many
@@ -41,12 +41,12 @@ pub(super) struct List {
 pub(super) struct Retry {
     #[command(flatten)]
     pub(super) which: Which,
-    /// Why, for the history
+    /// Your reason, which is stored in the dead letter's history
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
     #[command(flatten)]
     pub(super) who: Who,
-    /// Wait up to this long until they are published; exit code 1 if one is not
+    /// Wait up to this long until the events are published; the exit code is 1 if an event is not published
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(super) wait: Option<Duration>,
 }
@@ -56,7 +56,7 @@ pub(super) struct Retry {
 pub(super) struct Discard {
     #[command(flatten)]
     pub(super) which: Which,
-    /// Why, for the history
+    /// Your reason, which is stored in the dead letter's history
     #[arg(long, value_name = "TEXT", required = true)]
     pub(super) reason: String,
     #[command(flatten)]
@@ -66,7 +66,7 @@ pub(super) struct Discard {
 /// Who does it.
 #[derive(Debug, Args)]
 pub(super) struct Who {
-    /// Who does it, for the history [default: the user of the system]
+    /// Your name, which is stored in the dead letter's history [default: your login name]
     #[arg(long, value_name = "NAME")]
     pub(super) by: Option<String>,
 }
@@ -77,7 +77,7 @@ pub(super) struct Show {
     /// The dead letter's number
     #[arg(value_name = "NUMBER")]
     pub(super) number: u64,
-    /// Print payload and header values, too, except those that `dead_letter.redact` names
+    /// Also print the payload and the values of the headers, except the values that `dead_letter.redact` hides
     #[arg(long)]
     pub(super) payload: bool,
     /// Write the payload to this file, byte for byte and with nothing hidden
@@ -104,16 +104,17 @@ pub(super) struct EditDeadLetter {
     /// Take the payload from this file, byte for byte; - is standard input
     #[arg(long, value_name = "FILE")]
     pub(super) payload: Option<PathBuf>,
-    /// Accept a payload that is not JSON in place of one that was
+    /// Accept a new payload that is not JSON, although the old payload was JSON
     #[arg(long, requires = "payload")]
     pub(super) not_json: bool,
     /// Set the payload to NULL: an empty message
     #[arg(long, conflicts_with = "payload")]
     pub(super) no_payload: bool,
-    /// Publish to this subject instead of the route's; an empty one leaves it to the route again
+    /// Publish the event to this subject instead of the configured subject. An empty value restores the configured
+    /// subject
     #[arg(long, value_name = "SUBJECT")]
     pub(super) subject: Option<String>,
-    /// Why, for the history
+    /// Your reason, which is stored in the dead letter's history
     #[arg(long, value_name = "TEXT", required = true)]
     pub(super) reason: String,
     #[command(flatten)]
@@ -123,22 +124,22 @@ pub(super) struct EditDeadLetter {
 /// Conditions that select dead letters.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Selection {
-    /// Only the event of this id
+    /// Only the event with this id
     #[arg(long, value_name = "ID")]
     pub(super) id: Option<String>,
-    /// Only events of this ordering key, as aggregate type and aggregate id
+    /// Only events of this aggregate, such as order/42
     #[arg(long, value_name = "TYPE/ID")]
     pub(super) aggregate: Option<String>,
-    /// Only events of this type, with or without its aggregate type
+    /// Only events of this type, such as order.created or just created
     #[arg(long = "type", value_name = "TYPE")]
     pub(super) event_type: Option<String>,
     /// Only events of this tenant
     #[arg(long, value_name = "TENANT")]
     pub(super) tenant: Option<String>,
-    /// Only those that became dead letters at this time or later: RFC 3339, or how long ago, such as 2h
+    /// Only events that became dead letters at this time or later: RFC 3339, or how long ago, such as 2h
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(super) since: Option<Timestamp>,
-    /// Only those that became dead letters before this time
+    /// Only events that became dead letters before this time
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(super) until: Option<Timestamp>,
 }
@@ -151,13 +152,13 @@ pub(super) struct Which {
     pub(super) numbers: Vec<u64>,
     #[command(flatten)]
     pub(super) like: Selection,
-    /// Only those with this error code
+    /// Only dead letters with this error code
     #[arg(long, value_name = "CODE")]
     pub(super) code: Option<String>,
     /// All dead letters
     #[arg(long, conflicts_with = "numbers")]
     pub(super) all: bool,
-    /// Confirm, if the dead letters are not named by their numbers
+    /// Confirm the command. This is needed if you select dead letters with a filter or `--all` instead of their numbers
     #[arg(long)]
     pub(super) yes: bool,
 }
