@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 
 /// A stable code for a kind of fault, with the action that it requires; each has a section in `docs/errors.md`.
 ///
-/// `waljet config reference` prints the table of all codes.
+/// `waljet docs errors` prints the table of all codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Code {
     name: &'static str,
