@@ -224,8 +224,8 @@ def test_the_programs_of_the_page_on_calling_services(url: str, monkeypatch: pyt
     monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(mail=SimpleNamespace(send=send)))
     monkeypatch.setenv("DATABASE_URL", url)
     page = {"provider": SimpleNamespace(charge=lambda total, idempotency_key: SimpleNamespace(id=f"paid {total}"))}
-    for handler in "def welcome", "def charge":
-        exec(block_of("../docs/calling-services.md", handler).replace("worker.run()", ""), page)
+    for file, handler in ("calling-services.md", "def welcome"), ("workers.md", "def charge"):
+        exec(block_of(f"../docs/{file}", handler).replace("worker.run()", ""), page)
 
     with psycopg.connect(url) as tx:
         tx.execute(
