@@ -7,6 +7,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use waljet_consumer::dispatcher::{Census, DeclaredConsumer, Role};
 use waljet_fault::Fault;
+use waljet_jetstream::error::SILENCE_HINT;
 
 use crate::database::Listed;
 use crate::error::STALLED;
@@ -155,7 +156,9 @@ impl Consumer {
         if census.workers + census.tasks > 0 {
             self.heard_a_worker();
         }
-        let stall = stall.map(|why| Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())));
+        let stall = stall.map(|why| {
+            Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())).hint(SILENCE_HINT)
+        });
         let problem = stall.as_ref().map(Problem::from).or_else(|| self.problem.clone());
         let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } = census;
         Some(ConsumerStatus {

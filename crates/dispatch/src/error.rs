@@ -25,7 +25,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         STALLED,
         "The dispatcher gives out no events of a consumer: NATS or the database does not answer, or the dispatcher \
-         may not publish to inboxes. The log has the cause. It continues by itself.",
+         lacks a permission in NATS, which `waljet config nats-permissions` prints. The log has the cause. It \
+         continues by itself.",
     ),
     (
         RESTORING,

@@ -14,6 +14,7 @@ use tracing::{Instrument, info, info_span, warn};
 use waljet_consumer::dispatcher::{Dispatcher, Role};
 use waljet_consumer::error::{BROKER, DATABASE, REMOVED, STREAM};
 use waljet_fault::{Fault, shell_option};
+use waljet_jetstream::error::SILENCE_HINT;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
 use waljet_stream::Broker;
@@ -219,8 +220,11 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-/// Adds the hint for a statement that the database has refused. The engine does not know the dispatcher's role.
+/// Adds the hint for what a server has refused. The engine knows neither the dispatcher's role nor its commands.
 fn with_hint(fault: Fault, database: &ConnectOptions) -> Fault {
+    if fault.code == BROKER && fault.hint.is_none() {
+        return fault.hint(SILENCE_HINT);
+    }
     if fault.code != DATABASE {
         return fault;
     }

@@ -21,6 +21,9 @@ pub const SERVER_VERSION: Code = Code::halt("nats-server-version");
 pub const JETSTREAM_UNAVAILABLE: Code = Code::retry("jetstream-unavailable");
 /// The broker did not answer in time.
 pub const TIMEOUT: Code = Code::retry("nats-timeout");
+/// The hint for a request without an answer. A missing permission looks the same as a server that is away.
+pub const SILENCE_HINT: &str = "if NATS runs and does not answer, its user may lack a permission; this prints the \
+    needed ones: waljet config nats-permissions";
 /// The broker gave an answer that could not be parsed.
 pub const UNEXPECTED_ANSWER: Code = Code::retry("nats-unexpected-answer");
 /// The broker answered with an error that has no code of its own in this table.
@@ -142,7 +145,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         TIMEOUT,
         "The NATS server did not answer a request in time. It is overloaded, suspended or not reachable; waljet \
-         retries until it succeeds.",
+         retries until it succeeds. The server also gives no answer to a user who lacks a permission: compare the \
+         user's permissions with what `waljet config nats-permissions` prints.",
     ),
     (
         UNEXPECTED_ANSWER,

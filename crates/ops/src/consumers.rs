@@ -9,6 +9,7 @@ mod pause;
 pub(crate) mod problems;
 pub(crate) mod reading;
 mod settings;
+mod silence;
 mod workers;
 
 use futures_util::future::join_all;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_fault::{Fault, plain_text};
-use waljet_jetstream::error::PERMISSION;
+use waljet_jetstream::error::{PERMISSION, TIMEOUT};
 use waljet_job::units::format_duration;
 use waljet_pipeline::error::DEAD_LETTERS_UNAVAILABLE;
 use waljet_postgres::error::PRIVILEGE;
@@ -96,8 +96,9 @@ impl Problem {
 }
 
 /// Says why something cannot be read. A refusal does not pass by itself, so its hint with the grant is added.
+/// NATS refuses a request by giving no answer.
 pub(crate) fn why_unread(fault: &Fault) -> String {
-    let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION].contains(&fault.code);
+    let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION, TIMEOUT].contains(&fault.code);
     let hint = fault.hint.as_ref().filter(|_| is_refusal).map(|hint| format!("; {hint}"));
     fault.summary() + &hint.unwrap_or_default()
 }

@@ -70,6 +70,20 @@ async fn a_user_who_may_not_publish_is_found_by_check() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_the_user_may_not_read_is_not_taken_for_a_silent_database() -> Result<()> {
+    let rig = with_user("publish: { deny: [\"$JS.API.STREAM.INFO.SHIPPING\"] }").await?;
+    ensure!(run_cli(&rig, &["init", "--consumer"]).await?.code == 0);
+    let consumer = "INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ('tracking', 'SHIPPING', 1);
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at) SELECT id, 0, 0 FROM waljet.consumer";
+    connect(&rig.postgres.url()).await?.batch_execute(consumer).await?;
+    let status = run_cli(&rig, &["status"]).await?;
+    let status = status.out + &status.err;
+    ensure!(status.contains("NATS has not answered about stream"), "{status}");
+    ensure!(status.contains("waljet config nats-permissions"), "{status}");
+    Ok(())
+}
+
 async fn taken_away_and_given_back(pair: &Pair) -> Result<()> {
     let mut rig = with_user_on(pair, "publish: [\">\"]").await?;
     rig.start_relay()?;

@@ -439,9 +439,7 @@ pub(crate) fn inbox_filter(inbox: &str) -> String {
 
 /// Creates the fault for a request without an answer.
 fn silent(subject: &str, limit: Duration) -> Fault {
-    Fault::new(error::TIMEOUT, format!("no answer on {subject:?} within {limit:?}")).hint(
-        "check that the server is running, and that the user may publish to the subject and subscribe to the inbox",
-    )
+    Fault::new(error::TIMEOUT, format!("no answer on {subject:?} within {limit:?}")).hint(error::SILENCE_HINT)
 }
 
 #[cfg(test)]

@@ -189,7 +189,7 @@ impl BulkReader {
                 Err(fault) if fault.action != Action::Retry || failures >= ATTEMPTS => return Err(fault),
                 Ok(()) if failures >= ATTEMPTS => {
                     let what = format!("could not read stream {:?}: message {before} did not arrive", self.stream);
-                    return Err(Fault::new(error::TIMEOUT, what));
+                    return Err(Fault::new(error::TIMEOUT, what).hint(error::SILENCE_HINT));
                 }
                 _ => sleep(Duration::from_secs(failures.into())).await,
             }

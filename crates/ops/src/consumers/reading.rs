@@ -1,5 +1,7 @@
 //! Reads the rows of consumers in a database, and compares them with their streams.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::{Fault, shell_option};
@@ -13,6 +15,7 @@ use waljet_stream::{Broker, Requests, StreamPosition};
 
 use super::causes::{self, Cause, TYPE_UNSURE};
 use super::handlers::Handler;
+use super::silence;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
 
@@ -232,23 +235,32 @@ impl Reader {
             });
             reports[index].add_declaration(declaration, has_dispatcher);
         }
-        if reports.iter().all(|report| report.stream.is_empty()) {
+        let mut streams: BTreeSet<String> = reports.iter().map(|report| report.stream.clone()).collect();
+        streams.remove("");
+        if streams.is_empty() {
             return result;
         }
         let client = match self.client.take() {
             Some(client) => client,
             None => waljet_jetstream::connect(&self.nats).await?,
         };
+        let silent = silence::among(streams, &client, &self.nats).await;
         // A stream that is missing must not hide the lag of other streams' consumers.
         let knows_workers = result.is_ok();
         for (report, row) in reports.iter_mut().zip(&rows) {
-            let compared = report.compare(row, &client, &self.nats).await;
+            let compared = if silent.contains(&row.stream) {
+                Err(silence::fault(&row.stream))
+            } else {
+                report.compare(row, &client, &self.nats).await
+            };
             report.is_partly_read = !knows_workers || compared.is_err();
             result = result.and(compared);
         }
         // These have no position yet. This process need not be allowed to look at their streams.
         for workers in reports.iter_mut().skip(rows.len()).filter_map(|report| report.of_workers.as_mut()) {
-            if let (Some(stream), None) = (&workers.named_stream, workers.workers) {
+            if let (Some(stream), None) = (&workers.named_stream, workers.workers)
+                && !silent.contains(stream)
+            {
                 let found = StreamTimes::read(&client, &self.nats, stream).await;
                 workers.lacks_stream = found.is_err_and(|fault| fault.code == STREAM_MISSING);
             }
