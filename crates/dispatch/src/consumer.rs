@@ -12,7 +12,7 @@ use waljet_jetstream::error::SILENCE_HINT;
 use crate::database::Listed;
 use crate::error::STALLED;
 use crate::status::{ConsumerState, ConsumerStatus, Problem};
-use crate::streams::{Service, Source};
+use crate::streams::{ORIGINAL_STREAM_HINT, Service, Source};
 
 /// An engine reports each second. After this time without a report, it is stuck.
 const STALE: Duration = Duration::from_secs(10);
@@ -39,6 +39,8 @@ pub(crate) struct Consumer {
     pub(crate) last_declared_at: f64,
     workers_seen: Option<Instant>,
     owner_seen: Instant,
+    /// Whether the log says that it is in a copy, and reads a stream of the original.
+    is_warned_of_original: bool,
 }
 
 pub(crate) struct Engine {
@@ -62,6 +64,7 @@ impl Consumer {
             last_declared_at: 0.0,
             workers_seen: None,
             owner_seen: Instant::now(),
+            is_warned_of_original: false,
         }
     }
 
@@ -71,7 +74,7 @@ impl Consumer {
 
     /// Takes what the database says now. An engine that was started with other settings is ended.
     pub(crate) fn follow(&mut self, listed: Listed, service: Service) {
-        let Listed { declared, has_owner, workers, last_declared_at, .. } = listed;
+        let Listed { declared, has_owner, workers, last_declared_at, reads_original, .. } = listed;
         self.last_declared_at = last_declared_at;
         if has_owner {
             self.owner_seen = Instant::now();
@@ -85,6 +88,7 @@ impl Consumer {
             Service::Leaves(fault) => (None, is_neglected.then_some(fault)),
             Service::Refuses(fault) => (None, Some(fault)),
         };
+        self.warn_of_original(source.as_ref().filter(|_| reads_original));
         let old = self.declared.send_replace(declared.clone());
         if old.subject != declared.subject {
             self.former_subjects.insert(0, old.subject.clone());
@@ -98,6 +102,15 @@ impl Consumer {
         }
         if self.source.is_none() {
             self.stop_with(fault.as_ref().map(Problem::from));
+        }
+    }
+
+    /// Logs once that this dispatcher gives the events of production to the consumer of a copy.
+    fn warn_of_original(&mut self, original: Option<&Source>) {
+        let is_warned = std::mem::replace(&mut self.is_warned_of_original, original.is_some());
+        if let Some(Source { stream, .. }) = original.filter(|_| !is_warned) {
+            let (consumer, hint) = (self.name(), ORIGINAL_STREAM_HINT);
+            tracing::warn!(consumer, stream, hint, "this database is a copy, and reads a stream of its original");
         }
     }
 

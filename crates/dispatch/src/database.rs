@@ -7,6 +7,7 @@ use serde::Deserialize;
 use waljet_consumer::Pool;
 use waljet_consumer::dispatcher::{Connection, DeclaredConsumer, SqlError, Types};
 use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
+use waljet_postgres::installation::{COPIED_AT, ORIGINAL_STREAMS};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
@@ -18,11 +19,13 @@ const UNDEFINED_TABLE: &str = "42P01";
 /// How often the database is told that a consumer is [contested](Listed::is_contested).
 const NOTE_CONTESTED: Duration = Duration::from_secs(10);
 
-/// One row of JSON, for a [`Snapshot`]. Times are microseconds since 2000.
+/// Returns the query for one row of JSON, for a [`Snapshot`]. Times are microseconds since 2000.
 ///
 /// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that older versions of
 /// the tables lack. Those versions also lack `waljet.is_being_restored`, which does the same as the test here.
-const DECLARED: &str = "
+fn snapshot_query() -> String {
+    format!(
+        "
     SELECT json_build_object(
         'incarnation', concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
             (SELECT oid FROM pg_database WHERE datname = current_database()),
@@ -43,14 +46,18 @@ const DECLARED: &str = "
                 ) * 1e6)::bigint,
                 'types', coalesce((
                     SELECT json_object_agg(pattern, (extract(epoch FROM since - '2000-01-01 00:00+00') * 1e6)::bigint)
-                    FROM waljet.consumer_type t WHERE t.name = d.name), '{}'),
+                    FROM waljet.consumer_type t WHERE t.name = d.name), '{{}}'),
                 'last_declared_at', extract(epoch FROM declared_at),
                 'named_stream', to_jsonb(d) -> 'stream', 'read_stream', c.stream,
+                'is_in_copy', {COPIED_AT} IS NOT NULL,
+                'reads_original', c.stream_created = ANY (coalesce({ORIGINAL_STREAMS}, '{{}}')) IS TRUE,
                 'has_owner', coalesce(p.backend IS NOT NULL AND p.seen_at > now() - interval '10 s', false),
                 'workers', coalesce(s.workers, 0))
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
-                LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id))";
+                LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id))"
+    )
+}
 
 /// What a database says at one moment.
 #[derive(Debug, Deserialize)]
@@ -74,6 +81,9 @@ pub(crate) struct Listed {
     /// The stream that its workers have named, and the one in which it has its position.
     pub(crate) named_stream: Option<String>,
     pub(crate) read_stream: Option<String>,
+    /// Whether `waljet copy` was run in its database, and whether it reads a stream that the original has used.
+    pub(crate) is_in_copy: bool,
+    pub(crate) reads_original: bool,
     /// Whether a process has been its owner in the last seconds, and how many workers that one has reported.
     pub(crate) has_owner: bool,
     pub(crate) workers: u32,
@@ -142,7 +152,7 @@ impl<'a> Declarations<'a> {
     }
 
     async fn query(&self, session: &SqlSession) -> Result<Snapshot, Fault> {
-        let rows = session.first_column("read the declared consumers", DECLARED).await;
+        let rows = session.first_column("read the declared consumers", &snapshot_query()).await;
         let snapshot: Snapshot =
             serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat()).map_err(|cause| {
                 Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)

@@ -36,6 +36,7 @@ pub const CODES: &[(Code, &str)] = &[
     (
         STREAM_NOT_SERVED,
         "Workers name a stream that no running dispatcher of their database reads. Add it to `dispatch.streams`, or \
-         correct the name in the workers and with `waljet consumers move`.",
+         correct the name in the workers and with `waljet consumers move`. In a [copy](staging.md), move the \
+         consumer to the stream of a copy: the stream that it names is that of production.",
     ),
 ];

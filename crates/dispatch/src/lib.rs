@@ -28,6 +28,7 @@ use waljet_postgres::ConnectOptions;
 
 use self::nats::Nats;
 pub use self::status::{ConsumerState, ConsumerStatus, Monitor, Problem, Status};
+pub use self::streams::{ORIGINAL_STREAM_HINT, not_served, not_served_hint};
 use self::supervisor::Supervisor;
 
 /// The settings of a dispatcher.

@@ -39,8 +39,7 @@ impl Listed {
         } else if options.streams.contains(stream) {
             Service::Reads(Source { stream: stream.clone(), subjects: vec![">".to_owned()] })
         } else if self.named_stream.is_some() {
-            let what = format!("consumer {name:?} names stream {stream:?}, and no dispatcher serves that stream");
-            Service::Leaves(Fault::new(STREAM_NOT_SERVED, what).hint("add the stream to dispatch.streams"))
+            Service::Leaves(not_served(name, stream, self.is_in_copy))
         } else {
             let own = &options.stream;
             let what = format!(
@@ -53,3 +52,30 @@ impl Listed {
         }
     }
 }
+
+/// Creates the fault of a consumer whose stream no dispatcher serves.
+#[must_use]
+pub fn not_served(consumer: &str, stream: &str, is_in_copy: bool) -> Fault {
+    let what = format!("consumer {consumer:?} needs stream {stream:?}, and no dispatcher serves that stream");
+    Fault::new(STREAM_NOT_SERVED, what).hint(not_served_hint(consumer, is_in_copy))
+}
+
+/// Says what helps a consumer whose stream no dispatcher serves. In a copy, it still names the stream of production.
+#[must_use]
+pub fn not_served_hint(consumer: &str, is_in_copy: bool) -> String {
+    let command = format!("waljet consumers move --stream STREAM {}", shell_operand(consumer));
+    if is_in_copy {
+        format!(
+            "this database is a copy, so move the consumer to the stream of a copy: {command}; add a stream to \
+             dispatch.streams only if it is not that of production"
+        )
+    } else {
+        format!(
+            "add the stream to dispatch.streams; if it is the wrong one, correct it in the workers, and run: {command}"
+        )
+    }
+}
+
+/// What helps a copy that reads a stream of its original.
+pub const ORIGINAL_STREAM_HINT: &str = "name the stream of a copy in dispatch.streams and in the workers, and move each \
+    consumer there: waljet consumers move --stream STREAM NAME";

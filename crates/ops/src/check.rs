@@ -1,6 +1,7 @@
 //! Checks the configuration against both servers.
 
 mod roles;
+mod streams;
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -85,12 +86,14 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         }
         Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
         preflight.postgres.extend(dispatcher::check(config, duties.dispatch).await);
+        preflight.postgres.extend(Box::pin(streams::of_consumers(config, duties.dispatch)).await);
         // Those who may not list the consumers learn nothing about them, and need no warning for it.
         if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
             && let Ok(stream) = durable_consumers(config).await
         {
             preflight.nats.extend(durable::checks(config, &stream));
         }
+        preflight.nats.extend(Box::pin(streams::of_other_services(config, duties.dispatch)).await);
         let runs = running_relay::probe(config, "/livez").await.is_ok();
         let results = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Ok(Outcome::of(Checks { results, summary: preflight.summary(runs) }).shows_fault(preflight.has_fault()))

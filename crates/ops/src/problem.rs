@@ -13,6 +13,9 @@ use waljet_postgres::error::PRIVILEGE;
 /// An event that has waited for this many seconds is late, even if nothing has failed.
 pub(crate) const LATE: f64 = 60.0;
 
+/// The hints for a part that does not run. Usually, it runs in the process of the relay.
+pub(crate) const START_DISPATCHER: &str = "waljet run --with dispatch, or a separate waljet dispatch";
+
 /// A kind of station on the way of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

@@ -10,19 +10,25 @@ mod processes;
 mod separate;
 mod traces;
 
+use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 pub use self::contents::{Contents, Unfinished};
 pub use self::processes::Counted;
-use crate::connect::control::{Control, flag, optional};
+use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
 
 /// The time in the function `waljet.copied_at`, which only a copy has. It is read from the catalogue, so it needs no
 /// privilege, and runs no code of the schema's owner.
-const COPIED_AT: &str = "(SELECT substring(prosrc FROM '''([0-9 :.+-]+)''')::timestamptz FROM pg_proc
+pub const COPIED_AT: &str = "(SELECT substring(prosrc FROM '''([0-9 :.+-]+)''')::timestamptz FROM pg_proc
     WHERE proname = 'copied_at' AND pronamespace = to_regnamespace('waljet') LIMIT 1)";
+
+/// When the streams were created that the original of a copy has used, in microseconds since 2000. The array is in the
+/// function `waljet.original_streams`, and is read like [`COPIED_AT`].
+pub const ORIGINAL_STREAMS: &str = "(SELECT substring(prosrc FROM '[{][0-9,-]*[}]')::bigint[] FROM pg_proc
+    WHERE proname = 'original_streams' AND pronamespace = to_regnamespace('waljet') LIMIT 1)";
 
 /// `pg_restore` creates primary keys after it has loaded the rows.
 const LACKS_KEYS: &str = "EXISTS (SELECT FROM pg_class c WHERE relnamespace = to_regnamespace('waljet')
@@ -106,4 +112,11 @@ pub async fn copied_at(database: &ConnectOptions) -> Result<Option<String>, Faul
     let sql = format!("SELECT {COPIED_AT} AS time");
     let found = Control::connect(database).await?.row("find out whether the database is a copy", &sql).await?;
     Ok(optional(&found, "time").map(|time| format!("{}::timestamptz", quote_literal(&time))))
+}
+
+/// Returns when the streams were created that the original of a copy has used. Other databases have none.
+pub async fn original_streams(database: &ConnectOptions) -> Result<Vec<Timestamp>, Fault> {
+    let sql = format!("SELECT unnest({ORIGINAL_STREAMS}) AS created");
+    let rows = Control::connect(database).await?.rows("read the streams of the original", &sql).await?;
+    Ok(rows.iter().filter_map(|row| text(row, "created").parse().ok().map(Timestamp)).collect())
 }

@@ -5,12 +5,12 @@ use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{LIMIT, broker, copy, newest, run_cli, sql_on};
-use waljet_testbed::{Program, Rig, connect, wait_for};
+use waljet_integration::{LIMIT, PrintedFault, broker, copy, newest, run_cli, sql_on};
+use waljet_testbed::{Program, Rig, STREAM, connect, wait_for};
 
 use super::production::{Production, with_worker};
 use super::{client_program, has_backup_programs, holds, ids_up_to, publish, until};
-use crate::pages::{Terminal, blocks, commands, run_sql, section};
+use crate::pages::{Terminal, blocks, commands, prints, run_sql, section};
 
 /// Returns a block of code of a section, with the servers of a test.
 pub(super) fn example(heading: &str, language: &str, staging: &Rig) -> Result<String> {
@@ -74,7 +74,10 @@ impl Staging {
                 .await?;
             until(rig, "EXISTS (SELECT FROM waljet.consumer_dispatch WHERE workers = 1)").await?;
             let status = run_cli(rig, &["status"]).await?.out;
-            ensure!(status.contains("2 timers are paused") && status.contains("has paused it"), "{status}");
+            ensure!(
+                status.contains("2 timers are paused") && status.contains("copy or an operator has paused it"),
+                "{status}"
+            );
             ensure!(*calls.lock().unwrap() == [""; 0], "a handler has run during the pause");
 
             let (own, sql) = ("https://hooks.staging.example/acme", example("Resume", "sql", rig)?);
@@ -111,6 +114,22 @@ impl Staging {
         ensure!(ids.len() == 4, "the copy has committed 4 events, and its stream has {ids:?}");
         Ok(())
     }
+
+    /// Checks that no hint leads a consumer to a stream of production, and that reading one gives warnings.
+    async fn check_stream_of_production(&mut self) -> Result<()> {
+        let Self { rig, terminal, .. } = self;
+        sql_on(rig, &format!("SELECT waljet.add_consumer('tracking', '{{order.*}}', 'first', 15, '{STREAM}')")).await?;
+        let (_, checked) = terminal.try_run("waljet check --with dispatch")?;
+        let hint = PrintedFault::find(&checked, "dispatch-stream")?.hint;
+        ensure!(hint.starts_with("this database is a copy") && hint.contains("waljet consumers move"), "{hint}");
+
+        terminal.run(&format!("export WALJET_DISPATCH__STREAMS={STREAM}"))?;
+        terminal.run("export WALJET_DISPATCH__LISTEN=off")?;
+        let (_, checked) = terminal.try_run("waljet check")?;
+        ensure!(checked.contains("a stream of its original"), "{checked}");
+        let dispatcher = terminal.start("waljet dispatch")?;
+        prints(&dispatcher, "a stream of its original").await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -122,7 +141,8 @@ async fn a_dump_acts_only_on_its_own_events() -> Result<()> {
     production.dump_into(&rig).await?;
     let mut staging = Staging::set_up(rig, &production, &[]).await?;
     Box::pin(staging.check_pause_and_resume(&production)).await?;
-    staging.check_catch_up(&production).await
+    staging.check_catch_up(&production).await?;
+    staging.check_stream_of_production().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

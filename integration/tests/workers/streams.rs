@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{LIMIT, fails, newest, run_cli, run_cli_with, sql_on};
+use waljet_integration::{LIMIT, PrintedFault, fails, newest, run_cli, run_cli_with, sql_on};
 use waljet_testbed::{Program, ProgramOptions, wait_for};
 
 use super::puppet::Puppet;
@@ -36,6 +36,12 @@ fn handler() -> Value {
     json!({ "types": ["shipment.*"] })
 }
 
+/// Returns what `waljet check --with dispatch` prints, with these `dispatch.streams`.
+async fn checked(shop: &Shop, streams: Option<&str>) -> Result<String> {
+    let env = Vec::from_iter(streams.map(|streams| ("WALJET_DISPATCH__STREAMS", streams)));
+    Ok(run_cli_with(&shop.rig, &env, &["check", "--with", "dispatch"]).await?.out)
+}
+
 /// Waits until `waljet consumers` gives this as the first reason why a consumer's events wait, and returns its text.
 async fn first_cause(shop: &Shop, name: &str, cause: &str) -> Result<String> {
     wait_for(cause, LIMIT, async || {
@@ -52,7 +58,12 @@ async fn a_consumer_reads_the_stream_that_it_names_and_is_a_problem_while_nobody
     let shop = Shop::open(newest().await?).await?;
     let mut tracking = Puppet::of_stream(&shop, "tracking", "SHIPPING", handler()).await?;
     tracking.declaring(first_cause(&shop, "tracking", "no stream")).await?;
+    PrintedFault::find(&checked(&shop, Some("SHIPPING")).await?, "consumer-stream")?.says(&["SHIPPING", "not exist"]);
     let _shipping = start_shipping(&shop).await?;
+    let unserved = PrintedFault::find(&checked(&shop, None).await?, "dispatch-stream")?;
+    unserved.says(&["tracking", "SHIPPING"]).hints(&["dispatch.streams", "waljet consumers move"]);
+    let served = checked(&shop, Some("SHIPPING")).await?;
+    ensure!(served.contains("the dispatcher can read it") && !served.contains("FAULT"), "{served}");
     let cause = tracking.declaring(first_cause(&shop, "tracking", "no dispatcher")).await?;
     ensure!(cause.contains("SHIPPING") && cause.contains("dispatch.streams"), "{cause}");
     tracking.asking(shop.until_status("tracking", |tracking| tracking["problem"]["code"] == "dispatch-stream")).await?;

@@ -1,13 +1,14 @@
 //! Why the events of a consumer wait. The commands, the page and the metrics all take it from here.
 
 use serde::Serialize;
+use waljet_dispatch::not_served_hint;
 use waljet_event::matches_pattern;
 use waljet_fault::{shell_operand, shell_option, shell_word};
 
 use super::handlers::{Handler, HandlerState};
 use super::{ConsumerState, WorkersState};
 use crate::problem::Condition::{self, Attention, Stuck};
-use crate::problem::{dead_letters, events};
+use crate::problem::{START_DISPATCHER, dead_letters, events};
 
 /// The pattern that stands for the whole consumer.
 pub(super) const ALL_TYPES: &str = "*";
@@ -88,12 +89,10 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
             };
             return Some(Cause::problem(Stuck, "gap", format!("{what} [{code}]"), hint));
         }
-        (Some(WorkersState { workers: None, named_stream: Some(stream), lacks_stream, .. }), _) => {
-            return Some(unserved_stream(&consumer.name, stream, *lacks_stream));
+        (Some(WorkersState { workers: None, named_stream: Some(stream), lacks_stream, is_in_copy, .. }), _) => {
+            return Some(unserved_stream(&consumer.name, stream, *lacks_stream, *is_in_copy));
         }
-        (Some(WorkersState { workers: None, .. }), _) => {
-            ("no dispatcher", "no dispatcher serves it", "waljet dispatch")
-        }
+        (Some(WorkersState { workers: None, .. }), _) => ("no dispatcher", "no dispatcher serves it", START_DISPATCHER),
         (Some(WorkersState { workers: Some(0), .. }), _) => ("no worker", "it has no worker", "start a worker"),
         (None, _) if consumer.owner.is_none() => ("not running", "its service is not running", "start the service"),
         _ => return None,
@@ -101,7 +100,7 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
     Some(Cause::problem(Stuck, cause, what, hint))
 }
 
-fn unserved_stream(consumer: &str, stream: &str, is_missing: bool) -> Cause {
+fn unserved_stream(consumer: &str, stream: &str, is_missing: bool, is_in_copy: bool) -> Cause {
     if is_missing {
         let hint = format!(
             "run waljet init for the service that publishes there; if the name is wrong, correct it in the workers, \
@@ -110,7 +109,10 @@ fn unserved_stream(consumer: &str, stream: &str, is_missing: bool) -> Cause {
         );
         Cause::problem(Stuck, "no stream", format!("it names stream {stream:?}, which does not exist"), hint)
     } else {
-        let hint = "add the stream to dispatch.streams, unless it is nats.stream, and run: waljet dispatch";
+        let hint = format!(
+            "{}; if the configuration has the stream, start a dispatcher: {START_DISPATCHER}",
+            not_served_hint(consumer, is_in_copy)
+        );
         Cause::problem(Stuck, "no dispatcher", format!("no dispatcher serves it with its stream {stream:?}"), hint)
     }
 }
@@ -131,7 +133,9 @@ fn pause(consumer: &str, pattern: &String, workers: &WorkersState) -> Cause {
     let paused = if pattern == ALL_TYPES { "it" } else { pattern };
     let is_ignored = workers.workers.is_some() && !workers.confirmed_pauses.contains(pattern);
     let ignored = if is_ignored { ", but its dispatcher has not confirmed that" } else { "" };
-    let what = format!("an operator has paused {paused}{ignored}");
+    // The tables do not say who has paused a consumer, and `waljet copy` pauses all.
+    let who = if workers.is_in_copy && pattern == ALL_TYPES { "waljet copy or an operator" } else { "an operator" };
+    let what = format!("{who} has paused {paused}{ignored}");
     Cause::problem(Attention, "paused", what, resume_command(consumer, pattern)).of_types(std::slice::from_ref(pattern))
 }
 

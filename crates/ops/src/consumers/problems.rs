@@ -58,8 +58,16 @@ mod tests {
     fn reported(report: &Value) -> ConsumerState {
         let crew = Some(Crew { workers: 1, unserved_types: Vec::new(), report: Some(report.to_string()) });
         let (name, types) = (String::new(), Vec::new());
-        let declaration =
-            DeclarationRow { name, types, crew, is_just_declared: false, gap: None, pauses: None, settings: None };
+        let declaration = DeclarationRow {
+            name,
+            types,
+            crew,
+            is_just_declared: false,
+            is_in_copy: false,
+            gap: None,
+            pauses: None,
+            settings: None,
+        };
         ConsumerState { of_workers: Some(declaration.into()), ..ConsumerState::default() }
     }
 

@@ -91,6 +91,9 @@ pub struct WorkersState {
     /// Whether the named stream does not exist.
     #[serde(skip)]
     pub(crate) lacks_stream: bool,
+    /// Whether `waljet copy` was run in its database.
+    #[serde(skip)]
+    pub(crate) is_in_copy: bool,
     /// The pauses that the dispatcher follows.
     #[serde(skip)]
     pub(crate) confirmed_pauses: Vec<String>,
@@ -103,7 +106,7 @@ pub struct WorkersState {
 }
 
 impl From<DeclarationRow> for WorkersState {
-    fn from(DeclarationRow { types, crew, pauses, settings, .. }: DeclarationRow) -> Self {
+    fn from(DeclarationRow { types, crew, pauses, settings, is_in_copy, .. }: DeclarationRow) -> Self {
         let Settings { stream, rival_stream, bound_role } = settings.unwrap_or_default();
         let report = crew.as_ref().and_then(report_of).unwrap_or_default();
         let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
@@ -118,6 +121,7 @@ impl From<DeclarationRow> for WorkersState {
             bound_role,
             rival_stream,
             lacks_stream: false,
+            is_in_copy,
             confirmed_pauses: report.paused_types,
             returning: report.returning,
             is_move_limit_reached: report.is_move_limit_reached,

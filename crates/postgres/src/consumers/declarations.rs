@@ -6,6 +6,7 @@ use waljet_schema::CONSUMER_LEASE;
 
 use super::{Columns, ConsumerTables, IS_OWNED, with_grant};
 use crate::error::PRIVILEGE;
+use crate::installation::COPIED_AT;
 
 const PAUSES: &str = "d.paused_types, d.resumes";
 
@@ -27,6 +28,8 @@ pub struct DeclarationRow {
     pub crew: Option<Crew>,
     /// Whether a worker has declared it in the last seconds. Workers repeat that while no dispatcher answers.
     pub is_just_declared: bool,
+    /// Whether `waljet copy` was run in its database.
+    pub is_in_copy: bool,
     /// The id of the gap at which a dispatcher has stopped, unless it is accepted.
     pub gap: Option<String>,
     /// `None` if the tables are too old for pauses.
@@ -89,6 +92,7 @@ impl ConsumerTables {
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
                 CASE WHEN {IS_OWNED} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
                 d.declared_at >= now() - $1::float8 * interval '1 s' AS is_just_declared,
+                {COPIED_AT} IS NOT NULL AS is_in_copy,
                 CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
@@ -184,6 +188,7 @@ fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_po
         types: row.try_get("types")?,
         crew,
         is_just_declared: row.try_get("is_just_declared")?,
+        is_in_copy: row.try_get("is_in_copy")?,
         gap: row.try_get("gap")?,
         pauses,
     })

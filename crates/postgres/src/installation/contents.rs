@@ -62,7 +62,7 @@ impl Installation {
         })
     }
 
-    async fn streams(&self) -> Result<Vec<Timestamp>, Fault> {
+    pub(super) async fn streams(&self) -> Result<Vec<Timestamp>, Fault> {
         let written = self.texts(&["checkpoint"], "SELECT stream_created FROM waljet.checkpoint").await?;
         let read = self.texts(&["consumer"], "SELECT stream_created FROM waljet.consumer").await?;
         let written = written.iter().filter_map(|time| parse_commit_time(time));

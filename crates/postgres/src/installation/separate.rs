@@ -5,7 +5,7 @@ use std::time::Duration;
 use waljet_fault::Fault;
 use waljet_schema::{CONSUMERS, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
 
-use super::Installation;
+use super::{Installation, ORIGINAL_STREAMS};
 use crate::connect::control::{READ_COMMITTED, text};
 use crate::error::PRIVILEGE;
 use crate::setup::install::{self, Outcome};
@@ -55,12 +55,18 @@ impl Installation {
 
     /// Returns the statements that mark the database as a copy, and empty the tables of relays.
     async fn mark_and_forget_relays(&self) -> Result<String, Fault> {
-        let now = self.control.row(CONTEXT, "SELECT now()").await?;
+        // If the command is repeated, only the earlier mark still knows the original's streams.
+        let used: Vec<String> = self.streams().await?.iter().map(|created| created.0.to_string()).collect();
+        let query = format!("SELECT now(), {ORIGINAL_STREAMS} || ARRAY[{}]::bigint[] AS streams", used.join(", "));
+        let mark = self.control.row(CONTEXT, &query).await?;
         let mut sql = format!(
             "CREATE SCHEMA IF NOT EXISTS waljet;
             CREATE OR REPLACE FUNCTION waljet.copied_at() RETURNS timestamptz
-                LANGUAGE sql IMMUTABLE AS $$ SELECT {}::timestamptz $$;",
-            quote_literal(text(&now, "now"))
+                LANGUAGE sql IMMUTABLE AS $$ SELECT {}::timestamptz $$;
+            CREATE OR REPLACE FUNCTION waljet.original_streams() RETURNS bigint[]
+                LANGUAGE sql IMMUTABLE AS $$ SELECT {}::bigint[] $$;",
+            quote_literal(text(&mark, "now")),
+            quote_literal(text(&mark, "streams"))
         );
         let tables: Vec<_> =
             OF_RELAYS.iter().filter(|name| self.has(name)).map(|name| format!("waljet.{name}")).collect();

@@ -1,0 +1,106 @@
+//! Checks that the dispatcher can read the streams of other services, and that it serves the stream of each consumer.
+
+use futures_util::future::join_all;
+use waljet_config::Config;
+use waljet_dispatch::{ORIGINAL_STREAM_HINT, Options, not_served};
+use waljet_event::Timestamp;
+use waljet_fault::{Check, Fault};
+use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
+use waljet_jetstream::{Client, NatsOptions, StreamTimes};
+use waljet_postgres::installation::original_streams;
+use waljet_postgres::{ConnectOptions, Duty};
+use waljet_stream::{Broker, Cursor, Part, Refused, Requests, STREAM, Selection};
+
+use crate::consumers::reading::connect;
+
+/// Names each consumer whose stream neither this configuration nor a running dispatcher serves.
+pub(super) async fn of_consumers(config: &Config, duty: Duty) -> Vec<Check> {
+    let (options, mut checks) = (&config.dispatch.options, Vec::new());
+    let ask = |database| unserved(options, database);
+    // Other checks report a database that cannot be read.
+    for faults in join_all(options.databases.iter().map(ask)).await.into_iter().flatten() {
+        checks.extend(faults.into_iter().map(|fault| failed("consumer", fault, duty)));
+    }
+    checks
+}
+
+async fn unserved(options: &Options, database: &ConnectOptions) -> Result<Vec<Fault>, Fault> {
+    let tables = connect(database).await?;
+    let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
+    let mut faults = Vec::new();
+    for declaration in declarations.iter().filter(|declaration| declaration.crew.is_none()) {
+        let read = rows.iter().find(|row| row.name == declaration.name).map(|row| &row.stream);
+        let named = declaration.settings.as_ref().and_then(|settings| settings.stream.as_ref());
+        let stream = read.or(named).unwrap_or(&options.stream);
+        if *stream != options.stream && !options.streams.contains(stream) {
+            faults.push(not_served(&declaration.name, stream, declaration.is_in_copy));
+        }
+    }
+    Ok(faults)
+}
+
+/// Checks each stream of `dispatch.streams`. Other checks report a server that cannot be reached.
+pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check> {
+    let Options { nats, streams, databases, .. } = &config.dispatch.options;
+    if streams.is_empty() {
+        return Vec::new();
+    }
+    let Ok(client) = Box::pin(waljet_jetstream::connect(nats)).await else { return Vec::new() };
+    let originals = join_all(databases.iter().map(original_streams)).await;
+    let originals: Vec<Timestamp> = originals.into_iter().flatten().flatten().collect();
+    let mut checks = Vec::new();
+    for stream in streams {
+        let name = format!("stream {stream:?}");
+        checks.push(match Box::pin(try_reading(&client, nats, stream)).await {
+            Ok(Some(created)) if originals.contains(&created) => Check::warning(
+                name,
+                "this database is a copy, and dispatch.streams names a stream of its original",
+                ORIGINAL_STREAM_HINT,
+            ),
+            Ok(_) => Check::good(name, "the dispatcher can read it"),
+            Err(fault) if fault.code == STREAM_MISSING => {
+                // With the code of the relay's stream, the summary would advise `waljet init` for this service.
+                let fault = Fault::new(STREAM, format!("stream {stream:?} of dispatch.streams does not exist"));
+                failed(
+                    &name,
+                    fault.hint("run waljet init for the service that publishes there, or correct the name"),
+                    duty,
+                )
+            }
+            Err(fault) if fault.hint.is_none() => failed(&name, fault.hint(SILENCE_HINT), duty),
+            Err(fault) => failed(&name, fault, duty),
+        });
+    }
+    checks
+}
+
+/// Makes the requests with which a dispatcher reads a stream, and returns when the stream was created.
+async fn try_reading(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Option<Timestamp>, Fault> {
+    let times = StreamTimes::read(client, nats, stream).await?;
+    times.next(">", times.last + 1).await?;
+    let requests = Requests::new(client.clone(), &nats.js_prefix());
+    let broker = Broker::find(requests.clone(), Some(stream.to_owned()), vec![">".to_owned()]).await?;
+    let selection = Selection { stream, filters: &broker.subjects, from: times.last, part: Part::Headers };
+    let read = match Cursor::open(&requests, selection, 1).await {
+        Ok(mut cursor) => {
+            // In an empty stream, the request would wait for seconds.
+            let read = if times.first <= times.last { cursor.next().await.map(drop) } else { Ok(()) };
+            cursor.close().await;
+            read
+        }
+        // The user has the permission. A limit for consumers may be reached only now, while the dispatcher reads.
+        Err(Refused::Answered(..)) => Ok(()),
+        Err(refused) => Err(refused),
+    };
+    read.map_err(|refused| refused.fault(&format!("read stream {stream:?}")))?;
+    Ok(times.created)
+}
+
+/// A dispatcher in another process may have other settings and another user, so its faults are only warnings here.
+fn failed(name: &str, fault: Fault, duty: Duty) -> Check {
+    if duty == Duty::Certain {
+        Check::fault(name, fault)
+    } else {
+        Check::warning(name, fault.summary(), fault.hint.unwrap_or_default())
+    }
+}
