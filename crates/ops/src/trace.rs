@@ -1,7 +1,8 @@
 //! Where events are, from the table to each effect.
 //!
 //! 1. `search` finds the events that are [`Wanted`]: in the timers, the `outbox`, the relay's dead letters and the
-//!    stream. All that these have of one event is a `finding`.
+//!    stream. It looks for an unknown id also in the streams of other services and in the rows of consumers. All that
+//!    these have of one event is a `finding`.
 //! 2. `effects` follows the findings to each consumer and target.
 //! 3. The result is the [`Trace`] of one event, or a [`Listing`] of several.
 
@@ -125,7 +126,7 @@ async fn one(config: &Config, id: &str, mut results: Results) -> Outcome<Trace> 
         event,
         timer,
         table: InTable::of(&config.relay, &finding, results.refusal.as_ref()),
-        stream: InStream::of(&config.relay, finding.message.as_ref()),
+        stream: InStream::of(&config.relay, &finding),
         copies: finding.copies.iter().map(ReplayedCopy::of).collect(),
         relay: if state == State::Pending { Some(RelayAnswer::ask(config).await) } else { None },
         searched: results.searched,

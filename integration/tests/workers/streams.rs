@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{LIMIT, PrintedFault, fails, newest, run_cli, run_cli_with, sql_on};
-use waljet_testbed::{Program, ProgramOptions, wait_for};
+use waljet_integration::{LIMIT, PrintedFault, broker, fails, newest, run_cli, run_cli_with, sql_on};
+use waljet_testbed::{Program, ProgramOptions, connect, wait_for};
 
 use super::puppet::Puppet;
 use super::shop::{Shop, dispatcher_with};
@@ -63,7 +63,7 @@ async fn a_consumer_reads_the_stream_that_it_names_and_is_a_problem_while_nobody
     let unserved = PrintedFault::find(&checked(&shop, None).await?, "dispatch-stream")?;
     unserved.says(&["tracking", "SHIPPING"]).hints(&["dispatch.streams", "waljet consumers move"]);
     let served = checked(&shop, Some("SHIPPING")).await?;
-    ensure!(served.contains("the dispatcher can read it") && !served.contains("FAULT"), "{served}");
+    ensure!(served.contains("the dispatcher can read it") && !served.contains("[dispatch-stream]"), "{served}");
     let cause = tracking.declaring(first_cause(&shop, "tracking", "no dispatcher")).await?;
     ensure!(cause.contains("SHIPPING") && cause.contains("dispatch.streams"), "{cause}");
     tracking.asking(shop.until_status("tracking", |tracking| tracking["problem"]["code"] == "dispatch-stream")).await?;
@@ -73,9 +73,29 @@ async fn a_consumer_reads_the_stream_that_it_names_and_is_a_problem_while_nobody
     ensure!(format!("{:?}", sql_on(&shop.rig, add).await).contains("needs a dispatcher of waljet 0.3.0"));
 
     let _second = dispatcher_with(&shop.rig, "off", &[("WALJET_DISPATCH__STREAMS", "SHIPPING")])?;
-    assert_eq!((tracking.work().await?.numbers, tracking.work().await?.numbers), (vec![1], vec![2]));
+    assert_eq!(tracking.work().await?.numbers, [1]);
+    let task = tracking.task().await?;
+    assert_eq!(task.numbers, [2]);
+    tracking.answer(&task, "rejected").await?;
+    tracking.asking(shop.until("EXISTS (SELECT FROM waljet.consumer_event WHERE dead)")).await?;
     let is_ready = async || anyhow::Ok(shop.get("/readyz")?.status == 200);
-    tracking.asking(wait_for("the first dispatcher to leave the consumer alone", LIMIT, is_ready)).await
+    tracking.asking(wait_for("the first dispatcher to leave the consumer alone", LIMIT, is_ready)).await?;
+    Box::pin(trace_the_dead_letter(&shop)).await
+}
+
+/// Checks that a trace finds the dead letter of `tracking` in the other stream, and also when that has lost it.
+async fn trace_the_dead_letter(shop: &Shop) -> Result<()> {
+    let client = connect(&shop.rig.postgres.url()).await?;
+    let id: String = client.query_one("SELECT event_id FROM waljet.consumer_event", &[]).await?.try_get(0)?;
+    // A purge before its position would be a gap.
+    shop.until("(SELECT done_to >= 2 FROM waljet.consumer_position)").await?;
+    for state in ["stored", "missing"] {
+        let trace: Value = serde_json::from_str(&run_cli(&shop.rig, &["trace", &id, "--json"]).await?.out)?;
+        ensure!(trace["state"] == state && trace["stream"]["name"] == "SHIPPING", "{trace}");
+        ensure!(trace["consumers"][0]["name"] == "tracking" && trace["consumers"][0]["letter"].is_u64(), "{trace}");
+        broker(&shop.rig).await?.get_stream("SHIPPING").await?.purge().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

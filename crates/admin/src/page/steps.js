@@ -35,7 +35,8 @@ export function steps(event, relay) {
  * @param {RelayAnswer | null} relay
  * @returns {WayStep}
  */
-function relayStep({ state, meaning, dead_letter: letter }, relay) {
+function relayStep({ state, meaning, dead_letter: letter, other_stream: stream }, relay) {
+  if (stream) return { part: 'stream', name: '', title: `stream ${stream}`, state, what: meaning };
   /** @type {WayStep} */
   const step = { part: 'relay', name: '', title: 'relay', state, what: meaning };
   if (letter?.state === 'dead') {

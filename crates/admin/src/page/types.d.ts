@@ -149,6 +149,7 @@ export interface Summary extends Names {
   sequence: number | null;
   state: string;
   meaning: string;
+  other_stream?: string;
   dead_letter: { letter: number; state: string; error: string } | null;
   consumers: Step[];
   targets: Step[];

@@ -9,7 +9,7 @@ use waljet_fault::Fault;
 use waljet_job::units::human_bytes;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-use super::search::{Results, open_stream};
+use super::search::{Results, open_other_stream, open_stream};
 use crate::{ExactJson, Redaction};
 
 /// The largest payload that is shown, in bytes. The process that answers also relays the events.
@@ -28,7 +28,10 @@ pub struct Content {
 pub(super) async fn read(config: &Config, results: &Results) -> Result<Option<Content>, Fault> {
     let (redaction, Some(finding)) = (Redaction::of(config), results.finding()) else { return Ok(None) };
     let payload = if let Some(stored) = finding.stored() {
-        let (_, stream) = open_stream(&config.relay).await?;
+        let stream = match &finding.other_stream {
+            Some(name) => open_other_stream(&config.relay, name).await?,
+            None => open_stream(&config.relay).await?.1,
+        };
         stream.whole(stored.position.sequence).await?.map(|message| message.payload)
     } else if let Some(letter) = finding.letter().filter(|letter| letter.is_open()) {
         RelayDeadLetters::new(&config.relay).payload(letter.letter).await?

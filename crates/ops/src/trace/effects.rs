@@ -87,8 +87,15 @@ pub(super) async fn follow(config: &Config, events: &[Finding], thoroughness: Th
     }
     let (databases, limit) = (Consumers::new(config, None).databases, thoroughness.database_timeout());
     let ask = |database| timeout(limit, Box::pin(consumers::of_database(config, database, events)));
-    let others = join(Box::pin(durable_consumers(config)), Box::pin(targets::all(config, events, thoroughness)));
-    let (answers, (durable, of_targets)) = join(join_all(databases.iter().map(ask)), others).await;
+    // Durable consumers and targets read only the relay's stream.
+    let is_own = other_stream(events).is_none();
+    let others = async {
+        if !is_own {
+            return None;
+        }
+        Some(join(Box::pin(durable_consumers(config)), Box::pin(targets::all(config, events, thoroughness))).await)
+    };
+    let (answers, others) = join(join_all(databases.iter().map(ask)), others).await;
     for (database, answer) in databases.iter().map(database_name).zip(answers) {
         let answer = match answer {
             Ok(answer) => answer.map_err(|fault| why_unread(&fault)),
@@ -96,22 +103,30 @@ pub(super) async fn follow(config: &Config, events: &[Finding], thoroughness: Th
         };
         followed.add(Part::Consumer, answer.map_err(|why| format!("{database}: {why}")));
     }
-    followed.add(Part::Consumer, durable.map(|stream| consumers::durable(&stream, events)));
-    followed.add(Part::Target, of_targets.map_err(|fault| why_unread(&fault)));
+    if let Some((durable, of_targets)) = others {
+        followed.add(Part::Consumer, durable.map(|stream| consumers::durable(&stream, events)));
+        followed.add(Part::Target, of_targets.map_err(|fault| why_unread(&fault)));
+    }
     if followed.unread.is_empty() {
         let redaction = Redaction::of(config);
         for (effects, event) in followed.effects.iter_mut().zip(events) {
             let is_unwanted = effects.consumers.is_empty() && effects.targets.is_empty();
             let stored = event.stored().filter(|_| is_unwanted);
-            effects.unwanted = stored.map(|stored| unwanted(Names::of(&stored.event, &redaction)));
+            effects.unwanted = stored.map(|stored| unwanted(Names::of(&stored.event, &redaction), is_own));
         }
     }
     followed
 }
 
-fn unwanted(Names { event_type, tenant_id, .. }: Names) -> String {
+/// Returns the stream of the events, if it is that of another service.
+fn other_stream(events: &[Finding]) -> Option<&str> {
+    events.first()?.other_stream.as_deref()
+}
+
+fn unwanted(Names { event_type, tenant_id, .. }: Names, is_own: bool) -> String {
     let tenant = tenant_id.map_or_else(|| "without a tenant".to_owned(), |tenant| format!("of tenant {tenant}"));
-    format!("no consumer and no target wants this event of type {} {tenant}", event_type.unwrap_or_default())
+    let nobody = if is_own { "no consumer and no target" } else { "no consumer of this service" };
+    format!("{nobody} wants this event of type {} {tenant}", event_type.unwrap_or_default())
 }
 
 impl Followed {

@@ -79,8 +79,12 @@ pub(super) struct Finding {
     /// Its id, type, aggregate and tenant, from the first place that had it.
     pub(super) event: Event,
     pub(super) row: Option<OutboxRow>,
+    /// Whether only the row of a consumer shows that it exists.
+    pub(super) is_kept_by_consumer: bool,
     /// Whether its row is older than all messages of the stream.
     pub(super) has_expired: bool,
+    /// Its stream, if that is not the relay's. A search finds such an event only by its id, and then no other one.
+    pub(super) other_stream: Option<String>,
     pub(super) message: Option<Stored>,
     /// Its copies by `waljet replay`, in the order of the stream.
     pub(super) copies: Vec<Stored>,
@@ -89,7 +93,16 @@ pub(super) struct Finding {
 
 impl Finding {
     fn new(event: Event) -> Self {
-        Self { event, row: None, has_expired: false, message: None, copies: Vec::new(), letter: None }
+        Self {
+            event,
+            row: None,
+            is_kept_by_consumer: false,
+            has_expired: false,
+            other_stream: None,
+            message: None,
+            copies: Vec::new(),
+            letter: None,
+        }
     }
 
     /// An event that does not exist, or not yet.
@@ -118,13 +131,15 @@ impl Finding {
             (_, Some(found)) if found.row.stored == Some(false) => State::Pending,
             (_, Some(_)) if is_whole || self.has_expired => State::Missing,
             (_, Some(_)) => State::Committed,
+            (_, None) if self.is_kept_by_consumer && self.has_expired => State::Missing,
+            (_, None) if self.is_kept_by_consumer => State::Committed,
             (_, None) => State::Unknown,
         }
     }
 
     /// Returns whether it is in the stream, or may have been there.
     pub(super) fn may_have_effects(&self) -> bool {
-        matches!(self.state(true), State::Stored | State::Replayed | State::Missing)
+        matches!(self.state(true), State::Stored | State::Replayed | State::Missing | State::Committed)
     }
 
     /// Returns whether its message is still to come.
@@ -170,7 +185,8 @@ impl Findings {
         }
     }
 
-    fn entry(&mut self, event: &Event) -> &mut Finding {
+    /// Returns the finding of an event, which is added if it is new.
+    pub(super) fn entry(&mut self, event: &Event) -> &mut Finding {
         let index = *self.by_id.entry(event.original_id().to_owned()).or_insert_with(|| {
             self.all.push(Finding::new(event.clone()));
             self.all.len() - 1

@@ -70,8 +70,11 @@ pub struct Summary {
     pub names: Names,
     /// When it was committed, or else when its row was written.
     pub at: Option<Timestamp>,
-    /// The sequence of its message, or else of its last copy.
+    /// The sequence of its message in the relay's stream, or else of its last copy.
     pub sequence: Option<u64>,
+    /// Its stream, if it is an event of another service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub other_stream: Option<String>,
     /// How far it has come.
     pub state: State,
     /// What that means.
@@ -166,7 +169,8 @@ impl Summary {
         Self {
             names,
             at: committed_at.or(written_at).or(stored.map(|stored| Timestamp(stored.position.stored_at))),
-            sequence: stored.map(|stored| stored.position.sequence),
+            sequence: stored.filter(|_| finding.other_stream.is_none()).map(|stored| stored.position.sequence),
+            other_stream: finding.other_stream.clone(),
             state,
             meaning: state.meaning(),
             dead_letter: finding.letter().cloned(),
@@ -194,10 +198,11 @@ impl InTable {
 }
 
 impl InStream {
-    pub(super) fn of(relay: &RelayOptions, message: Option<&Stored>) -> Self {
+    pub(super) fn of(relay: &RelayOptions, finding: &Finding) -> Self {
+        let message = finding.message.as_ref();
         let event = message.map(|message| &message.event);
         Self {
-            name: relay.stream.stream.clone(),
+            name: finding.other_stream.as_ref().unwrap_or(&relay.stream.stream).clone(),
             sequence: message.map(|message| message.position.sequence),
             subject: event.map(|event| event.subject().to_owned()),
             stored_at: message.map(|message| Timestamp(message.position.stored_at)),

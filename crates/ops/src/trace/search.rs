@@ -3,9 +3,10 @@
 //! A stream has no index, and gives about a tenth as many events in a second as a table. So the tables are asked first,
 //! and say where in the stream to look. But their rows may have been deleted, so the stream is also read backwards.
 
+mod elsewhere;
 mod stream;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -19,7 +20,7 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-pub(super) use self::stream::open_stream;
+pub(super) use self::stream::{open_other_stream, open_stream};
 use super::finding::{Finding, Findings, Letter, event_of};
 use super::outbox::{AggregateRows, Outbox};
 use super::stored::Stored;
@@ -108,8 +109,14 @@ pub(super) async fn run(
     if let Some(known) = known {
         results.add_message(known, &request.wanted);
     }
+    let began = Instant::now();
     Box::pin(stream::search(relay, request, &templates, &mut results, reporter)).await?;
     results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
+    let has_nothing = request.before.is_none() && results.findings.all.is_empty() && results.timers.is_empty();
+    if let Some(id) = request.wanted.id().filter(|_| has_nothing) {
+        let rest = SearchRequest { patience: request.patience.saturating_sub(began.elapsed()), ..request.clone() };
+        Box::pin(elsewhere::search(config, &rest, id, &mut results)).await;
+    }
     Ok(results)
 }
 

@@ -85,6 +85,17 @@ impl ConsumerTables {
         self.query("look for the events", &sql, &[&consumer.id, &ids, &sequences], progress).await
     }
 
+    /// Finds an event that waits for any consumer, or was discarded. Returns that consumer's stream, and the event's
+    /// id, subject and headers as JSON.
+    pub async fn kept_event(&self, id: &str) -> Result<Option<(String, Vec<u8>)>, Fault> {
+        let sql = "SELECT c.stream, e.head FROM waljet.consumer c JOIN (
+                SELECT consumer, head FROM waljet.consumer_event WHERE event_id = $1
+                UNION ALL SELECT consumer, head FROM waljet.consumer_discarded WHERE event_id = $1) e ON e.consumer = c.id
+            LIMIT 1";
+        let id = headers::encoded(id).into_owned();
+        Ok(self.query("look for the event", sql, &[&id], |row| Ok((row.try_get(0)?, row.try_get(1)?))).await?.pop())
+    }
+
     /// Reads the types and patterns of a consumer of workers.
     pub async fn declared_types(&self, name: &str) -> Result<Vec<DeclaredType>, Fault> {
         let sql = "SELECT pattern, (extract(epoch FROM since) * 1e6)::bigint FROM waljet.consumer_type

@@ -9,7 +9,7 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{DeclaredType, EventProgress};
 
 use super::step::{Obstacle, Step, StepState};
-use super::{Verdict, Verdicts};
+use super::{Verdict, Verdicts, other_stream};
 use crate::Redaction;
 use crate::consumers::ConsumerState;
 use crate::consumers::reading::{Reader, connect};
@@ -48,9 +48,10 @@ pub(super) async fn of_database(
         .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
         .collect();
     let has_copies = events.iter().any(|found| found.stored().is_some_and(Stored::is_copy));
-    let (redaction, stream) = (Redaction::of(config), &config.relay.stream.stream);
+    let (redaction, own) = (Redaction::of(config), config.relay.stream.stream.as_str());
+    let stream = other_stream(events).unwrap_or(own);
     // A consumer has no stream until a dispatcher has served it, unless its workers name one.
-    for state in states.into_iter().filter(|state| state.stream.is_empty() || state.stream == *stream) {
+    for state in states.into_iter().filter(|state| state.stream == stream || state.stream.is_empty() && stream == own) {
         let progress = match rows.iter().find(|row| row.name == state.name) {
             Some(row) => tables.progress(row, &places).await?,
             None => vec![EventProgress::Ahead; events.len()],

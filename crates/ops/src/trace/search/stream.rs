@@ -46,6 +46,12 @@ pub(in crate::trace) async fn open_stream(relay: &RelayOptions) -> Result<(Clien
     Ok((client, stream))
 }
 
+/// Opens the stream of another service, with all of its subjects.
+pub(in crate::trace) async fn open_other_stream(relay: &RelayOptions, name: &str) -> Result<StreamSearch, Fault> {
+    let client = Box::pin(waljet_jetstream::connect(&relay.nats)).await?;
+    StreamSearch::open(&client, &relay.nats, (name, ">")).await
+}
+
 /// Adds the wanted messages to the results, and how far back it has looked.
 pub(super) async fn search(
     relay: &RelayOptions,

@@ -24,7 +24,9 @@ pub(super) fn of_event(Trace { event, timer, table, stream, copies, relay, searc
     rows.extend(event.names.event_type.as_ref().map(|_| ("type", type_and_owner(&event.names))));
     rows.push(state(event));
     rows.extend(timer.iter().flat_map(of_timer));
-    if event.state != State::Scheduled {
+    if let Some(name) = &event.other_stream {
+        rows.push(("from", format!("another service, through stream {name}")));
+    } else if event.state != State::Scheduled {
         rows.push(("table", row));
     }
     if let Some(sequence) = stream.sequence {

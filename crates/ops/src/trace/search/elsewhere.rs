@@ -1,0 +1,147 @@
+//! The part of a search for an id that the service's own tables and stream do not have.
+//!
+//! Its consumers may read the streams of other services. They also keep failed events for longer than any stream does.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout};
+use waljet_config::Config;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
+use waljet_postgres::ConnectOptions;
+use waljet_stream::{Event, StoredHead};
+
+use super::stream::open_other_stream;
+use super::{Results, SearchRequest};
+use crate::consumers::Consumers;
+use crate::consumers::reading::{connect, database_name};
+use crate::problem::why_unread;
+use crate::trace::stored::Stored;
+
+/// How many messages are read in one step.
+const STEP: u64 = 4096;
+/// How much longer than the patience of the request a server may take.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// What the consumers of some databases know.
+#[derive(Default)]
+struct OfConsumers {
+    /// The streams that they read.
+    streams: BTreeSet<String>,
+    /// The wanted event, if one of them keeps it, and that consumer's stream.
+    kept: Option<(String, Event)>,
+}
+
+/// What a stream has of the wanted event.
+struct OfStream {
+    /// Its message, and its copies by `waljet replay`.
+    messages: Vec<Stored>,
+    /// Whether all of the stream was read.
+    is_whole: bool,
+}
+
+/// Adds the event with this id to the results. The patience of the request is what the earlier parts have left.
+pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, results: &mut Results) {
+    let own = &config.relay.stream.stream;
+    let OfConsumers { mut streams, kept } = ask_consumers(config, id, &mut results.warnings).await;
+    streams.extend(config.dispatch.options.streams.iter().cloned());
+    streams.remove(own);
+    let mut whole = Vec::from_iter(results.is_whole().then(|| own.clone()));
+    let mut searches = FuturesUnordered::new();
+    for stream in streams {
+        searches.push(Box::pin(ask_stream(config, request, stream)));
+    }
+    while let Some((stream, answer)) = searches.next().await {
+        match answer {
+            Ok(OfStream { messages, .. }) if !messages.is_empty() => {
+                for stored in messages {
+                    results.findings.entry(&stored.event).other_stream = Some(stream.clone());
+                    results.add_message(stored, &request.wanted);
+                }
+                results.searched = None;
+                return;
+            }
+            Ok(OfStream { is_whole: true, .. }) => whole.push(stream),
+            Ok(_) => results.warnings.push(format!("only the newest messages of stream {stream:?} were searched")),
+            Err(why) => results.warnings.push(format!("stream {stream:?} could not be searched: {why}")),
+        }
+    }
+    let Some((stream, event)) = kept else { return };
+    results.id = Some(event.original_id().to_owned());
+    let finding = results.findings.entry(&event);
+    (finding.is_kept_by_consumer, finding.has_expired) = (true, whole.contains(&stream));
+    if stream != *own {
+        finding.other_stream = Some(stream);
+        results.searched = None;
+    }
+}
+
+async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<String>) -> OfConsumers {
+    let (databases, mut all) = (Consumers::new(config, None).databases, OfConsumers::default());
+    let ask = |database| timeout(GRACE, Box::pin(ask_database(database, id)));
+    let answers = join_all(databases.iter().map(ask)).await;
+    for (database, answer) in databases.iter().zip(answers) {
+        let why = match answer {
+            Ok(Ok(OfConsumers { streams, kept })) => {
+                all.streams.extend(streams);
+                all.kept = all.kept.or(kept);
+                continue;
+            }
+            Ok(Err(fault)) => why_unread(&fault),
+            Err(_) => format!("no answer within {} s", GRACE.as_secs()),
+        };
+        warnings.push(format!("the consumers in {} could not be searched: {why}", database_name(database)));
+    }
+    all
+}
+
+async fn ask_database(database: &ConnectOptions, id: &str) -> Result<OfConsumers, Fault> {
+    let tables = connect(database).await?;
+    let streams: BTreeSet<String> = tables.consumers().await?.into_iter().map(|row| row.stream).collect();
+    // Without consumers, the tables may not exist.
+    let row = if streams.is_empty() { None } else { tables.kept_event(id).await? };
+    let kept =
+        row.map(|(stream, head)| (stream, StoredHead::parse(&head).unwrap_or_default().with_payload(Bytes::new())));
+    // A row that cannot be read gives an event without an id.
+    Ok(OfConsumers { streams, kept: kept.filter(|(_, event)| !event.id().is_empty()) })
+}
+
+/// Returns the name of the stream with its answer. A stream that does not exist counts as empty.
+async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) -> (String, Result<OfStream, String>) {
+    let limit = request.patience.saturating_add(GRACE);
+    let answer = match timeout(limit, Box::pin(read_backwards(config, request, &stream))).await {
+        Ok(Err(fault)) if fault.code == STREAM_MISSING => Ok(OfStream { messages: Vec::new(), is_whole: true }),
+        Ok(answer) => answer.map_err(|fault| why_unread(&fault)),
+        Err(_) => Err(format!("NATS has not answered in time; {SILENCE_HINT}")),
+    };
+    (stream, answer)
+}
+
+/// Reads until it has the event's own message, or the request allows no further step.
+async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) -> Result<OfStream, Fault> {
+    let (stream, began) = (open_other_stream(&config.relay, name).await?, Instant::now());
+    let all = stream.sequences();
+    let (mut oldest, mut messages, mut is_too_old) = (all.end, Vec::new(), false);
+    while oldest > all.start && messages.iter().all(Stored::is_copy) {
+        let from = oldest.saturating_sub(STEP).max(all.start);
+        let mut take = |message| {
+            let stored = Stored::new(message, name);
+            is_too_old |= request.since.is_some_and(|since| Timestamp(stored.position.stored_at) < since);
+            if request.wanted.has_id_of(&stored.event) {
+                messages.push(stored);
+            }
+        };
+        stream.read(from..oldest, &mut take).await?;
+        oldest = from;
+        if is_too_old || began.elapsed() >= request.patience {
+            break;
+        }
+    }
+    Ok(OfStream { messages, is_whole: oldest == all.start })
+}
