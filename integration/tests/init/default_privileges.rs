@@ -62,6 +62,13 @@ async fn new_tables_are_private(mut rig: Rig) -> Result<()> {
     assert_eq!(open_to_anon(&client).await?, ["outbox_default", "outbox_of_the_application", "waljet.target"]);
     let checked = good(&rig).await?;
     assert_eq!(listed(&checked, "readers of events")?, ["anon", "authenticator", "owner", "postgres", "shop"]);
+    // The roles of other services on the server may not connect. `anon` still counts, because its member may.
+    let others = "RESET ROLE; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC;
+        GRANT CONNECT ON DATABASE postgres TO authenticator; CREATE ROLE other LOGIN REPLICATION";
+    client.batch_execute(others).await?;
+    let readers = ["anon", "authenticator", "other (only by physical replication)", "owner", "postgres"];
+    assert_eq!(listed(&good(&rig).await?, "readers of events")?, readers);
+    client.batch_execute("SET ROLE owner").await?;
     let hint = remedy(&rig, "anon can read or write the events in public.outbox_default").await?;
     client.batch_execute(hint.split_once(": ").context("the hint has no statement")?.1).await?;
     ensure!(!good(&rig).await?.contains("anon"));

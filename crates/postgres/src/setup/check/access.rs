@@ -61,7 +61,8 @@ fn joined<'a>(rows: impl Iterator<Item = &'a SimpleQueryRow>, column: &str) -> S
 /// Writes the query. It reads only the catalogue, and returns a row for each role and each way to events.
 ///
 /// A partition has privileges of its own. A role with `REPLICATION` reads all events in the WAL. A member that does not
-/// inherit the privileges of a role gets them with `SET ROLE`.
+/// inherit the privileges of a role gets them with `SET ROLE`. A role counts only if it or a member may connect to the
+/// database. Physical replication does not need that privilege.
 fn query(outboxes: &[(TableName, String)], has_messages: bool) -> String {
     let own = OWN_TABLES.map(|(name, column)| (TableName::new("waljet", name), column.to_owned()));
     let row = |(table, column): &(TableName, String)| format!("({}, {})", table.oid(), quote_literal(column));
@@ -75,9 +76,13 @@ fn query(outboxes: &[(TableName, String)], has_messages: bool) -> String {
             SELECT c.oid, relnamespace, relrowsecurity, format('%I.%I', nspname, relname) AS name, attnum
             FROM tree JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
                 LEFT JOIN pg_attribute ON attrelid = c.oid AND attname = content),
+        admitted (oid) AS (
+            SELECT oid FROM pg_roles WHERE has_database_privilege(oid, current_database(), 'CONNECT')
+            UNION SELECT roleid FROM pg_auth_members JOIN admitted ON member = admitted.oid),
         roles AS (
-            SELECT oid, rolname, quote_ident(rolname) AS role, rolreplication FROM pg_roles
-            UNION ALL SELECT 0, 'public', 'PUBLIC', false),
+            SELECT oid, rolname, quote_ident(rolname) AS role, rolreplication,
+                oid IN (SELECT oid FROM admitted) AS connects FROM pg_roles
+            UNION ALL SELECT 0, 'public', 'PUBLIC', false, true),
         ways (oid, name, is_unguarded, reads, writes) AS (
             SELECT r.oid, name, NOT relrowsecurity,
                 coalesce(has_column_privilege(rolname, t.oid, attnum, 'SELECT'),
@@ -90,7 +95,9 @@ fn query(outboxes: &[(TableName, String)], has_messages: bool) -> String {
                     AND has_function_privilege(rolname, p.oid, 'EXECUTE'))
             FROM roles
             UNION SELECT member, '', false, reads, writes FROM ways JOIN pg_auth_members ON roleid = ways.oid)
-        SELECT role, ways.* FROM ways JOIN roles USING (oid)
-        WHERE (reads OR writes) AND NOT starts_with(rolname, 'pg_')"
+        SELECT role, name, is_unguarded, reads, writes FROM ways JOIN roles USING (oid)
+        WHERE (reads OR writes) AND connects AND NOT starts_with(rolname, 'pg_')
+        UNION ALL SELECT role || ' (only by physical replication)', '', false, true, false FROM roles
+        WHERE rolreplication AND NOT connects"
     )
 }
