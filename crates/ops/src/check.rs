@@ -12,7 +12,7 @@ use waljet_relay::preflight::Preflight;
 
 use crate::init::Parts;
 use crate::overview::durable_consumers;
-use crate::{Operation, Outcome, deliverer, dispatcher, durable, running_relay, timers};
+use crate::{Operation, Outcome, copy, deliverer, dispatcher, durable, running_relay, timers};
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -94,6 +94,11 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             preflight.nats.extend(durable::checks(config, &stream));
         }
         preflight.nats.extend(Box::pin(streams::of_other_services(config, duties.dispatch)).await);
+        for check in preflight.postgres.iter_mut().chain(&mut preflight.deliver) {
+            if let Finding::Fault(fault) = &mut check.finding {
+                copy::add_to_hint(fault);
+            }
+        }
         let runs = running_relay::probe(config, "/livez").await.is_ok();
         let results = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Ok(Outcome::of(Checks { results, summary: preflight.summary(runs) }).shows_fault(preflight.has_fault()))

@@ -7,8 +7,9 @@ mod report;
 mod stream;
 
 use waljet_config::Config;
-use waljet_fault::Fault;
+use waljet_fault::{Action, Code, Fault};
 use waljet_job::{Failure, Job, halt};
+use waljet_pipeline::error as gap;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::{PRIVILEGE, STANDBY};
 use waljet_postgres::installation::{Contents, Counted, Installation};
@@ -22,6 +23,19 @@ use crate::{Effect, Outcome};
 
 /// The name of the command's sessions. With a pooler they outlive it, and must not look like those of a relay.
 const APPLICATION_NAME: &str = "waljet copy";
+
+/// The gaps that a copy shows if nobody has run the command.
+const SIGNS_OF_A_COPY: [Code; 9] = [
+    gap::OTHER_CLUSTER,
+    gap::STREAM_AHEAD,
+    gap::DATABASE_CHANGED,
+    gap::SLOT_MISSING,
+    gap::SLOT_MOVED,
+    gap::WAL_BEHIND,
+    gap::STREAM_WENT_BACK,
+    gap::POLL_START,
+    waljet_deliver::error::GAP,
+];
 
 /// What the command is about.
 #[derive(Debug)]
@@ -73,6 +87,16 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
             failed => outcome.remark("the copy is paused, but its relay is not set up; repeat the command").and(failed),
         })
     })
+}
+
+/// Names the command in the hint of a gap that a copy may show. There, accepting the gap would send webhooks to customers.
+pub fn add_to_hint(fault: &mut Fault) {
+    if fault.action == Action::Gap
+        && SIGNS_OF_A_COPY.contains(&fault.code)
+        && let Some(hint) = &mut fault.hint
+    {
+        hint.push_str("; but if this database is a copy, such as for staging, run only this: waljet copy");
+    }
 }
 
 /// Reads the contents, unless the database may be the original.

@@ -16,6 +16,7 @@ use waljet_config::error::CONFIG_CONFLICT;
 use waljet_fault::shell_option;
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
+use waljet_postgres::installation::copied_at;
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::{Done, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants};
 use waljet_relay::retention::cleans_up;
@@ -93,7 +94,7 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         let (relay, roles) = (&config.relay, &request.roles);
         let options = &ProvisionOptions { create_slot: !request.backfill, ..request.options(relay)? };
         let flags = request.superuser_flags(options.connect.user());
-        let unsent = outbox::check(relay, options, roles, &flags).await.inspect_err(|_| {
+        let mut unsent = outbox::check(relay, options, roles, &flags).await.inspect_err(|_| {
             reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
         })?;
         let create = async {
@@ -113,6 +114,10 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
                  from here",
             );
         })?;
+        // The rows of a copy are the original's, so nobody is advised to publish them.
+        if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
+            unsent.clear();
+        }
         let unsent = is_new_slot.then_some(unsent);
         let warnings = if relay.polls() {
             warnings::of_polling(relay, options, roles, unsent).await?

@@ -44,6 +44,7 @@ async fn dev_refuses_a_server_and_takes_a_dump_only_after_the_command_for_copies
     terminal.run(declare)?;
     let mut dev = terminal.start(start)?;
     prints(&dev, "ready: ").await?;
+    ensure!(!dev.log().contains("--backfill"), "{}", dev.log());
     sql_on(
         &laptop,
         &format!("UPDATE waljet.target SET url = '{}' WHERE name = 'late'", production.endpoint.url("own")),

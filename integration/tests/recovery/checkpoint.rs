@@ -147,8 +147,12 @@ async fn another_cluster_is_a_gap_until_the_address_is_corrected() -> Result<()>
     rig.init().await?;
     let before = connect(&other.url()).await?.query_one(SLOT_STANDS, &[]).await?.try_get::<_, String>(0)?;
     for _ in 0..2 {
-        run_ends(&mut rig, 4, "other-cluster").await?.hints(&["correct postgres.url", "waljet run --accept-gap"]);
-        found(&rig, "other-cluster").await?;
+        run_ends(&mut rig, 4, "other-cluster").await?.hints(&[
+            "correct postgres.url",
+            "waljet run --accept-gap",
+            "waljet copy",
+        ]);
+        found(&rig, "other-cluster").await?.hints(&["waljet copy"]);
     }
     let after = connect(&other.url()).await?.query_one(SLOT_STANDS, &[]).await?.try_get::<_, String>(0)?;
     ensure!(before == after, "the other cluster's slot was moved");

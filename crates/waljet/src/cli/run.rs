@@ -9,9 +9,9 @@ use waljet_config::Config;
 use waljet_deliver::Company;
 use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
-use waljet_ops::deliverer;
 use waljet_ops::init::Parts;
 use waljet_ops::process::{CompanionHandles, Companions, MainPart};
+use waljet_ops::{copy, deliverer};
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
 
@@ -102,7 +102,7 @@ fn process(
 ) -> Result<Exit, Failure> {
     let config = Arc::new(global.load()?);
     telemetry::start(&config.log).map_err(|fault| Failure::usage([fault]))?;
-    let result = until_stopped(async |mut shutdown| {
+    let mut result = until_stopped(async |mut shutdown| {
         let traces = Traces::of(&config.relay);
         let ended = part(&config, traces.as_ref(), shutdown.clone()).await;
         if let Some(traces) = traces {
@@ -110,6 +110,9 @@ fn process(
         }
         ended
     });
+    if let Err(failure) = &mut result {
+        failure.faults.iter_mut().for_each(copy::add_to_hint);
+    }
     // The error is printed as text later. A program that reads the log needs it as a log line, too.
     if let Err(failure) = &result
         && telemetry::is_for_machines(&config.log)
