@@ -75,7 +75,8 @@ async fn a_stream_that_the_user_may_not_read_is_not_taken_for_a_silent_database(
     let rig = with_user("publish: { deny: [\"$JS.API.STREAM.INFO.SHIPPING\"] }").await?;
     ensure!(run_cli(&rig, &["init", "--consumer"]).await?.code == 0);
     let consumer = "INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ('tracking', 'SHIPPING', 1);
-        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at) SELECT id, 0, 0 FROM waljet.consumer";
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at)
+        SELECT id, 0, 0, now() FROM waljet.consumer";
     connect(&rig.postgres.url()).await?.batch_execute(consumer).await?;
     let status = run_cli(&rig, &["status"]).await?;
     let status = status.out + &status.err;
