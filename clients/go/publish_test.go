@@ -3,6 +3,7 @@ package waljet_test
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"math"
 	"strconv"
 	"strings"
@@ -55,6 +56,26 @@ func TestAnotherTableGetsItsOwnEvents(t *testing.T) {
 	message := waljet.Message{Type: "order.created", AggregateID: "1", Table: "pg_temp.Other-box"}
 	must(s.publishMany(t.Context(), s.tx, []waljet.Message{message}))
 	wantEqual(t, []int{len(other.Events()), len(s.outbox.Events())}, []int{1, 0})
+}
+
+// A fatalRecorder keeps the message with which a helper would end a test.
+type fatalRecorder struct {
+	testing.TB
+	message string
+}
+
+func (r *fatalRecorder) Fatalf(format string, args ...any) { r.message = fmt.Sprintf(format, args...) }
+
+func TestAnOutboxThatMayNotBeReadNamesTheGrant(t *testing.T) {
+	s, recorder := pgxShop(t), &fatalRecorder{TB: t}
+	// A view refuses even a superuser in this way.
+	refuse := `CREATE FUNCTION pg_temp.refuse() RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RAISE insufficient_privilege; END'`
+	wantEqual(t, s.exec(s.tx, refuse), nil)
+	wantEqual(t, s.exec(s.tx, "CREATE TEMP VIEW denied AS SELECT pg_temp.refuse() AS seq"), nil)
+	waljettest.NewOutboxOfTable(recorder, s.database, s.tx, "pg_temp.denied")
+	if !strings.Contains(recorder.message, "GRANT SELECT") {
+		t.Errorf("got %q", recorder.message)
+	}
 }
 
 func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {

@@ -37,6 +37,9 @@ type Outbox[Tx any] struct {
 	clock      clock
 }
 
+// insufficientPrivilege is PostgreSQL's code for "permission denied". The role of a service may only insert events.
+const insufficientPrivilege = "42501"
+
 type delivery struct{ consumer, eventID string }
 
 // NewOutbox watches the table public.outbox through tx. database only says which library tx is from, so its pool may be
@@ -55,7 +58,11 @@ func NewOutboxOfTable[Tx any](t testing.TB, database waljet.Database[Tx], tx Tx,
 	}
 	o := &Outbox[Tx]{t: t, tx: tx, statements: database.Statements(tx), table: quoted, delivered: map[delivery]bool{}}
 	if err := o.query(&o.start, fmt.Sprintf(selectStart, quoted)); err != nil {
-		t.Fatalf("could not read the outbox: %v\nhint: run waljet.Schema() in the database of the tests", err)
+		hint := "run waljet.Schema() in the database of the tests"
+		if adapter.SQLState(err) == insufficientPrivilege {
+			hint = "connect as the owner of the table, or: GRANT SELECT ON " + quoted + " TO the role of the tests"
+		}
+		t.Fatalf("could not read the outbox: %v\nhint: %s", err, hint)
 	}
 	return o
 }
