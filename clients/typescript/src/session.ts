@@ -298,7 +298,9 @@ export class Session {
 }
 
 function nobodyAnswers(stream: string | undefined): string {
-  if (!stream) return "no dispatcher answers: is `waljet dispatch` running for this database and NATS?";
+  if (!stream) {
+    return "no dispatcher answers: is `waljet run --with dispatch` or `waljet dispatch` running for this database?";
+  }
   return (
     `no dispatcher answers for stream "${stream}"; the stream has to exist, and to be in nats.stream or ` +
     "dispatch.streams of a running dispatcher"

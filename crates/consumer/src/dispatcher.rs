@@ -143,7 +143,8 @@ impl Dispatcher {
     ///
     /// The consumer cannot continue. A gap is recorded in the database, so that an operator can accept it.
     pub fn run(self, database: impl Pool) -> BoxFuture<'static, Result<(), Fault>> {
-        Box::pin(self.serve(Keeper::new(database)))
+        let keeper = Keeper::new(database, &self.consumer.borrow().name);
+        Box::pin(self.serve(keeper))
     }
 
     async fn serve(self, keeper: Keeper) -> Result<(), Fault> {

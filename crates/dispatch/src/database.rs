@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use waljet_consumer::Pool;
 use waljet_consumer::dispatcher::{Connection, DeclaredConsumer, SqlError, Types};
-use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
+use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, shell_operand};
 use waljet_postgres::installation::{COPIED_AT, ORIGINAL_STREAMS};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
@@ -196,7 +196,8 @@ impl<'a> Declarations<'a> {
         let done = session.value_as_owner("declare the types again that were lost", "consumer_type", &statement).await;
         done.map_err(|fault| self.explain(fault))?;
         let (database, types) = (name(self.options), lost.keys().collect::<Vec<_>>());
-        let hint = "if one was dropped on purpose: waljet consumers drop-type NAME TYPE";
+        let hint =
+            format!("if one was dropped on purpose: waljet consumers drop-type {} TYPE", shell_operand(consumer));
         tracing::warn!(consumer, database, ?types, hint, "the database had lost declared types; they count as before");
         Ok(())
     }

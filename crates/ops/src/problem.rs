@@ -15,6 +15,7 @@ pub(crate) const LATE: f64 = 60.0;
 
 /// The hints for a part that does not run. Usually, it runs in the process of the relay.
 pub(crate) const START_DISPATCHER: &str = "waljet run --with dispatch, or a separate waljet dispatch";
+pub(crate) const START_DELIVERER: &str = "waljet run --with deliver, or a separate waljet deliver";
 
 /// A kind of station on the way of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

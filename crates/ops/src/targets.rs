@@ -319,6 +319,6 @@ impl<'a> Targets<'a> {
     /// Returns a remark if no deliverer runs.
     async fn without_deliverer(&self) -> Result<Option<&'static str>, Fault> {
         let owner = self.store.overview().await?.owner;
-        Ok(owner.is_none().then_some("no deliverer runs, so all events wait; start one: waljet deliver"))
+        Ok(owner.is_none().then_some("no deliverer runs, so all events wait; start one: waljet run --with deliver"))
     }
 }

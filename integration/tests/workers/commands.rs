@@ -29,7 +29,7 @@ async fn types_count_from_their_declaration_and_wait_for_a_worker_until_they_are
         shop.publish(event_type, ONE, 1).await?;
     }
     let listed = shop.run(&["consumers"]).await?;
-    ensure!(listed.contains("billing") && listed.contains("waljet dispatch"), "{listed}");
+    ensure!(listed.contains("billing") && listed.contains("waljet run --with dispatch"), "{listed}");
     shop.dispatcher.start_again()?;
 
     old.asking(shop.until("(SELECT count(*) = 4 FROM waljet.consumer_event)")).await?;

@@ -87,6 +87,8 @@ async fn a_consumer_reads_the_stream_that_it_names_and_is_a_problem_while_nobody
 async fn trace_the_dead_letter(shop: &Shop) -> Result<()> {
     let client = connect(&shop.rig.postgres.url()).await?;
     let id: String = client.query_one("SELECT event_id FROM waljet.consumer_event", &[]).await?.try_get(0)?;
+    let hint = "waljet dead-letters list --consumer tracking";
+    wait_for("the line in the log", LIMIT, async || shop.dispatcher.log().contains(hint)).await?;
     // A purge before its position would be a gap.
     shop.until("(SELECT done_to >= 2 FROM waljet.consumer_position)").await?;
     for state in ["stored", "missing"] {

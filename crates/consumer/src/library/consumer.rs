@@ -338,7 +338,7 @@ impl<P: Pool + Clone> Consumer<P> {
             subjects.push(">".to_owned());
         }
         let broker = Broker::find(self.requests, self.stream, subjects).await?;
-        let keeper = Keeper::new(self.pool);
+        let keeper = Keeper::new(self.pool, &self.name);
         keeper.prepare(hints::PREPARE).await?;
         let retries = self.limits.retries;
         let attempts = self.attempts.unwrap_or(if retries.retry_for.is_some() { u32::MAX } else { retries.attempts });

@@ -179,7 +179,9 @@ impl Worker {
                     "no dispatcher answers for stream {stream:?}; the stream has to exist, and to be in nats.stream or \
                      dispatch.streams of a running dispatcher"
                 ),
-                None => tracing::warn!("no dispatcher answers; is `waljet dispatch` running?"),
+                None => tracing::warn!(
+                    "no dispatcher answers; is `waljet run --with dispatch` or `waljet dispatch` running?"
+                ),
             }
         }
     }

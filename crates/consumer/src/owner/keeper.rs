@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use waljet_fault::{Fault, Repeats};
+use waljet_fault::{Fault, Repeats, shell_option};
 use waljet_stream::Event;
 
 use super::database::{
@@ -113,13 +113,15 @@ pub(crate) enum Reply {
 #[derive(Clone)]
 pub(crate) struct Keeper {
     pool: Arc<dyn Pool>,
+    /// The name of the consumer, for the log.
+    consumer: Arc<str>,
     connection: Arc<Mutex<Option<Box<dyn Connection>>>>,
     outages: Arc<Mutex<Repeats>>,
 }
 
 impl Keeper {
-    pub(crate) fn new(pool: impl Pool) -> Self {
-        Self { pool: Arc::new(pool), connection: Arc::default(), outages: Arc::default() }
+    pub(crate) fn new(pool: impl Pool, consumer: &str) -> Self {
+        Self { pool: Arc::new(pool), consumer: consumer.into(), connection: Arc::default(), outages: Arc::default() }
     }
 
     /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
@@ -146,7 +148,7 @@ impl Keeper {
                     if self.outages.lock().await.is_over() {
                         tracing::info!("the consumer's database is available again");
                     }
-                    job.log_dead_letters();
+                    job.log_dead_letters(&self.consumer);
                     return Ok(reply);
                 }
                 Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
@@ -195,7 +197,7 @@ impl fmt::Debug for Keeper {
 
 impl Job {
     /// The reason is left out: a handler's error may contain values of the event.
-    fn log_dead_letters(&self) {
+    fn log_dead_letters(&self, consumer: &str) {
         let tried: Vec<_> = match self {
             Self::Command(_, Command::Store(events)) => {
                 events.iter().filter_map(|event| event.tried.as_ref()).collect()
@@ -204,7 +206,7 @@ impl Job {
             _ => return,
         };
         for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
-            let hint = "waljet dead-letters list --consumer NAME";
+            let hint = format!("waljet dead-letters list {}", shell_option("--consumer", consumer));
             let code = "consumer-handler";
             tracing::error!(code, attempts = dead.record.attempts, hint, "an event is a dead letter of a consumer");
         }
@@ -334,7 +336,7 @@ mod tests {
     #[tokio::test]
     async fn an_outage_is_logged_once_with_its_code() {
         let (log, lines) = std::sync::mpsc::sync_channel(1000);
-        let looked = Keeper::new(Unavailable(AtomicU32::new(0))).perform(Job::Look("billing".to_owned()));
+        let looked = Keeper::new(Unavailable(AtomicU32::new(0)), "billing").perform(Job::Look("billing".to_owned()));
         assert!(looked.with_subscriber(Log(log)).await.is_err());
         let lines: Vec<_> = lines.try_iter().collect();
         assert!(matches!(&lines[..], [line] if line.contains("consumer-database-unavailable")), "{lines:?}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tracing::{error, info, warn};
-use waljet_fault::shell_option;
+use waljet_fault::{shell_operand, shell_option};
 
 use super::observer::Observer;
 use crate::error::{EXPIRED, PAUSED, REFUSED, UNHEALTHY};
@@ -26,7 +26,8 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
                 } else {
                     "it has failed for deliver.max_outage"
                 };
-                error!(code = %PAUSED, name, host, error, hint = "waljet targets resume NAME", "a target is paused; its events wait");
+                let hint = format!("waljet targets resume {}", shell_operand(name));
+                error!(code = %PAUSED, name, host, error, hint, "a target is paused; its events wait");
             }
             Notice::DeadLetter(sequence, failure) => {
                 observer.dead_letter();

@@ -12,6 +12,7 @@ use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 
 use super::reading::{connect, database_name};
 use crate::error::CONSUMER;
+use crate::problem::START_DISPATCHER;
 
 /// How long the other databases may take once one has the consumer. They can only show that its name is ambiguous.
 const OTHERS: Duration = Duration::from_secs(2);
@@ -33,7 +34,7 @@ enum Answer {
 /// Finds the one consumer of this name, which must have a position.
 pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
     let Location { tables, consumer, .. } = locate(databases, name).await?;
-    let is_new = || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint("waljet dispatch");
+    let is_new = || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint(START_DISPATCHER);
     Ok((tables, consumer.ok_or_else(is_new)?))
 }
 

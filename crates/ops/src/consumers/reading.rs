@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::now;
@@ -292,8 +292,10 @@ async fn has_holes(requests: Requests, row: &ConsumerRow) -> Result<bool, Fault>
 
 /// Reads the state of a consumer's stream.
 pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<StreamTimes, Fault> {
-    let hint =
-        "set nats.url to the consumer's server; if the consumer is not needed any more: waljet consumers remove NAME";
+    let hint = format!(
+        "set nats.url to the consumer's server; if the consumer is not needed any more: waljet consumers remove {}",
+        shell_operand(&row.name)
+    );
     let stream = StreamTimes::read(client, nats, &row.stream).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
 }

@@ -40,8 +40,7 @@ async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
         return Ok(check);
     }
     let overview = Targets::new(connect).overview().await?;
-    let owner =
-        overview.owner.map_or_else(|| "waljet deliver does not run".to_owned(), |owner| format!("{owner} delivers"));
+    let owner = overview.owner.map_or_else(|| "no deliverer runs".to_owned(), |owner| format!("{owner} delivers"));
     Ok(Check::good(TARGETS, format!("{}; {owner}", overview.target_count)))
 }
 

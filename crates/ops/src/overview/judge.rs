@@ -14,7 +14,7 @@ use super::readings::RelayReading;
 use super::{Part, Problem};
 use crate::consumers::ConsumerState;
 use crate::health::PartStatus;
-use crate::problem::{dead_letters, events, late, late_after};
+use crate::problem::{START_DELIVERER, dead_letters, events, late, late_after};
 use crate::targets::monitor::Webhooks;
 
 /// A consumer stores its position only now and then, so a lag of fewer seconds says nothing.
@@ -75,7 +75,7 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
 /// `unread_since` is when the first event was stored that a deliverer with the lease has not read.
 pub(super) fn of_webhooks(webhooks: &Webhooks, unread_since: Option<Timestamp>) -> Vec<Problem> {
     let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0)
-        .then(|| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", "no deliverer runs").hint("waljet deliver"));
+        .then(|| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", "no deliverer runs").hint(START_DELIVERER));
     let behind = unread_since.and_then(late_webhook).map(|what| {
         Problem::new(Part::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
             .hint("read the log of the deliverer, or ask its /readyz")

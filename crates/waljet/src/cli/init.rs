@@ -76,7 +76,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,
         (true, false) => {
-            wait(init::webhooks(&config, &request.roles, &Terminal)).map(|()| note("next: waljet deliver"))?;
+            wait(init::webhooks(&config, &request.roles, &Terminal))
+                .map(|()| note("next: waljet run --with deliver, or a separate waljet deliver"))?;
         }
         (false, false) => wait(init::init(&config, &request, &Terminal))?,
     }

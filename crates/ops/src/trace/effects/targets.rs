@@ -11,6 +11,7 @@ use super::step::{Obstacle, Step, StepState};
 use super::{MOST_PASSING, Thoroughness, Verdict, Verdicts};
 use crate::Redaction;
 use crate::overview::{Part, of_target};
+use crate::problem::START_DELIVERER;
 use crate::trace::finding::Finding;
 use crate::webhooks::source;
 
@@ -95,7 +96,7 @@ impl Deliverer<'_> {
         if self.runs || !matches!(step.state, StepState::Waiting | StepState::Sending) {
             return Some(step);
         }
-        let (what, hint) = ("no deliverer runs".to_owned(), Some("waljet deliver".to_owned()));
+        let (what, hint) = ("no deliverer runs".to_owned(), Some(START_DELIVERER.to_owned()));
         Some(Step { state: StepState::Waiting, what, hint, ..step })
     }
 
