@@ -77,5 +77,5 @@ pub fn not_served_hint(consumer: &str, is_in_copy: bool) -> String {
 }
 
 /// What helps a copy that reads a stream of its original.
-pub const ORIGINAL_STREAM_HINT: &str = "name the stream of a copy in dispatch.streams and in the workers, and move each \
-    consumer there: waljet consumers move --stream STREAM NAME";
+pub const ORIGINAL_STREAM_HINT: &str = "name the stream of a copy in dispatch.streams and in the workers, and move \
+    each consumer there: waljet consumers move --stream STREAM NAME";

@@ -89,7 +89,8 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
     })
 }
 
-/// Names the command in the hint of a gap that a copy may show. There, accepting the gap would send webhooks to customers.
+/// Names the command in the hint of a gap that a copy may show. If the copy accepts the gap instead, it sends
+/// webhooks to the customers of production.
 pub fn add_to_hint(fault: &mut Fault) {
     if fault.action == Action::Gap
         && SIGNS_OF_A_COPY.contains(&fault.code)

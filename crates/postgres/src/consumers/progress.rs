@@ -90,8 +90,8 @@ impl ConsumerTables {
     pub async fn kept_event(&self, id: &str) -> Result<Option<(String, Vec<u8>)>, Fault> {
         let sql = "SELECT c.stream, e.head FROM waljet.consumer c JOIN (
                 SELECT consumer, head FROM waljet.consumer_event WHERE event_id = $1
-                UNION ALL SELECT consumer, head FROM waljet.consumer_discarded WHERE event_id = $1) e ON e.consumer = c.id
-            LIMIT 1";
+                UNION ALL SELECT consumer, head FROM waljet.consumer_discarded WHERE event_id = $1
+            ) e ON e.consumer = c.id LIMIT 1";
         let id = headers::encoded(id).into_owned();
         Ok(self.query("look for the event", sql, &[&id], |row| Ok((row.try_get(0)?, row.try_get(1)?))).await?.pop())
     }
