@@ -30,8 +30,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         STALLED,
         "The dispatcher cannot give the events of a consumer to its workers. Either NATS or the database does not \
-         answer, or the dispatcher's NATS user may not publish to the workers' inboxes. The log shows the cause. When \
-         the cause is gone, the dispatcher continues by itself.",
+         answer, or the dispatcher lacks a permission in NATS. `waljet config nats-permissions` prints the \
+         permissions. The log shows the cause. When the cause is gone, the dispatcher continues by itself.",
     ),
     (
         RESTORING,
@@ -43,6 +43,7 @@ pub const CODES: &[(Code, &str)] = &[
         STREAM_NOT_SERVED,
         "Workers name a stream that no running dispatcher of their database reads. If the name is right, add the \
          stream to `dispatch.streams`. If the name is wrong, correct it in the workers, and move the consumer to the \
-         right stream with `waljet consumers move`.",
+         right stream with `waljet consumers move`. In a [copy](staging.md), the consumer still names a stream of \
+         production, so move the consumer to the stream of another copy.",
     ),
 ];

@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_fault::{Fault, plain_text};
-use waljet_jetstream::error::PERMISSION;
+use waljet_jetstream::error::{PERMISSION, TIMEOUT};
 use waljet_job::units::format_duration;
 use waljet_pipeline::error::DEAD_LETTERS_UNAVAILABLE;
 use waljet_postgres::error::PRIVILEGE;
 
 /// An event that has waited for this many seconds is late, even if nothing has failed.
 pub(crate) const LATE: f64 = 60.0;
+
+/// The hints for a part that does not run. Usually, it runs in the process of the relay.
+pub(crate) const START_DISPATCHER: &str = "waljet run --with dispatch, or a separate waljet dispatch";
+pub(crate) const START_DELIVERER: &str = "waljet run --with deliver, or a separate waljet deliver";
 
 /// A kind of station on the way of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -96,8 +100,9 @@ impl Problem {
 }
 
 /// Says why something cannot be read. A refusal does not pass by itself, so its hint with the grant is added.
+/// NATS refuses a request by giving no answer.
 pub(crate) fn why_unread(fault: &Fault) -> String {
-    let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION].contains(&fault.code);
+    let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION, TIMEOUT].contains(&fault.code);
     let hint = fault.hint.as_ref().filter(|_| is_refusal).map(|hint| format!("; {hint}"));
     fault.summary() + &hint.unwrap_or_default()
 }

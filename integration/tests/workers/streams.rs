@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{LIMIT, fails, newest, run_cli, run_cli_with, sql_on};
-use waljet_testbed::{Program, ProgramOptions, wait_for};
+use waljet_integration::{LIMIT, PrintedFault, broker, fails, newest, run_cli, run_cli_with, sql_on};
+use waljet_testbed::{Program, ProgramOptions, connect, wait_for};
 
 use super::puppet::Puppet;
 use super::shop::{Shop, dispatcher_with};
@@ -36,6 +36,12 @@ fn handler() -> Value {
     json!({ "types": ["shipment.*"] })
 }
 
+/// Returns what `waljet check --with dispatch` prints, with these `dispatch.streams`.
+async fn checked(shop: &Shop, streams: Option<&str>) -> Result<String> {
+    let env = Vec::from_iter(streams.map(|streams| ("WALJET_DISPATCH__STREAMS", streams)));
+    Ok(run_cli_with(&shop.rig, &env, &["check", "--with", "dispatch"]).await?.out)
+}
+
 /// Waits until `waljet consumers` gives this as the first reason why a consumer's events wait, and returns its text.
 async fn first_cause(shop: &Shop, name: &str, cause: &str) -> Result<String> {
     wait_for(cause, LIMIT, async || {
@@ -52,7 +58,12 @@ async fn a_consumer_reads_the_stream_that_it_names_and_is_a_problem_while_nobody
     let shop = Shop::open(newest().await?).await?;
     let mut tracking = Puppet::of_stream(&shop, "tracking", "SHIPPING", handler()).await?;
     tracking.declaring(first_cause(&shop, "tracking", "no stream")).await?;
+    PrintedFault::find(&checked(&shop, Some("SHIPPING")).await?, "consumer-stream")?.says(&["SHIPPING", "not exist"]);
     let _shipping = start_shipping(&shop).await?;
+    let unserved = PrintedFault::find(&checked(&shop, None).await?, "dispatch-stream")?;
+    unserved.says(&["tracking", "SHIPPING"]).hints(&["dispatch.streams", "waljet consumers move"]);
+    let served = checked(&shop, Some("SHIPPING")).await?;
+    ensure!(served.contains("the dispatcher can read it") && !served.contains("[dispatch-stream]"), "{served}");
     let cause = tracking.declaring(first_cause(&shop, "tracking", "no dispatcher")).await?;
     ensure!(cause.contains("SHIPPING") && cause.contains("dispatch.streams"), "{cause}");
     tracking.asking(shop.until_status("tracking", |tracking| tracking["problem"]["code"] == "dispatch-stream")).await?;
@@ -62,9 +73,31 @@ async fn a_consumer_reads_the_stream_that_it_names_and_is_a_problem_while_nobody
     ensure!(format!("{:?}", sql_on(&shop.rig, add).await).contains("needs a dispatcher of waljet 0.3.0"));
 
     let _second = dispatcher_with(&shop.rig, "off", &[("WALJET_DISPATCH__STREAMS", "SHIPPING")])?;
-    assert_eq!((tracking.work().await?.numbers, tracking.work().await?.numbers), (vec![1], vec![2]));
+    assert_eq!(tracking.work().await?.numbers, [1]);
+    let task = tracking.task().await?;
+    assert_eq!(task.numbers, [2]);
+    tracking.answer(&task, "rejected").await?;
+    tracking.asking(shop.until("EXISTS (SELECT FROM waljet.consumer_event WHERE dead)")).await?;
     let is_ready = async || anyhow::Ok(shop.get("/readyz")?.status == 200);
-    tracking.asking(wait_for("the first dispatcher to leave the consumer alone", LIMIT, is_ready)).await
+    tracking.asking(wait_for("the first dispatcher to leave the consumer alone", LIMIT, is_ready)).await?;
+    Box::pin(trace_the_dead_letter(&shop)).await
+}
+
+/// Checks that a trace finds the dead letter of `tracking` in the other stream, and also when that has lost it.
+async fn trace_the_dead_letter(shop: &Shop) -> Result<()> {
+    let client = connect(&shop.rig.postgres.url()).await?;
+    let id: String = client.query_one("SELECT event_id FROM waljet.consumer_event", &[]).await?.try_get(0)?;
+    let hint = "waljet dead-letters list --consumer tracking";
+    wait_for("the line in the log", LIMIT, async || shop.dispatcher.log().contains(hint)).await?;
+    // A purge before its position would be a gap.
+    shop.until("(SELECT done_to >= 2 FROM waljet.consumer_position)").await?;
+    for state in ["stored", "missing"] {
+        let trace: Value = serde_json::from_str(&run_cli(&shop.rig, &["trace", &id, "--json"]).await?.out)?;
+        ensure!(trace["state"] == state && trace["stream"]["name"] == "SHIPPING", "{trace}");
+        ensure!(trace["consumers"][0]["name"] == "tracking" && trace["consumers"][0]["letter"].is_u64(), "{trace}");
+        broker(&shop.rig).await?.get_stream("SHIPPING").await?.purge().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,8 +1,10 @@
 //! Reads the rows of consumers in a database, and compares them with their streams.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::now;
@@ -13,6 +15,7 @@ use waljet_stream::{Broker, Requests, StreamPosition};
 
 use super::causes::{self, Cause, TYPE_UNSURE};
 use super::handlers::Handler;
+use super::silence;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
 
@@ -88,6 +91,9 @@ pub struct WorkersState {
     /// Whether the named stream does not exist.
     #[serde(skip)]
     pub(crate) lacks_stream: bool,
+    /// Whether `waljet copy` was run in its database.
+    #[serde(skip)]
+    pub(crate) is_in_copy: bool,
     /// The pauses that the dispatcher follows.
     #[serde(skip)]
     pub(crate) confirmed_pauses: Vec<String>,
@@ -100,7 +106,7 @@ pub struct WorkersState {
 }
 
 impl From<DeclarationRow> for WorkersState {
-    fn from(DeclarationRow { types, crew, pauses, settings, .. }: DeclarationRow) -> Self {
+    fn from(DeclarationRow { types, crew, pauses, settings, is_in_copy, .. }: DeclarationRow) -> Self {
         let Settings { stream, rival_stream, bound_role } = settings.unwrap_or_default();
         let report = crew.as_ref().and_then(report_of).unwrap_or_default();
         let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
@@ -115,6 +121,7 @@ impl From<DeclarationRow> for WorkersState {
             bound_role,
             rival_stream,
             lacks_stream: false,
+            is_in_copy,
             confirmed_pauses: report.paused_types,
             returning: report.returning,
             is_move_limit_reached: report.is_move_limit_reached,
@@ -232,23 +239,32 @@ impl Reader {
             });
             reports[index].add_declaration(declaration, has_dispatcher);
         }
-        if reports.iter().all(|report| report.stream.is_empty()) {
+        let mut streams: BTreeSet<String> = reports.iter().map(|report| report.stream.clone()).collect();
+        streams.remove("");
+        if streams.is_empty() {
             return result;
         }
         let client = match self.client.take() {
             Some(client) => client,
             None => waljet_jetstream::connect(&self.nats).await?,
         };
+        let silent = silence::among(streams, &client, &self.nats).await;
         // A stream that is missing must not hide the lag of other streams' consumers.
         let knows_workers = result.is_ok();
         for (report, row) in reports.iter_mut().zip(&rows) {
-            let compared = report.compare(row, &client, &self.nats).await;
+            let compared = if silent.contains(&row.stream) {
+                Err(silence::fault(&row.stream))
+            } else {
+                report.compare(row, &client, &self.nats).await
+            };
             report.is_partly_read = !knows_workers || compared.is_err();
             result = result.and(compared);
         }
         // These have no position yet. This process need not be allowed to look at their streams.
         for workers in reports.iter_mut().skip(rows.len()).filter_map(|report| report.of_workers.as_mut()) {
-            if let (Some(stream), None) = (&workers.named_stream, workers.workers) {
+            if let (Some(stream), None) = (&workers.named_stream, workers.workers)
+                && !silent.contains(stream)
+            {
                 let found = StreamTimes::read(&client, &self.nats, stream).await;
                 workers.lacks_stream = found.is_err_and(|fault| fault.code == STREAM_MISSING);
             }
@@ -276,8 +292,10 @@ async fn has_holes(requests: Requests, row: &ConsumerRow) -> Result<bool, Fault>
 
 /// Reads the state of a consumer's stream.
 pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<StreamTimes, Fault> {
-    let hint =
-        "set nats.url to the consumer's server; if the consumer is not needed any more: waljet consumers remove NAME";
+    let hint = format!(
+        "set nats.url to the consumer's server; if the consumer is not needed any more: waljet consumers remove {}",
+        shell_operand(&row.name)
+    );
     let stream = StreamTimes::read(client, nats, &row.stream).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
 }
