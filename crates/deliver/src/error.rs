@@ -96,8 +96,9 @@ pub const CODES: &[(Code, &str)] = &[
     (
         REFUSED,
         "A target has refused this event five times while it accepted others, has failed for it for \
-         `deliver.retry_for`, or has answered with one of its `final_statuses`. Or the deliverer has crashed three \
-         times in a row while it sent only this event. `waljet dead-letters list --target NAME` lists such events. \
+         `deliver.retry_for`, or has answered with one of its `final_statuses`. Or it has refused a resent event \
+         with another status than 409. Or the deliverer has crashed three times in a row while it sent only this \
+         event. `waljet dead-letters list --target NAME` lists such events. \
          Retry, edit or discard them.",
     ),
     (

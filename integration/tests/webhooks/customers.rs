@@ -28,7 +28,7 @@ async fn repeats_hold_back_nothing_and_a_customer_discards_a_dead_letter() -> Re
         let request = world.requests("a").into_iter().find(|request| request.number("n") == number);
         json!({ "event": request.as_ref().map(|request| request.header("webhook-id")) })
     };
-    // The refused repeat ends, and the other one waits for an hour.
+    // The repeat that the endpoint knows ends, and the other one waits for an hour.
     world.ok("POST /targets/a/resend", &id(&world, 1))?;
     world.has("a", "failed_attempts = 1 AND waiting = 0").await?;
     world.ok("POST /targets/a/resend", &json!({ "since": "1h" }))?;

@@ -42,6 +42,11 @@ impl Failure {
         self.status == Some(429)
     }
 
+    /// Returns whether the endpoint says that it has the event already, if the request was a repeat.
+    pub(super) fn is_conflict(&self) -> bool {
+        self.status == Some(409)
+    }
+
     /// Returns whether a lower rate may help.
     pub(super) fn may_be_overload(&self) -> bool {
         matches!(self.status, Some(429 | 503))

@@ -19,7 +19,7 @@ pub(super) enum Blame {
     /// No: the target is unhealthy, gone or overloaded.
     Target,
     Event,
-    /// The target has declared that this status is its last word.
+    /// This status is the last word of the target: it has declared that, or it has refused a repeat.
     Final,
 }
 

@@ -33,7 +33,7 @@ fn is_idle(world: &World) -> bool {
 
 #[test]
 fn no_answer_to_a_repeat_holds_back_a_new_event() {
-    for answer in [409, 404, 500, 503].map(Answer::Status).into_iter().chain([Answer::Never]) {
+    for answer in [409, 422, 404, 500, 503].map(Answer::Status).into_iter().chain([Answer::Never]) {
         let mut world = finished(Limits { failed_events: 5, ..Limits::default() }, 300, answer);
         world.resend_event(0, 1);
         expect_new_events_to_flow(&mut world, 10, &format!("{answer:?} to one event"));
@@ -46,12 +46,28 @@ fn no_answer_to_a_repeat_holds_back_a_new_event() {
 }
 
 #[test]
-fn a_refused_repeat_is_sent_once_and_leaves_nothing() {
+fn a_repeat_that_the_endpoint_knows_is_sent_once_and_leaves_nothing() {
     let mut world = finished(Limits::default(), 300, Answer::Status(409));
     world.instruct(0, Instruction::Resend(100));
     world.resend_event(0, 7);
     world.run(60);
     assert!(is_idle(&world) && world.seen.len() == 201 && world.tries(7) == 1, "{}", world.seen.len());
+}
+
+#[test]
+fn any_other_refusal_of_a_repeat_leaves_a_dead_letter_that_holds_back_nothing() {
+    for status in [400, 422, 501] {
+        let mut world = finished(Limits::default(), 30, Answer::Status(status));
+        world.policy(0).final_statuses = [501].into_iter().collect();
+        world.instruct(0, Instruction::Resend(0));
+        world.run(20);
+        assert_eq!((world.dead_letters().len(), world.seen.len()), (30, 30), "{status}");
+        expect_new_events_to_flow(&mut world, 10, "beside the dead letters");
+        world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+        (1..=30).for_each(|sequence| world.instruct(0, Instruction::Retry(sequence)));
+        world.run(20);
+        assert!(is_idle(&world) && (1..=30).all(|sequence| world.tries(sequence) == 2), "{status}");
+    }
 }
 
 #[test]

@@ -76,10 +76,12 @@ impl<B: Clone> Target<B> {
         if failure.is_gone() {
             self.pause(PauseCause::Gone, shared);
         }
-        if failure.is_refusal() || self.is_final(failure) {
-            // The endpoint knows the event, or does not want it. Both end a repeat.
+        if self.blame_for_repeat(failure) == Blame::Final {
             self.answered(request, shared);
             self.repeats.forget_failures();
+        }
+        // After any other answer the event may be missing, since a resend also has events that never arrived.
+        if failure.is_conflict() {
             return self.repeats.lanes.remove(request.sequence);
         }
         let tries = self.repeats.lanes.get_mut(request.sequence).map(|entry| entry.tries).unwrap_or_default();
@@ -93,13 +95,24 @@ impl<B: Clone> Target<B> {
         self.judge_repeat(request, (failure, cause), shared);
     }
 
+    /// One refusal is enough, because an endpoint that refuses known ids would give the same answer to each try.
+    fn blame_for_repeat(&self, failure: Failure) -> Blame {
+        if failure.is_gone() || failure.is_throttled() {
+            Blame::Target
+        } else if failure.is_refusal() || self.is_final(failure) {
+            Blame::Final
+        } else {
+            Blame::Event
+        }
+    }
+
     /// Makes the repeat a dead letter, or sets the time of its next try.
     fn judge_repeat(&mut self, request: &Request<B>, (failure, cause): (Failure, Cause), shared: &mut Shared) {
         let (Shared { now, limits, random, notices, .. }, sequence) = (shared, request.sequence);
+        let blame = self.blame_for_repeat(failure);
         // An operator may have discarded it meanwhile.
         let Some(entry) = self.repeats.lanes.get_mut(sequence) else { return };
         entry.bytes = request.bytes;
-        let blame = if failure.is_gone() || failure.is_throttled() { Blame::Target } else { Blame::Event };
         let circumstances =
             Circumstances { blame, delivered: self.health.delivered, up_since: self.up_since, now: *now };
         let is_dead = entry.tries.fail(failure, circumstances, limits);
@@ -107,6 +120,8 @@ impl<B: Clone> Target<B> {
         let pause = if cause == Cause::Rate { Duration::ZERO } else { entry.tries.pause(limits, random) };
         if cause != Cause::Rate {
             self.repeats.lanes.step_aside(sequence);
+        }
+        if cause != Cause::Rate && blame != Blame::Final {
             self.repeats.failed(*now, limits, random);
         }
         if is_dead {
