@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::iter::once;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -285,11 +284,8 @@ impl<B> Lanes<B> {
 
     fn park(&mut self, key: u64, sequence: Sequence) {
         let last = if self.ordering == Ordering::None { sequence } else { Sequence::MAX };
-        let lane = self.by_key.range((key, sequence)..=(key, last)).map(|(_, waiting)| *waiting);
-        // No event waits for one that has stepped aside.
-        let is_in_lane = self.by_key.contains(&(key, sequence));
-        for waiting in once(sequence).chain(lane.take_while(|_| is_in_lane)) {
-            if let Some(entry) = self.entries.get_mut(&waiting).filter(|entry| !entry.parked) {
+        for (_, waiting) in self.by_key.range((key, sequence)..=(key, last)) {
+            if let Some(entry) = self.entries.get_mut(waiting).filter(|entry| !entry.parked) {
                 (entry.parked, entry.body) = (true, None);
                 self.parked += 1;
             }
@@ -311,13 +307,6 @@ impl<B> Lanes<B> {
             self.changed.remove(&sequence);
         } else {
             self.changed.insert(sequence);
-        }
-    }
-
-    /// Lets the later events of its aggregate pass an event, until it is released.
-    pub(super) fn step_aside(&mut self, sequence: Sequence) {
-        if let Some(key) = self.entries.get(&sequence).map(|entry| entry.key) {
-            self.leave_lane(key, sequence);
         }
     }
 

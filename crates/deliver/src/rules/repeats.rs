@@ -1,6 +1,6 @@
 //! The events that a target gets again, although it has finished them before.
 //!
-//! Nothing may wait for such a repeat, because many receivers refuse an id that they know, or fail at it. So repeats
+//! No new event may wait for a repeat, because many receivers refuse an id that they know, or fail at it. So repeats
 //! have a backlog and lanes of their own, and only get the requests that the target's other events leave:
 //!
 //! ```text
@@ -8,8 +8,9 @@
 //!                     ^ position of the repeats ^ until            ^ head
 //! ```
 //!
-//! Repeats of one aggregate are sent in order, until one fails: that one steps aside. Their failures never make the
-//! target unhealthy. Instead, the repeats pause.
+//! Some of them may never have arrived: they were discarded, or the target did not want them then. So the repeats of
+//! one aggregate are sent in order, and pass only a dead letter. Their failures never make the target unhealthy.
+//! Instead, the repeats pause.
 
 use serde::{Deserialize, Serialize};
 
@@ -83,9 +84,6 @@ impl<B> Repeats<B> {
     /// Adds a repeat from its row.
     pub(super) fn restore(&mut self, record: &EventRecord) {
         self.lanes.restore(record, AfterDeadLetter::Pass);
-        if record.due.is_some() {
-            self.lanes.step_aside(record.sequence);
-        }
     }
 
     /// Adds the events after one sequence and up to another. A resend that is under way continues, too.

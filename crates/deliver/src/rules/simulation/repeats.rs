@@ -110,14 +110,21 @@ fn repeats_outlast_an_outage_with_few_requests() {
 }
 
 #[test]
-fn a_repeat_that_always_fails_holds_back_no_other_and_becomes_a_dead_letter() {
+fn a_repeat_that_always_fails_holds_back_only_the_repeats_of_its_aggregate_until_it_is_a_dead_letter() {
     let mut world = finished(Limits { retry_for: Duration::from_secs(30), ..Limits::default() }, 50, Answer::Never);
     world.endpoint = Box::new(|_, sequence, _| Answer::Status(if sequence == 1 { 500 } else { 200 }));
     world.instruct(0, Instruction::Resend(0));
     world.run(4);
-    assert!((1..=50).all(|sequence| world.tries(sequence) == 1));
+    let unsent = |world: &World| (1..=50).filter(|sequence| world.tries(*sequence) == 0).collect::<Vec<Sequence>>();
+    assert_eq!(unsent(&world), [11, 21, 31, 41]);
+    world.crash();
+    world.run(4);
+    assert_eq!(unsent(&world), [11, 21, 31, 41]);
     expect_new_events_to_flow(&mut world, 100, "beside the failing repeat");
     assert_eq!(world.dead_letters(), [(0, 1)]);
+    let of_its_key =
+        world.seen.iter().map(|seen| seen.sequence).filter(|sequence| *sequence <= 50 && sequence % 10 == 1);
+    assert!(of_its_key.is_sorted() && unsent(&world).is_empty());
     world.instruct(0, Instruction::Discard(1));
     world.run(1);
     assert!(is_idle(&world));

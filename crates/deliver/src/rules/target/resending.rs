@@ -116,11 +116,8 @@ impl<B: Clone> Target<B> {
         let circumstances =
             Circumstances { blame, delivered: self.health.delivered, up_since: self.up_since, now: *now };
         let is_dead = entry.tries.fail(failure, circumstances, limits);
-        // The pace decides when a rejected repeat is sent again, so it keeps its place.
+        // The pace decides when a rejected repeat is sent again.
         let pause = if cause == Cause::Rate { Duration::ZERO } else { entry.tries.pause(limits, random) };
-        if cause != Cause::Rate {
-            self.repeats.lanes.step_aside(sequence);
-        }
         if cause != Cause::Rate && blame != Blame::Final {
             self.repeats.failed(*now, limits, random);
         }
