@@ -196,9 +196,13 @@ impl<B> Lanes<B> {
         first.is_some_and(|first| first.has_failed())
     }
 
-    /// Returns whether an event of this key and sequence would wait for another one.
-    pub(super) fn has_earlier(&self, key: &str, sequence: Sequence) -> bool {
-        self.ordering == Ordering::Aggregate && self.lane(digest(key)).next().is_some_and(|first| first < sequence)
+    /// Returns whether an earlier event of this key has held back this sequence all the time. A dead letter that later
+    /// events could pass has not, even if it is back in its lane for another try.
+    pub(super) fn has_held_back(&self, key: &str, sequence: Sequence, after: AfterDeadLetter) -> bool {
+        let earlier = self.lane(digest(key)).take_while(|earlier| *earlier < sequence);
+        let mut entries = earlier.filter_map(|earlier| self.entries.get(&earlier));
+        self.ordering == Ordering::Aggregate
+            && entries.any(|entry| after == AfterDeadLetter::Park || !entry.tries.was_dead)
     }
 
     fn lane(&self, key: u64) -> impl Iterator<Item = Sequence> {

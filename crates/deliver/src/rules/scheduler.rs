@@ -148,7 +148,7 @@ impl<B: Clone> Scheduler<B> {
     pub(crate) fn resend_event(&mut self, id: TargetId, summary: Arc<Summary>) {
         let (head, sequence) = (self.reading.head, summary.sequence);
         self.instruct(id, Instruction::Retry(sequence));
-        self.update(id, |target, _| target.resend_event(Arrival { summary, body: None }, head));
+        self.update(id, |target, shared| target.resend_event(Arrival { summary, body: None }, head, shared));
     }
 
     /// Returns the next request. Each one has to be passed to [`finished`](Self::finished).

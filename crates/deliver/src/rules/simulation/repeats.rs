@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::world::{Answer, POLICY, World};
-use crate::rules::{Instruction, Limits, Policy, Sequence, Time};
+use crate::rules::{AfterDeadLetter, Instruction, Limits, Policy, Sequence, Time};
 
 /// One target that has accepted this many events of ten keys. It gives this answer to them from now on.
 fn finished(limits: Limits, events: u32, to_repeats: Answer) -> World {
@@ -156,4 +156,20 @@ fn a_discarded_event_that_is_sent_again_does_not_pass_an_earlier_one() {
     world.endpoint = Box::new(|_, _, _| Answer::Status(200));
     world.run(30);
     assert_eq!(world.tries(2), 1);
+}
+
+#[test]
+fn an_event_that_has_passed_a_dead_letter_is_a_repeat_while_that_one_is_retried() {
+    let limits = Limits { after_dead_letter: AfterDeadLetter::Pass, ..Limits::default() };
+    let mut world = World::of(limits, 0, |sequence, _| Answer::Status(if sequence == 1 { 422 } else { 200 }));
+    world.policy(0).final_statuses = [422].into_iter().collect();
+    (0..2).for_each(|_| world.publish(0, &[0]));
+    world.run(3);
+    assert_eq!((world.dead_letters(), world.tries(2)), (vec![(0, 1)], 1));
+    world.endpoint = Box::new(|_, sequence, _| Answer::Status(if sequence == 2 { 409 } else { 200 }));
+    world.instruct(0, Instruction::Retry(1));
+    world.resend_event(0, 2);
+    world.run(3);
+    expect_new_events_to_flow(&mut world, 1, "after the repeat");
+    assert_eq!(world.tries(2), 2);
 }

@@ -22,10 +22,10 @@ impl<B: Clone> Target<B> {
     }
 
     /// Sends one event again. One that the target has not reached yet keeps its place, so first arrivals stay in order.
-    pub(in crate::rules) fn resend_event(&mut self, arrival: Arrival<B>, head: Sequence) {
+    pub(in crate::rules) fn resend_event(&mut self, arrival: Arrival<B>, head: Sequence, shared: &Shared) {
         if arrival.summary.sequence <= self.reached(head) {
             self.repeats.forget_failures();
-            self.add_repeat(arrival);
+            self.add_repeat(arrival, shared);
         }
     }
 
@@ -34,14 +34,14 @@ impl<B: Clone> Target<B> {
         self.backlog.position().map_or(head, |behind| behind.after)
     }
 
-    fn add_repeat(&mut self, arrival: Arrival<B>) {
+    fn add_repeat(&mut self, arrival: Arrival<B>, shared: &Shared) {
         let (sequence, key) = (arrival.summary.sequence, &arrival.summary.key);
         if self.lanes.contains(sequence) || self.repeats.lanes.contains(sequence) {
             return;
         }
-        // While an earlier event of its aggregate is unfinished, this one cannot have arrived. It was discarded, or the
-        // target did not want it then.
-        let lanes = if self.lanes.has_earlier(key, sequence) { &mut self.lanes } else { &mut self.repeats.lanes };
+        // An event that is held back cannot have arrived. It was discarded, or the target did not want it then.
+        let is_held_back = self.lanes.has_held_back(key, sequence, shared.limits.after_dead_letter);
+        let lanes = if is_held_back { &mut self.lanes } else { &mut self.repeats.lanes };
         lanes.add(arrival);
     }
 
@@ -65,7 +65,7 @@ impl<B: Clone> Target<B> {
             }
             let next = if self.can_admit_repeat(shared) { self.repeats.backlog.ahead.pop_front() } else { None };
             let Some(arrival) = next else { break };
-            self.add_repeat(arrival);
+            self.add_repeat(arrival, shared);
         }
         self.repeats.lanes.pop_ready(Among::All, shared.now)
     }
