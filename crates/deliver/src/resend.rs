@@ -4,6 +4,7 @@
 //! the stream is read backwards for a limited time.
 
 mod search;
+mod turn;
 
 use std::sync::Arc;
 

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout;
+use tokio::sync::oneshot;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 use waljet_stream::reader::{Gap, Position, Stream};
 
+use super::turn::{Customer, Turn};
 use crate::error::{EVENT, STREAM};
 use crate::message::{Memory, Message, is_named, short};
 use crate::registry::{Prepared, Registry};
@@ -17,20 +17,17 @@ use crate::rules::{Sequence, Summary, Time};
 use crate::store::TargetRow;
 use crate::stream::{SCAN_AHEAD, Source};
 
-/// For how long the stream is searched.
-const SEARCH_TIME: Duration = Duration::from_secs(8);
 /// How many messages are read first, and at most. Each further step is twice as long.
 const STEPS: (u64, u64) = (1000, 32_000);
 /// How soon a reader finds out that the last messages have other subjects.
 const IDLE: Duration = Duration::from_millis(100);
-/// Each step keeps a core busy, and has some pages in memory. So the searches of a process take turns, step by step.
-static SEARCHING: Semaphore = Semaphore::const_new(2);
 
 /// The event that is looked for.
 pub(super) struct Search {
     target_name: String,
-    event_id: String,
+    customer: Customer,
     /// As the tables and the log have it.
+    event_id: String,
     /// It has only this target, and applies its tenant, types and start.
     registry: Registry,
 }
@@ -39,7 +36,8 @@ impl Search {
     pub(super) fn new(target: &TargetRow, event_id: &str, prepared: &Arc<Prepared>) -> Self {
         let mut registry = Registry::new(prepared.clone());
         registry.set(target.clone());
-        Self { target_name: target.name.clone(), event_id: event_id.to_owned(), registry }
+        let customer = target.options.tenant_id.clone().map_or(Customer::Target(target.id), Customer::Tenant);
+        Self { target_name: target.name.clone(), customer, event_id: event_id.to_owned(), registry }
     }
 
     /// Describes an event, if it has the id and the target wants it.
@@ -55,10 +53,15 @@ impl Search {
         self,
         connect: impl Future<Output = Result<Source, Fault>> + Send + 'static,
     ) -> Result<Arc<Summary>, Fault> {
+        let Some(turn) = Turn::take(self.customer.clone()).await else {
+            let message =
+                format!("another search of the stream is under way for target {:?} or its tenant", self.target_name);
+            return Err(Fault::new(STREAM, message).hint("try again"));
+        };
         let failed = || Fault::new(STREAM, "could not run the search of the stream").hint("try again");
         let (mut sender, result) = oneshot::channel();
         let work = async move {
-            let search = async { self.backwards(&connect.await?).await };
+            let search = async { self.backwards(&connect.await?, turn).await };
             tokio::select! {
                 found = Box::pin(search) => drop(sender.send(found)),
                 () = sender.closed() => {}
@@ -69,29 +72,27 @@ impl Search {
         result.await.map_err(|_| failed())?
     }
 
-    async fn backwards(mut self, source: &Source) -> Result<Arc<Summary>, Fault> {
+    async fn backwards(mut self, source: &Source, mut turn: Turn) -> Result<Arc<Summary>, Fault> {
         let (stream, all) = (source.open().await?, source.sequences().await?);
         let (mut searched_from, mut step) = (all.end, STEPS.0);
-        let search = async {
-            while searched_from > all.start {
-                let _turn = SEARCHING.acquire().await;
-                let from = searched_from.saturating_sub(step).max(all.start);
-                if let Some(found) = self.among(&stream, from..searched_from).await? {
-                    return Ok(Some(found));
-                }
-                (searched_from, step) = (from, STEPS.1.min(2 * step));
+        let searched = loop {
+            if searched_from <= all.start {
+                break Some(Ok(None));
             }
-            Ok::<_, Fault>(None)
+            let from = searched_from.saturating_sub(step).max(all.start);
+            match turn.step(Box::pin(self.among(&stream, from..searched_from))).await {
+                Some(Ok(None)) => (searched_from, step) = (from, STEPS.1.min(2 * step)),
+                end => break end,
+            }
         };
-        let searched = timeout(SEARCH_TIME, search).await;
         // The reader deletes its consumer in a task, which needs this connection for a moment.
         tokio::time::sleep(IDLE).await;
         let place = match searched {
-            Ok(found) => match found? {
+            Some(found) => match found? {
                 Some(found) => return Ok(found),
                 None => "in the stream".to_owned(),
             },
-            Err(_) => format!("among its last attempts and the last {} messages", all.end - searched_from),
+            None => format!("among its last attempts and the last {} messages", all.end - searched_from),
         };
         Err(Fault::new(EVENT, format!("target {:?} has no event {:?} {place}", self.target_name, self.event_id))
             .hint("check the id, and the target's types, tenant and age; or resend all events since a time"))

@@ -1,0 +1,86 @@
+//! When a search of the stream may run, and for how long. The time in which it waits is not taken from it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+/// For how long the stream is searched.
+const SEARCH_TIME: Duration = Duration::from_secs(8);
+/// For how long a search waits for the other searches of its customer. Both times fit into the limit of a route.
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
+/// Each search that runs or waits has a reference to the semaphore of its customer.
+static BY_CUSTOMER: Mutex<BTreeMap<Customer, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+/// Each step keeps a core busy, and has some pages in memory. So customers take turns, step by step.
+static STEPPING: Semaphore = Semaphore::const_new(2);
+
+/// Whose search it is.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Customer {
+    Tenant(String),
+    /// The number of a target that has no tenant.
+    Target(i64),
+}
+
+impl Customer {
+    fn semaphore(self) -> Arc<Semaphore> {
+        let mut all = BY_CUSTOMER.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, own| own.strong_count() > 0);
+        let known = all.entry(self).or_default();
+        let own = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
+        *known = Arc::downgrade(&own);
+        own
+    }
+}
+
+/// The right to search. A customer has one at a time.
+pub(super) struct Turn {
+    _of_customer: OwnedSemaphorePermit,
+    time_left: Duration,
+}
+
+impl Turn {
+    /// Waits for the earlier searches of a customer. `None` if they take too long.
+    pub(super) async fn take(customer: Customer) -> Option<Self> {
+        let permit = timeout(LONGEST_WAIT, customer.semaphore().acquire_owned()).await.ok()?.ok()?;
+        Some(Self { _of_customer: permit, time_left: SEARCH_TIME })
+    }
+
+    /// Runs one step of the search. `None` if the steps have used up its time.
+    pub(super) async fn step<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let _permit = STEPPING.acquire().await;
+        let began = Instant::now();
+        let result = timeout(self.time_left, work).await.ok();
+        self.time_left = self.time_left.saturating_sub(began.elapsed());
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Returns how many steps of three seconds a search completes, or `None` if it gets no turn.
+    async fn steps(customer: Customer) -> Option<u32> {
+        let (mut turn, mut count) = (Turn::take(customer).await?, 0);
+        while turn.step(sleep(Duration::from_secs(3))).await.is_some() {
+            count += 1;
+        }
+        Some(count)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_customer_has_one_search_at_a_time_and_each_search_gets_its_whole_time() {
+        let busy = Customer::Tenant("busy".to_owned());
+        let customers = std::iter::repeat_n(busy.clone(), 4).chain((0..4).map(Customer::Target));
+        let counts = join_all(customers.map(steps)).await;
+        assert_eq!(counts[..4], [Some(2), None, None, None]);
+        assert_eq!(counts[4..], [Some(2); 4]);
+        assert_eq!(steps(busy).await, Some(2));
+    }
+}
