@@ -13,6 +13,18 @@ async fn world(targets: &[&str]) -> Result<World> {
     World::start(&[&[("deliver.token", TOKEN)], NO_RETRY].concat(), targets).await
 }
 
+async fn event_id(world: &World, number: u64) -> Result<String> {
+    let sql = format!("SELECT id::text FROM outbox WHERE payload ->> 'n' = '{number}'");
+    Ok(connect(&world.rig.postgres.url()).await?.query_one(&sql, &[]).await?.get(0))
+}
+
+/// Returns what `trace` advises about an event at the first target, as soon as the event has a row.
+async fn trace_hint(world: &World, number: u64) -> Result<Value> {
+    let id = event_id(world, number).await?;
+    world.until(&format!("EXISTS (SELECT FROM waljet.target_event WHERE event_id = '{id}')")).await?;
+    Ok(world.json(&format!("trace {id}")).await?["targets"][0]["hint"].take())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn repeats_hold_back_nothing_and_a_customer_discards_a_dead_letter() -> Result<()> {
     let mut world = world(&["a"]).await?;
@@ -40,6 +52,8 @@ async fn repeats_hold_back_nothing_and_a_customer_discards_a_dead_letter() -> Re
     world.update("final_statuses = '{422}'").await?;
     world.commit("a", 4..=5, "1").await?;
     world.has("a", "dead_letters = 1 AND waiting = 2").await?;
+    // The fifth event waits for the dead letter, and not for the earlier repeat.
+    assert_eq!(trace_hint(&world, 5).await?, format!("waljet trace {}", event_id(&world, 4).await?));
     let (status, no_dead_letter) = world.call("POST /targets/a/discard", &id(&world, 2))?;
     assert_eq!((status, &no_dead_letter["error"]["code"]), (404, &json!("target-event")));
     assert_eq!(world.ok("POST /targets/a/discard?tenant=a", &id(&world, 4))?["discarded"], 1);
@@ -118,5 +132,12 @@ async fn another_master_key_is_reported_until_it_is_accepted_and_loses_no_import
     world.commit("a", 1..=1, "1").await?;
     world.delivered("a", 1).await?;
     world.waljet("targets resend a --since 1h").await?;
-    world.delivered("a", 2).await.map(drop)
+    world.delivered("a", 2).await?;
+
+    // `trace` also reads these tables, which do not mark repeats.
+    world.reply(|_| Reply::Status(500));
+    world.commit("a", 2..=3, "1").await?;
+    world.has("a", "failed_attempts > 0 AND waiting = 2").await?;
+    assert_eq!(trace_hint(&world, 3).await?, format!("waljet trace {}", event_id(&world, 2).await?));
+    Ok(())
 }

@@ -15,7 +15,7 @@ use super::{TargetRow, TargetStatus, Targets};
 use crate::message::{LONGEST_TEXT, short};
 use crate::options::Options;
 use crate::registry::Mismatch;
-use crate::rules::{Reason, Time};
+use crate::rules::{AfterDeadLetter, Ordering, Reason, Time};
 
 /// The sums over all targets.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -100,7 +100,9 @@ impl Targets {
     ) -> Result<(), Fault> {
         let ids: Vec<_> = events.iter().map(|(event, _)| short(event.original_id())).collect();
         let id_list = ids.iter().map(|id| quote_literal(id)).collect::<Vec<_>>().join(", ");
-        // One statement, so that the rows belong to the positions.
+        let parks = options.limits.after_dead_letter == AfterDeadLetter::Park;
+        // One statement, so that the rows belong to the positions. Repeats and other events wait only for their own
+        // kind. If the table is too old to have `is_repeat`, that name means the column of `older`.
         let query = format!(
             "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
                 least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
@@ -111,9 +113,13 @@ impl Targets {
                     SELECT target, number, sequence, event_id, state, attempts, due, reason, status,
                         (SELECT json_build_array(event_id, encode(head, 'base64')) FROM waljet.target_event
                             WHERE target = e.target AND key = e.key AND sequence < e.sequence AND state <> 'discarded'
-                                AND e.state = 'waiting'
+                                AND e.state = 'waiting' AND is_repeat = e.repeats
+                                AND (state <> 'dead' OR {parks} AND NOT is_repeat)
                             ORDER BY sequence LIMIT 1) AS behind
-                    FROM waljet.target_event e WHERE event_id = ANY (ARRAY[{id_list}]::text[])) e
+                    FROM (SELECT false AS is_repeat) older, LATERAL (
+                        SELECT target, key, number, sequence, event_id, state, attempts, due, reason, status,
+                            is_repeat AS repeats
+                        FROM waljet.target_event WHERE event_id = ANY (ARRAY[{id_list}]::text[])) e) e
                 GROUP BY target) found ON found.target = t.id"
         );
         let saved = self.0.select::<Saved>("look for the events", &query).await?;
@@ -122,7 +128,7 @@ impl Targets {
             let (saved, target) = (saved.remove(&target.id).unwrap_or_default(), target.with(options));
             let progress = events.iter().zip(&ids).map(|(&(event, position), id)| {
                 if let Some(row) = saved.row(id, position) {
-                    return Ok(EventProgress::Open(row.open()));
+                    return Ok(EventProgress::Open(row.open(target.options.order)));
                 }
                 let Some(StreamPosition { sequence, stored_at }) = position else { return Ok(EventProgress::Ahead) };
                 let progress = if sequence <= saved.position { EventProgress::Done } else { EventProgress::Ahead };
@@ -146,7 +152,8 @@ impl Saved {
 }
 
 impl Row {
-    fn open(&self) -> OpenRow {
+    fn open(&self, ordering: Ordering) -> OpenRow {
+        let behind = self.behind.as_ref().filter(|_| ordering == Ordering::Aggregate);
         OpenRow {
             number: self.number,
             is_dead: self.state == "dead",
@@ -156,7 +163,7 @@ impl Row {
             attempts: self.attempts,
             error: self.reason.map(|reason| reason.explain(self.status)),
             due: self.due.map(|due| Timestamp(due.0)),
-            behind: self.behind.as_ref().map(|(id, head)| whole_id(id, head.as_deref())),
+            behind: behind.map(|(id, head)| whole_id(id, head.as_deref())),
         }
     }
 }
