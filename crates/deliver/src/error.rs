@@ -104,11 +104,11 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         REFUSED,
-        "An event has become a dead letter of a target, for one of four reasons. The target refused the event five \
-         times while it accepted other events. Or the event failed for as long as `deliver.retry_for`. Or the target \
-         answered with a status in its `final_statuses`. Or the deliverer crashed three times in a row while it was \
-         sending only this event. `waljet dead-letters list --target NAME` lists such events. You can retry, edit or \
-         discard them.",
+        "An event has become a dead letter of a target, for one of five reasons. The target refused the event five \
+         times while it accepted other events. Or it refused a resent event with another status than 409. Or the event \
+         failed for as long as `deliver.retry_for`. Or the target answered with a status in its `final_statuses`. Or \
+         the deliverer crashed three times in a row while it was sending only this event. \
+         `waljet dead-letters list --target NAME` lists such events. You can retry, edit or discard them.",
     ),
     (
         EXPIRED,

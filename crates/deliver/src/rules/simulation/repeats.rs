@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::world::{Answer, POLICY, World};
-use crate::rules::{Instruction, Limits, Policy, Sequence, Time};
+use crate::rules::{AfterDeadLetter, Instruction, Limits, Policy, Sequence, Time};
 
 /// One target that has accepted this many events of ten keys. It gives this answer to them from now on.
 fn finished(limits: Limits, events: u32, to_repeats: Answer) -> World {
@@ -33,7 +33,7 @@ fn is_idle(world: &World) -> bool {
 
 #[test]
 fn no_answer_to_a_repeat_holds_back_a_new_event() {
-    for answer in [409, 404, 500, 503].map(Answer::Status).into_iter().chain([Answer::Never]) {
+    for answer in [409, 422, 404, 500, 503].map(Answer::Status).into_iter().chain([Answer::Never]) {
         let mut world = finished(Limits { failed_events: 5, ..Limits::default() }, 300, answer);
         world.resend_event(0, 1);
         expect_new_events_to_flow(&mut world, 10, &format!("{answer:?} to one event"));
@@ -46,12 +46,28 @@ fn no_answer_to_a_repeat_holds_back_a_new_event() {
 }
 
 #[test]
-fn a_refused_repeat_is_sent_once_and_leaves_nothing() {
+fn a_repeat_that_the_endpoint_knows_is_sent_once_and_leaves_nothing() {
     let mut world = finished(Limits::default(), 300, Answer::Status(409));
     world.instruct(0, Instruction::Resend(100));
     world.resend_event(0, 7);
     world.run(60);
     assert!(is_idle(&world) && world.seen.len() == 201 && world.tries(7) == 1, "{}", world.seen.len());
+}
+
+#[test]
+fn any_other_refusal_of_a_repeat_leaves_a_dead_letter_that_holds_back_nothing() {
+    for status in [400, 422, 501] {
+        let mut world = finished(Limits::default(), 30, Answer::Status(status));
+        world.policy(0).final_statuses = [501].into_iter().collect();
+        world.instruct(0, Instruction::Resend(0));
+        world.run(20);
+        assert_eq!((world.dead_letters().len(), world.seen.len()), (30, 30), "{status}");
+        expect_new_events_to_flow(&mut world, 10, "beside the dead letters");
+        world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+        (1..=30).for_each(|sequence| world.instruct(0, Instruction::Retry(sequence)));
+        world.run(20);
+        assert!(is_idle(&world) && (1..=30).all(|sequence| world.tries(sequence) == 2), "{status}");
+    }
 }
 
 #[test]
@@ -94,14 +110,21 @@ fn repeats_outlast_an_outage_with_few_requests() {
 }
 
 #[test]
-fn a_repeat_that_always_fails_holds_back_no_other_and_becomes_a_dead_letter() {
+fn a_repeat_that_always_fails_holds_back_only_the_repeats_of_its_aggregate_until_it_is_a_dead_letter() {
     let mut world = finished(Limits { retry_for: Duration::from_secs(30), ..Limits::default() }, 50, Answer::Never);
     world.endpoint = Box::new(|_, sequence, _| Answer::Status(if sequence == 1 { 500 } else { 200 }));
     world.instruct(0, Instruction::Resend(0));
     world.run(4);
-    assert!((1..=50).all(|sequence| world.tries(sequence) == 1));
+    let unsent = |world: &World| (1..=50).filter(|sequence| world.tries(*sequence) == 0).collect::<Vec<Sequence>>();
+    assert_eq!(unsent(&world), [11, 21, 31, 41]);
+    world.crash();
+    world.run(4);
+    assert_eq!(unsent(&world), [11, 21, 31, 41]);
     expect_new_events_to_flow(&mut world, 100, "beside the failing repeat");
     assert_eq!(world.dead_letters(), [(0, 1)]);
+    let of_its_key =
+        world.seen.iter().map(|seen| seen.sequence).filter(|sequence| *sequence <= 50 && sequence % 10 == 1);
+    assert!(of_its_key.is_sorted() && unsent(&world).is_empty());
     world.instruct(0, Instruction::Discard(1));
     world.run(1);
     assert!(is_idle(&world));
@@ -133,4 +156,20 @@ fn a_discarded_event_that_is_sent_again_does_not_pass_an_earlier_one() {
     world.endpoint = Box::new(|_, _, _| Answer::Status(200));
     world.run(30);
     assert_eq!(world.tries(2), 1);
+}
+
+#[test]
+fn an_event_that_has_passed_a_dead_letter_is_a_repeat_while_that_one_is_retried() {
+    let limits = Limits { after_dead_letter: AfterDeadLetter::Pass, ..Limits::default() };
+    let mut world = World::of(limits, 0, |sequence, _| Answer::Status(if sequence == 1 { 422 } else { 200 }));
+    world.policy(0).final_statuses = [422].into_iter().collect();
+    (0..2).for_each(|_| world.publish(0, &[0]));
+    world.run(3);
+    assert_eq!((world.dead_letters(), world.tries(2)), (vec![(0, 1)], 1));
+    world.endpoint = Box::new(|_, sequence, _| Answer::Status(if sequence == 2 { 409 } else { 200 }));
+    world.instruct(0, Instruction::Retry(1));
+    world.resend_event(0, 2);
+    world.run(3);
+    expect_new_events_to_flow(&mut world, 1, "after the repeat");
+    assert_eq!(world.tries(2), 2);
 }

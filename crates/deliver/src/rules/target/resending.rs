@@ -22,10 +22,10 @@ impl<B: Clone> Target<B> {
     }
 
     /// Sends one event again. One that the target has not reached yet keeps its place, so first arrivals stay in order.
-    pub(in crate::rules) fn resend_event(&mut self, arrival: Arrival<B>, head: Sequence) {
+    pub(in crate::rules) fn resend_event(&mut self, arrival: Arrival<B>, head: Sequence, shared: &Shared) {
         if arrival.summary.sequence <= self.reached(head) {
             self.repeats.forget_failures();
-            self.add_repeat(arrival);
+            self.add_repeat(arrival, shared);
         }
     }
 
@@ -34,14 +34,14 @@ impl<B: Clone> Target<B> {
         self.backlog.position().map_or(head, |behind| behind.after)
     }
 
-    fn add_repeat(&mut self, arrival: Arrival<B>) {
+    fn add_repeat(&mut self, arrival: Arrival<B>, shared: &Shared) {
         let (sequence, key) = (arrival.summary.sequence, &arrival.summary.key);
         if self.lanes.contains(sequence) || self.repeats.lanes.contains(sequence) {
             return;
         }
-        // While an earlier event of its aggregate is unfinished, this one cannot have arrived. It was discarded, or the
-        // target did not want it then.
-        let lanes = if self.lanes.has_earlier(key, sequence) { &mut self.lanes } else { &mut self.repeats.lanes };
+        // An event that is held back cannot have arrived. It was discarded, or the target did not want it then.
+        let is_held_back = self.lanes.has_held_back(key, sequence, shared.limits.after_dead_letter);
+        let lanes = if is_held_back { &mut self.lanes } else { &mut self.repeats.lanes };
         lanes.add(arrival);
     }
 
@@ -65,7 +65,7 @@ impl<B: Clone> Target<B> {
             }
             let next = if self.can_admit_repeat(shared) { self.repeats.backlog.ahead.pop_front() } else { None };
             let Some(arrival) = next else { break };
-            self.add_repeat(arrival);
+            self.add_repeat(arrival, shared);
         }
         self.repeats.lanes.pop_ready(Among::All, shared.now)
     }
@@ -76,10 +76,12 @@ impl<B: Clone> Target<B> {
         if failure.is_gone() {
             self.pause(PauseCause::Gone, shared);
         }
-        if failure.is_refusal() || self.is_final(failure) {
-            // The endpoint knows the event, or does not want it. Both end a repeat.
+        if self.blame_for_repeat(failure) == Blame::Final {
             self.answered(request, shared);
             self.repeats.forget_failures();
+        }
+        // After any other answer the event may be missing, since a resend also has events that never arrived.
+        if failure.is_conflict() {
             return self.repeats.lanes.remove(request.sequence);
         }
         let tries = self.repeats.lanes.get_mut(request.sequence).map(|entry| entry.tries).unwrap_or_default();
@@ -93,20 +95,30 @@ impl<B: Clone> Target<B> {
         self.judge_repeat(request, (failure, cause), shared);
     }
 
+    /// One refusal is enough, because an endpoint that refuses known ids would give the same answer to each try.
+    fn blame_for_repeat(&self, failure: Failure) -> Blame {
+        if failure.is_gone() || failure.is_throttled() {
+            Blame::Target
+        } else if failure.is_refusal() || self.is_final(failure) {
+            Blame::Final
+        } else {
+            Blame::Event
+        }
+    }
+
     /// Makes the repeat a dead letter, or sets the time of its next try.
     fn judge_repeat(&mut self, request: &Request<B>, (failure, cause): (Failure, Cause), shared: &mut Shared) {
         let (Shared { now, limits, random, notices, .. }, sequence) = (shared, request.sequence);
+        let blame = self.blame_for_repeat(failure);
         // An operator may have discarded it meanwhile.
         let Some(entry) = self.repeats.lanes.get_mut(sequence) else { return };
         entry.bytes = request.bytes;
-        let blame = if failure.is_gone() || failure.is_throttled() { Blame::Target } else { Blame::Event };
         let circumstances =
             Circumstances { blame, delivered: self.health.delivered, up_since: self.up_since, now: *now };
         let is_dead = entry.tries.fail(failure, circumstances, limits);
-        // The pace decides when a rejected repeat is sent again, so it keeps its place.
+        // The pace decides when a rejected repeat is sent again.
         let pause = if cause == Cause::Rate { Duration::ZERO } else { entry.tries.pause(limits, random) };
-        if cause != Cause::Rate {
-            self.repeats.lanes.step_aside(sequence);
+        if cause != Cause::Rate && blame != Blame::Final {
             self.repeats.failed(*now, limits, random);
         }
         if is_dead {
