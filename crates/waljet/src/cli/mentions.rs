@@ -219,7 +219,8 @@ fn code(page: &str) -> Vec<String> {
     for (at, part) in page.split("```").enumerate() {
         if at % 2 == 1 {
             // Names of a client library, such as `nats.errors`, look like keys.
-            found.extend((!part.starts_with("python\n")).then(|| part.to_owned()));
+            let is_program = part.starts_with("python\n") || part.starts_with("go\n");
+            found.extend((!is_program).then(|| part.to_owned()));
         } else {
             found.extend(part.split('`').skip(1).step_by(2).map(str::to_owned));
         }
