@@ -8,7 +8,7 @@ export interface Event<Data = unknown> {
   /** Empty only in a message that was not stored by waljet's relay. */
   readonly aggregateId: string;
   readonly tenantId: string | null;
-  /** Always 1 unless the relay has `headers.schema_version = true`. */
+  /** The payload's version. It is 1 if the event has none, or if the relay has `headers.schema_version = false`. */
   readonly schemaVersion: number;
   /** The payload, parsed as JSON. It is `null` for an empty payload, and `undefined` for one that is not JSON. */
   readonly data: Data;
