@@ -12,4 +12,14 @@ export function block(page: string, marker: string): string {
   return found ?? assert.fail(`${page} has no block with ${marker}`);
 }
 
+/** Returns the blocks of TypeScript that have the name of a file in their first line. */
+export function filesOf(page: string): Record<string, string> {
+  const blocks = readFileSync(join(PACKAGE, page), "utf8").matchAll(/^```ts\n\/\/ (\S+)\n(.*?)^```/gms);
+  return Object.fromEntries([...blocks].map(([, name, code]) => [name, code]));
+}
+
+/** The table in which the shops of the pages keep their orders. */
+export const ORDERS = "CREATE TABLE orders (id serial PRIMARY KEY, total integer NOT NULL)";
+
+export const NEST_PAGE = "../../docs/nestjs.md";
 export const NODE_PAGE = "../../docs/node.md";

@@ -7,6 +7,7 @@ import { test } from "node:test";
 import { publish } from "waljet";
 import { heavyTest } from "./heavy.js";
 import { pgLibrary } from "./libraries.js";
+import { NODE_PAGE, ORDERS } from "./manual.js";
 import {
   freePort,
   INVOICE,
@@ -17,6 +18,7 @@ import {
   required,
   run,
   scratch,
+  sql,
   start,
   startNats,
   TIMERS,
@@ -46,25 +48,47 @@ test("docs/drizzle.md leads from an empty database to an invoice", async () => {
   const program = await compile(folder, page.join(""));
   writeFileSync(join(folder, "schema.ts"), page[0] ?? "");
   await tool("drizzle-kit", ["push", "--dialect=postgresql", `--schema=${folder}/schema.ts`, `--url=${url}`]);
-  assert.match(await node(program, url), /pass 1\n/);
+  await sql(url, TIMERS);
+  assert.match(await node(program, url), /pass 2\n/);
 });
 
-const ROW_SECURITY = `
-  CREATE TABLE orders (id serial PRIMARY KEY, total integer NOT NULL);
-  ALTER TABLE invoice ADD tenant text NOT NULL DEFAULT current_setting('app.tenant', true), ENABLE ROW LEVEL SECURITY;
-  CREATE POLICY own ON invoice USING (tenant = current_setting('app.tenant'));
-  CREATE ROLE shop LOGIN IN ROLE pg_read_all_data, pg_write_all_data`;
+test("docs/node.md leads to an invoice and a timer with pg", async () => {
+  const withPg = blocks(NODE_PAGE).filter((code) => !/"waljet\/(kysely|knex|postgres)"/.test(code));
+  const program = await compile(join(PACKAGE, "build/pg"), withPg.join(""));
+  assert.match(await node(program, await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS)), /pass 2\n/);
+});
 
-test("docs/prisma.md leads to an invoice, in a table with row security", async () => {
-  const url = (await newDatabase(OUTBOX, INVOICE, ROW_SECURITY)).replace("postgres@", "shop@");
+/** Runs blocks of docs/prisma.md with the client that the page takes for granted. */
+async function runWithPrisma(code: string[], url: string): Promise<string> {
   const client = `
     import { PrismaPg } from "@prisma/adapter-pg";
     import { PrismaClient } from "../../test/generated/client/client.js";
     const adapter = new PrismaPg({ connectionString: process.env.DATABASE_URL, allowExitOnIdle: true });
     const prisma = new PrismaClient({ adapter });\n`;
   const options = { skipLibCheck: true, rootDir: PACKAGE, outDir: "out" };
-  await compile(join(PACKAGE, "build/prisma"), client + blocks("../../docs/prisma.md").join(""), options);
-  assert.match(await node(join(PACKAGE, "build/prisma/out/build/prisma/program.js"), url), /pass 1\n/);
+  await compile(join(PACKAGE, "build/prisma"), client + code.join(""), options);
+  return node(join(PACKAGE, "build/prisma/out/build/prisma/program.js"), url);
+}
+
+test("docs/prisma.md leads to an invoice and a timer", async () => {
+  const page = blocks("../../docs/prisma.md").filter((code) => !code.includes("worker.around"));
+  assert.match(await runWithPrisma(page, await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS)), /pass 2\n/);
+});
+
+const ROW_SECURITY = `
+  ALTER TABLE invoice ADD tenant text NOT NULL DEFAULT current_setting('app.tenant', true), ENABLE ROW LEVEL SECURITY;
+  CREATE POLICY own ON invoice USING (tenant = current_setting('app.tenant'));
+  CREATE ROLE shop LOGIN IN ROLE pg_read_all_data, pg_write_all_data`;
+
+test("the wrapper of docs/prisma.md lets a handler write to a table with row security", async () => {
+  const url = await newDatabase(OUTBOX, INVOICE, ROW_SECURITY);
+  const page = blocks("../../docs/prisma.md").filter((code) => !code.includes("node:test"));
+  const end = `
+    import { handle, published } from "waljet/testing";
+    const order = () => publish(prisma, "order.created", 42, {}, { tenantId: "acme", alone: true });
+    await handle(worker, await published(prisma, order));`;
+  await runWithPrisma([...page, end], url.replace("postgres@", "shop@"));
+  assert.deepEqual(await sql(url, "SELECT tenant FROM invoice"), [{ tenant: "acme" }]);
 });
 
 test("the README's test and its adapter each write an invoice", async () => {

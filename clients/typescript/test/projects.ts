@@ -6,7 +6,7 @@ import { dirname, join } from "node:path";
 import { after, before, test } from "node:test";
 import pg from "pg";
 import { publish } from "waljet";
-import { block, NODE_PAGE } from "./manual.js";
+import { block, filesOf, NEST_PAGE, NODE_PAGE, ORDERS } from "./manual.js";
 import {
   freePort,
   INVOICE,
@@ -22,6 +22,7 @@ import {
   start,
   startNats,
   stopAll,
+  TIMERS,
   until,
 } from "./servers.js";
 
@@ -161,19 +162,28 @@ test("esbuild and webpack bundle a worker in a project that has no optional pack
   });
 });
 
+/** Builds the application of docs/nestjs.md, and returns the shell of its project. */
+async function buildNest(folder: string, flags = "") {
+  const compilerOptions = {
+    ...{ module: "commonjs", moduleResolution: "node", target: "es2022", outDir: "dist", types: ["node"] },
+    ...{ strict: true, skipLibCheck: true, experimentalDecorators: true, emitDecoratorMetadata: true },
+  };
+  const shell = project(folder, { ...filesOf(NEST_PAGE), "tsconfig.json": { compilerOptions } });
+  // Nest's webpack leaves out the packages that it finds in the project's own folder.
+  await shell(`ln -s ${PROJECTS}/node_modules . && nest build ${flags}`);
+  return shell;
+}
+
+test("the unit tests of docs/nestjs.md pass under Jest", async () => {
+  const shell = await buildNest(besideTools("nest"));
+  const url = await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS);
+  assert.match(await shell("jest --no-watchman --roots=dist", { DATABASE_URL: url }), /2 passed/);
+});
+
 for (const flags of ["", "--webpack"]) {
   test(`the page's application lets its handler finish at SIGTERM, after: nest build ${flags}`, async (t) => {
     const folder = besideTools("nest");
-    const compilerOptions = {
-      ...{ module: "commonjs", moduleResolution: "node", target: "es2022", outDir: "dist", types: ["node"] },
-      ...{ strict: true, skipLibCheck: true, experimentalDecorators: true, emitDecoratorMetadata: true },
-    };
-    const shell = project(folder, {
-      "src/main.ts": block(NODE_PAGE, "NestFactory"),
-      "tsconfig.json": { compilerOptions },
-    });
-    // Nest's webpack leaves out the packages that it finds in the project's own folder.
-    await shell(`ln -s ${PROJECTS}/node_modules . && nest build ${flags}`);
+    await buildNest(folder, flags);
 
     // The lock keeps the handler in its statement until the application has got the signal.
     const locker = new pg.Client(service.DATABASE_URL);
