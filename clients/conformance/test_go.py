@@ -81,7 +81,8 @@ def role(service: Service) -> Iterator[None]:
 
 
 def module_for(folder: Path, service: Service, url: str) -> Module:
-    variables = {"DATABASE_URL": f"{url}?sslmode=disable", "NATS_URL": service.nats.url, "WALJET": str(CLIENTS.parent)}
+    subprocess.run([CLIENTS.parent / "deploy/libraries", folder, "go"], check=True)
+    variables = {"DATABASE_URL": f"{url}?sslmode=disable", "NATS_URL": service.nats.url, "LIBRARIES": str(folder)}
     module = Module(folder / "shop", variables)
     module.write_files_of(PAGE)
     module.run(commands_with("go mod edit"))
