@@ -35,7 +35,8 @@ type Envelope struct {
 	// TenantID is empty if the event has none.
 	TenantID string
 
-	// SchemaVersion is always 1, unless the relay has headers.schema_version = true.
+	// SchemaVersion is the payload's version. It is 1 if the event has none, or if the relay has
+	// headers.schema_version = false.
 	SchemaVersion int
 
 	Payload []byte
