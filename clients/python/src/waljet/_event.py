@@ -51,7 +51,7 @@ class Event(Generic[Data]):
     """Events with the same aggregate type and id are handled one after the other."""
     tenant_id: str | None = None
     schema_version: int = 1
-    """Always 1 unless the relay has `headers.schema_version = true`."""
+    """The payload's version. It is 1 if the event has none, or if the relay has `headers.schema_version = false`."""
     payload: bytes = field(default=b"", repr=False)
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
     committed_at: datetime | None = None
