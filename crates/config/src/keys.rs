@@ -154,9 +154,10 @@ pub const KEYS: &[Key] = &[
         "outbox.timers",
         Kind::BoolOrAuto,
         "auto",
-        "Whether this relay moves due [timers](timers.md) into the outbox. It uses `public.outbox` if it reads that \
-         table, and otherwise its first table. `auto`: yes, unless another relay reads `public.outbox`. Among all \
-         relays of a database and its standbys, only one should move timers.",
+        "Whether this relay moves due [timers](timers.md) into the outbox. The relay uses `public.outbox` if it reads \
+         that table, and otherwise its first table. With `auto`, a relay that reads `public.outbox` always moves \
+         timers, and any other relay moves them only if no relay reads `public.outbox`. Only one relay of a database \
+         and its standbys should move timers. If `auto` would choose several relays, set `false` for all but one.",
     ),
     unset("outbox.columns.id", Kind::Column, "The event id, sent as `Nats-Msg-Id`."),
     unset(
@@ -171,7 +172,8 @@ pub const KEYS: &[Key] = &[
         "outbox.columns.payload",
         Kind::Column,
         "The body of the message; the column can have any type. If you rename any column of this section while events \
-         wait, give both names: `body\\|payload` reads `body`, and `payload` in older rows.",
+         wait, give both names: `body\\|payload` reads `body`, and `payload` in events that the WAL still has with the \
+         old name.",
     ),
     unset(
         "outbox.columns.headers",
@@ -251,11 +253,11 @@ pub const KEYS: &[Key] = &[
     unset(
         "route.rules.*.table",
         Kind::List,
-        "The rule applies to events of these tables, such as `billing.*`; `*` matches any characters. The first rule \
-         that matches an event is used.",
+        "The rule applies to events of these tables, such as `billing.*`; `*` matches any characters. A rule matches \
+         an event if all conditions of the rule match. The first rule that matches is used.",
     ),
     unset("route.rules.*.aggregate_type", Kind::List, "The rule applies to these aggregate types."),
-    unset("route.rules.*.event_type", Kind::List, "The rule applies to these event types, such as `order.*`."),
+    unset("route.rules.*.event_type", Kind::List, "The rule applies to these event types, such as `created`."),
     unset("route.rules.*.tenant_id", Kind::List, "The rule applies to these tenants."),
     unset("route.rules.*.column", Kind::Text, "The rule applies to rows that have one of `values` in this column."),
     unset(
@@ -375,12 +377,14 @@ pub const KEYS: &[Key] = &[
         "publisher.mode",
         Kind::Choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
         "auto",
-        "How the relay keeps events in order. `auto` uses the first of the next four modes that keeps the order. \
+        "How the relay keeps events in order. `auto` chooses `fast`, `chain`, `lanes` or `serial`, depending on the \
+         server and the stream. Each mode keeps the order under [its own condition](guarantees.md#publisher-modes). \
          `fast` sends fast-ingest batches, and needs nats-server 2.14 and a stream with `allow_batched`. With `chain`, \
          each message names the last sequence number that it expects in the stream. `lanes` sends one event of each \
          aggregate at a time. `serial` sends one event at a time. `auto` never chooses `atomic`, which stores all \
-         events of a transaction at once, but splits a large transaction. `atomic` needs nats-server 2.12.1 and a \
-         stream with `allow_atomic`.",
+         events of a transaction at once, but splits a transaction that exceeds [the limits of a \
+         batch](guarantees.md#whole-transactions) or `[window]`. `atomic` needs nats-server 2.12.1 and a stream with \
+         `allow_atomic`.",
     ),
     key(
         "publisher.ack_timeout",
@@ -472,9 +476,9 @@ pub const KEYS: &[Key] = &[
         "dead_letter.store",
         Kind::Choice(&["postgres", "nats"]),
         "postgres",
-        "Where the relay stores dead letters: events that can never be published as they are. `postgres`: in the table \
-         `waljet.dead_letter`. `nats`: in the JetStream bucket `waljet_dead_letters`; use this if the role may not \
-         write, or if the relay reads a standby.",
+        "Where the relay stores dead letters: events that cannot be published until you fix them. `postgres`: in the \
+         table `waljet.dead_letter`. `nats`: in the JetStream bucket `waljet_dead_letters`; use this if the role may \
+         not write, or if the relay reads a standby.",
     ),
     key(
         "dead_letter.order",
@@ -495,7 +499,8 @@ pub const KEYS: &[Key] = &[
         "dead_letter.keep",
         Kind::Duration { min: "1m", max: "3650d" },
         "30d",
-        "How long a dead letter is kept after it was published or discarded. Until then, it is kept without a limit.",
+        "How long a dead letter is kept after a retry has published its event, or after you have discarded it. All \
+         other dead letters are kept without a limit.",
     ),
     key(
         "dead_letter.keep_payload",
@@ -547,8 +552,9 @@ pub const KEYS: &[Key] = &[
         Kind::Databases,
         "Other databases that have consumers (workers or the crate `waljet-consumer`), as `postgres://` URLs. The \
          relay shows these consumers in its metrics and on the status page, like the consumers of its own database. A \
-         URL with the same database name as the relay's own database counts as that database. If the URL's role has \
-         the privilege, the relay also deletes the consumers' discarded events after `dead_letter.keep`.",
+         URL with the same database name as the relay's own database counts as another address of that database, even \
+         if the host differs. If the URL's role has the privilege, the relay also deletes the consumers' discarded \
+         events after `dead_letter.keep`.",
     ),
     unset(
         "dispatch.databases",

@@ -26,6 +26,8 @@ To look up a key such as `nats.max_age`, go to the section [`[nats]`](#nats), an
 values in use and where each value comes from, without secrets. `waljet config validate` checks your configuration without connecting to
 a server. waljet refuses keys and `WALJET_` variables that it does not know, and reports all errors at once.
 
+waljet does not reload its configuration. After you change a key, restart the process.
+
 ## Where values come from
 
 For each key, waljet uses the first of these sources that has a value:

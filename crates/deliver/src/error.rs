@@ -52,8 +52,9 @@ pub const CODES: &[(Code, &str)] = &[
     (
         GAP,
         "The deliverer has stopped for one of two reasons. Either the stream was created again, lost its newest \
-         messages, or lost messages that the deliverer had not read. Or the database was restored. A restore can bring \
-         back replaced secrets and deleted targets, so repeat these changes first. Then start with `--accept-gap` to \
+         messages, or lost messages that the deliverer had not read. Or the database was restored. A restore undoes \
+         the changes since the backup. So if you have replaced secrets or deleted targets since the backup, first \
+         replace or delete them again. Then run `waljet deliver --accept-gap` to \
          [continue](recovery.md#dispatcher-and-deliverer) with the events that the stream has. Until then, `waljet \
          deliver` ends with exit code 4, and a deliverer inside `waljet run` waits. If you publish the missing events \
          with `waljet replay`, first add the name of that replay to `deliver.replays`.",
@@ -104,11 +105,12 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         REFUSED,
-        "An event has become a dead letter of a target, for one of five reasons. The target refused the event five \
-         times while it accepted other events. Or it refused a resent event with another status than 409. Or the event \
-         failed for as long as `deliver.retry_for`. Or the target answered with a status in its `final_statuses`. Or \
-         the deliverer crashed three times in a row while it was sending only this event. \
-         `waljet dead-letters list --target NAME` lists such events. You can retry, edit or discard them.",
+        "An event has become a dead letter of a target, for one of five reasons. The target \
+         [refused](webhooks.md#one-event-fails) the event five times while it accepted other events. Or you had the \
+         event [sent again](webhooks.md#send-events-again), and the target refused this repeat with another status \
+         than 409. Or the event failed for as long as `deliver.retry_for`. Or the target answered with a status in its \
+         `final_statuses`. Or the deliverer crashed three times in a row while it was sending only this event. `waljet \
+         dead-letters list --target NAME` lists such events. You can retry, edit or discard them.",
     ),
     (
         EXPIRED,

@@ -131,11 +131,12 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         MESSAGE_UNREADABLE,
-        "A logical message has the prefix in `outbox.message_prefix`, but is not an event. Either the message is \
-         neither a JSON object nor a block in the format `waljet/1` with a payload, or PostgreSQL cannot store one of \
-         its members as text. The whole message becomes the payload of a dead letter. Complete the event with `waljet \
-         dead-letters edit`, or discard it. To prevent this, write messages with the SQL function `waljet.emit`, which \
-         `waljet init` installs.",
+        "A logical message has the prefix in `outbox.message_prefix`, but is not an event. Either the message is in \
+         neither of [the two formats](outbox.md#no-table): a JSON object, or a header block that begins with \
+         `waljet/1` and is followed by the payload. Or PostgreSQL cannot store one of the message's members as text. \
+         The whole message becomes the payload of a dead letter. Complete the event with `waljet dead-letters edit`, \
+         or discard it. To prevent this, write messages with the SQL function `waljet.emit`, which `waljet init` \
+         installs.",
     ),
     (
         COLUMN_EMPTY,
@@ -233,8 +234,9 @@ pub const CODES: &[(Code, &str)] = &[
         "The database lacks transactions whose events were already published. Either the database was restored, or its \
          volume was reset to a snapshot, or the server that took over in a failover never had these transactions. \
          Their events stay in the stream, and consumers may have processed them. `waljet run --catch-up` publishes the \
-         events that the database has and the stream lacks. A polling relay also reports this code after each change \
-         of PostgreSQL's timeline, such as a promotion.",
+         events that the database has and the stream lacks. A polling relay needs this catch-up after each change of \
+         PostgreSQL's timeline, such as a promotion, even if no transaction was lost. With `postgres.on_gap = \
+         \"catch-up\"`, the polling relay does the catch-up by itself.",
     ),
     (
         OUTBOX_RENAMED,
@@ -245,9 +247,9 @@ pub const CODES: &[(Code, &str)] = &[
     (
         READ_BACK,
         "The relay has read the stream from the position at which publishing must resume. The messages there do not \
-         show whether the events at that position are stored, and reading them again would not help. The relay \
-         publishes nothing meanwhile. Please report this as a bug, with the `Waljet-Position` headers of the messages \
-         around that position.",
+         show whether the events at that position are stored, so the relay publishes nothing. The relay keeps trying, \
+         but the same messages give the same result, so do not wait for the error to end. Please report this as a bug, \
+         with the `Waljet-Position` headers of the messages around that position.",
     ),
     (
         READ_BACK_INCOMPLETE,
@@ -293,12 +295,12 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CHECKPOINT_MISSING,
-        "The relay runs without a stored checkpoint, because the checkpoint's table or bucket does not exist, or the \
-         role may not use it. Without a checkpoint, the relay cannot detect changes of the slot or the stream that \
-         happen while it is stopped. `waljet init` creates the table or bucket. If the role may not write to the \
-         database, keep the checkpoint in JetStream with `checkpoint.store = \"nats\"`. To run without a checkpoint on \
-         purpose, set `checkpoint.store = \"none\"`. A [polling relay](polling.md) does not start without its \
-         checkpoint.",
+        "A relay that reads the WAL publishes events as usual, but without a stored checkpoint, because the \
+         checkpoint's table or bucket does not exist, or the role may not use it. Without a checkpoint, the relay \
+         cannot detect changes of the slot or the stream that happen while it is stopped. `waljet init` creates the \
+         table or bucket. If the role may not write to the database, keep the checkpoint in JetStream with \
+         `checkpoint.store = \"nats\"`. To run without a checkpoint on purpose, set `checkpoint.store = \"none\"`. A \
+         [polling relay](polling.md) does not start without its checkpoint.",
     ),
     (
         PUBLICATION_CHANGED,

@@ -242,8 +242,9 @@ pub const CODES: &[(Code, &str)] = &[
         POLL_SEQUENCE,
         "A polling relay orders rows by the column that `outbox.columns.sequence` names. This column does not meet a \
          condition, so the events of one aggregate could be published in the wrong order. Run the statement in the \
-         hint. The column must be an integer from an ascending sequence with `CACHE 1`. If the column is a key, the \
-         sequence must have `INCREMENT BY 1`. The sequence must not be behind the values in the table.",
+         hint. The column must be an integer from an ascending sequence with `CACHE 1`. If the column is the event id, \
+         or a part of the primary key or of the partition key, the sequence must have `INCREMENT BY 1`, unless the \
+         column is `GENERATED ALWAYS AS IDENTITY`. The sequence must not be behind the values in the table.",
     ),
     (
         POLL_DELETE,
@@ -284,7 +285,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         SLOT_BLOCKED,
         "No slot was created, because an open transaction did not end in time. PostgreSQL can create a slot only after \
-         all older transactions have ended. End that transaction, and try again.",
+         all older transactions have ended. End that transaction. If a command has ended with this error, run the \
+         command again.",
     ),
     (
         SLOT_ADVANCE,
@@ -335,10 +337,11 @@ pub const CODES: &[(Code, &str)] = &[
     (
         ROW_TOO_LONG,
         "PostgreSQL cannot send a row as text, because the text would be longer than 1 GB. The text of a `bytea` value \
-         is twice as long as the value. The relay then requests the values in binary form, and continues. The event \
-         becomes a dead letter, because no message can be that large. If waljet does not know the binary form of a \
-         column that it needs, the relay cannot continue. In that case, skip the transaction with `waljet slot \
-         advance`.",
+         is twice as long as the value. The relay then connects again, and requests the values in binary form. Usually \
+         this works: the event becomes a dead letter, because no message can be that large, and the relay continues. \
+         If waljet does not know the binary form of a column that it needs, the relay publishes nothing more. Only in \
+         that case, skip the transaction with `waljet slot advance`. This also skips all other events of the \
+         transaction.",
     ),
     (
         MESSAGE_PREFIX,
@@ -372,7 +375,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         PUBLICATION_TABLE,
         "The publication does not contain the outbox table, so PostgreSQL skips the table's rows without an error. Add \
-         the table with `ALTER PUBLICATION`.",
+         the table with `ALTER PUBLICATION`. The section of the code `publication-changed` explains what happens to \
+         the skipped rows.",
     ),
     (
         PUBLICATION_INSERT,

@@ -119,8 +119,8 @@ pub(crate) enum Command {
     /// Run all parts of waljet on your own machine, and print each event and each result; needs only `DATABASE_URL`.
     ///
     /// The command creates missing tables, and allows webhooks to this machine. It starts nats-server, unless
-    /// `nats.url` or `NATS_URL` names a running server. `DATABASE_URL` may be in the file `.env`, and may have the
-    /// options of an ORM.
+    /// `nats.url` or `NATS_URL` names a running server. `DATABASE_URL` may be in the file `.env`. Options in the URL
+    /// that are only for an ORM, such as `?schema=public`, are ignored.
     ///
     /// The command keeps its files in the folder `.waljet`. While it runs, workers and other commands in the same
     /// folder use its settings.
@@ -140,8 +140,9 @@ pub(crate) enum Command {
     /// Run this command before anything else connects to the copy. Use the role that runs `waljet init`. The command
     /// removes the positions, waiting events and dead letters that were copied from the original database.
     ///
-    /// The command refuses to run while a process of waljet uses the database, or if `nats.stream` may be the stream of
-    /// the original database.
+    /// First set `nats.stream` to a new stream, or give the copy its own NATS account. The command refuses to run if
+    /// the copied database has used that stream before, or if the stream has stored messages. It also refuses while a
+    /// process of waljet uses the database.
     Copy(copy::Declare),
     /// Print the SQL of waljet's tables and functions, for the migration tool of your service; needs no configuration
     Schema(schema::Schema),

@@ -82,8 +82,9 @@ enum Command {
         /// be given several times
         #[arg(long, value_name = "RUN")]
         replay: Vec<String>,
-        /// Use this if the consumer has stopped with `consumer-type-unsure` and its database was restored. The consumer
-        /// then processes the earlier events of that type, instead of skipping them
+        /// Use this if the consumer has stopped with `consumer-type-unsure` and its database was restored. That error
+        /// means that workers have declared an event type which the database did not know. With this flag, the consumer
+        /// processes the events of this type that the stream had before the declaration, instead of skipping them
         #[arg(long)]
         restored: bool,
         #[command(flatten)]

@@ -98,16 +98,18 @@ The *relay* is the process `waljet run`, which publishes the events of the outbo
 *confirms* a position when it tells PostgreSQL that all events up to there are stored. A *catch-up* publishes the events that the stream
 lacks from the outbox table. The [glossary](glossary.md) explains the other terms.
 
-Many sections end with one of these lines, which says what the relay does about the error:
+Many sections end with one of these lines, which says what the relay does about the error. If the section describes a case in which
+the relay does something else, the section is right for that case. An error of another command, such as `waljet seek`,
+does not stop the relay.
 
 - **The relay tries again by itself.** It never gives up, and it skips no event. Its pauses grow up to `retry.max`. You may still have to
-  remove the cause. The relay then continues without a restart, unless the section asks for a restart.
-- **The event becomes a dead letter.** The error concerns one event, which can never be published as it is.
+  remove the cause. The relay then continues without a restart, unless you change the configuration or the section asks for a restart.
+- **The event becomes a dead letter.** The error concerns one event, which cannot be published until you fix the event or the cause.
   [Dead letters](dead-letters.md) explains how to fix the event, and what happens to later events.
 - **A person has to fix this.** `waljet run` does not start until the cause is fixed. A relay that is already running either waits, or ends
   with exit code 1. It ends with exit code 4 if the section says so.
-- **The relay ends with exit code 4.** Events may be missing from the stream, and a restart does not help. [Recovery](recovery.md) explains
-  how to continue.
+- **The relay ends with exit code 4.** Events may be missing from the stream, and a restart alone usually does not help.
+  [Recovery](recovery.md) explains how to continue, and when `postgres.on_gap` lets the relay repair the gap by itself.
 
 The numbers after *JetStream* in such a line are the error codes of NATS that lead to this error. If a server answers with an error that
 waljet does not know, the relay tries again.
@@ -171,7 +173,8 @@ shows the flag `--aggregate`, and `waljet tail --aggregate order/42` then prints
 | maintain | [slot](#waljet-slot), [retention](#waljet-retention), [copy](#waljet-copy), [timers](#waljet-timers) |
 
 Commands take the addresses of PostgreSQL and NATS from the [configuration](config.md). In a usage line, `<NAME>` is required, `[NAME]` is
-optional, and `|` separates alternatives. A `TIME` is either a time in the format of RFC 3339, such as `2026-01-31T12:00:00Z`, or says how
+optional, and `|` separates alternatives. `waljet replay` needs at least one of its alternatives, and accepts several.
+A `TIME` is either a time in the format of RFC 3339, such as `2026-01-31T12:00:00Z`, or says how
 long ago, such as `10m`. An `LSN` is a position in PostgreSQL's write-ahead log (WAL), such as `16/B374D848`.
 
 The command `waljet docs cli` generates this page.

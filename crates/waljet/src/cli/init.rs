@@ -27,11 +27,11 @@ pub(crate) struct Init {
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
     /// Also create what these parts of `waljet run --with` need. The role in `--grant-to` may then run these parts, and
-    /// the role in `--producer` may run workers and manage targets
+    /// the role in `--producer` may run workers (with `dispatch`) and manage targets (with `deliver`)
     #[arg(long, value_name = "PARTS", value_delimiter = ',', conflicts_with_all = ["deliver", "consumer"])]
     with: Vec<Part>,
-    /// Create only the tables for webhooks. Without this flag, they are created together with everything else if
-    /// `deliver.master_key_file` is set
+    /// Create only the tables for webhooks, and nothing for the relay. Without this flag, these tables are created
+    /// together with everything else if you give `--with deliver`, or if `deliver.master_key_file` is set
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "consumer"])]
     deliver: bool,
     /// Create only the tables and SQL functions for a service that consumes events, with or without workers
@@ -44,7 +44,8 @@ pub(crate) struct Init {
     /// privileges of a consumer instead, and with `--deliver` the privileges of the deliverer
     #[arg(long, value_name = "ROLE")]
     grant_to: Option<String>,
-    /// Allow this role to insert events, to set timers, and to manage the targets of webhooks; use it for the role of your service
+    /// Allow this role to insert events and to set timers; use it for the role of your service. If the command also
+    /// sets up webhooks (see `--deliver`), the role may manage their targets, too
     #[arg(long, value_name = "ROLE")]
     producer: Option<String>,
     /// With `--consumer`: grant this role the privileges that waljet dispatch needs

@@ -28,7 +28,8 @@ pub(crate) struct Replay {
     /// compares with the row's `created_at` column
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
-    /// Select events committed before this time. A replay from the table compares with the row's `created_at` column
+    /// Select events committed before this time; may be combined with `--since`. A replay from the table compares with
+    /// the row's `created_at` column
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<Timestamp>,
     /// Select the event with this id; may be given several times
@@ -50,8 +51,8 @@ pub(crate) struct Replay {
     /// Publish at most this many events a second
     #[arg(long, value_name = "EVENTS")]
     rate: Option<NonZeroU32>,
-    /// The name of this replay. To continue a replay that was interrupted, give the name and the range that it printed;
-    /// no event is then published twice
+    /// The name of this replay. Without this flag, waljet chooses a name and prints it. To continue a replay that was
+    /// interrupted, give the name and the range that the replay printed; no event is then published twice
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
     /// Publish the events; without this flag, only their number is shown
