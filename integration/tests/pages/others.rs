@@ -32,10 +32,10 @@ const NOT_RUN: &[&[&str]] = &[
     &["nats ", "echo ", "curl ", "openssl ", "psql "],
     // They prepare or need a consumer. The tests in `consumers` run the recipes with `waljet test-consumer`.
     &["export ", "python3 ", "venv/", "cp ", "waljet test-consumer "],
-    // It runs until a signal stops it. The tests in `workers` run it.
-    &["waljet dispatch"],
-    // It is a worker. The suite in clients/conformance runs the programs of the pages.
-    &["python billing.py"],
+    // They run until a signal stops them. The tests in `workers` and `dev` run them.
+    &["waljet dispatch", "waljet dev"],
+    // They need a project in Python. The suite in clients/conformance runs the programs of the pages.
+    &["python billing.py", "python manage.py ", "alembic ", "uvicorn "],
     // The projects in clients/typescript run it.
     &["esbuild "],
     // They need a service with the crate. The tests in `consumer_crate` run them beside one.

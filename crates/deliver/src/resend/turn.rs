@@ -68,7 +68,8 @@ mod tests {
     /// Returns how many steps of three seconds a search completes, or `None` if it gets no turn.
     async fn steps(customer: Customer) -> Option<u32> {
         let (mut turn, mut count) = (Turn::take(customer).await?, 0);
-        while turn.step(sleep(Duration::from_secs(3))).await.is_some() {
+        // A sleep counts from its creation, so it is created only when the step begins.
+        while turn.step(async { sleep(Duration::from_secs(3)).await }).await.is_some() {
             count += 1;
         }
         Some(count)

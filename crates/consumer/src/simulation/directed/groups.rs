@@ -16,6 +16,10 @@ fn scene(concurrency: usize, size: usize) -> Scene {
 }
 
 impl Scene {
+    fn publish_for_one_tenant(&mut self, aggregates: impl IntoIterator<Item = usize>) {
+        aggregates.into_iter().for_each(|aggregate| self.stream.publish_as(aggregate, "order.paid", None));
+    }
+
     /// The first worker says that a task has failed at the event with this index.
     fn fail_at(&mut self, task: &Assignment<Message>, event: usize, answer: Answer) {
         self.unanswered.retain(|(_, number)| *number != task.task);
@@ -42,7 +46,7 @@ impl Scene {
 fn only_the_event_that_has_failed_comes_singly_and_that_was_no_attempt() {
     for answer in [failure(), Answer::Failed(Failure::Rejected, "no".to_owned())] {
         let mut scene = scene(1, 20);
-        scene.publish([0, 1, 1, 1, 2]);
+        scene.publish_for_one_tenant([0, 1, 1, 1, 2]);
         let group = scene.take();
         assert_eq!(events(&group), [(0, 1), (1, 1), (1, 2), (1, 3), (2, 1)]);
         scene.fail_at(&group, 2, answer);
@@ -55,7 +59,7 @@ fn only_the_event_that_has_failed_comes_singly_and_that_was_no_attempt() {
 #[test]
 fn all_events_come_singly_if_the_answer_names_none_of_them() {
     let mut scene = scene(1, 20);
-    scene.publish(0..3);
+    scene.publish_for_one_tenant(0..3);
     let group = scene.take();
     scene.fail_at(&group, 3, failure());
     assert!(scene.work(3).iter().all(|task| task.len() == 1));
@@ -64,7 +68,7 @@ fn all_events_come_singly_if_the_answer_names_none_of_them() {
 #[test]
 fn an_event_that_makes_the_next_one_fail_comes_singly_in_the_end() {
     let mut scene = scene(1, 20);
-    scene.publish(0..10);
+    scene.publish_for_one_tenant(0..10);
     let mut sizes = Vec::new();
     for _ in 0..4 {
         let task = scene.take();
@@ -79,7 +83,7 @@ fn an_event_that_makes_the_next_one_fail_comes_singly_in_the_end() {
 fn a_wish_for_a_later_try_holds_back_only_its_event_and_those_behind_it() {
     for before in [0, 1] {
         let mut scene = scene(1, 20);
-        scene.publish([0, 0, 0, 1]);
+        scene.publish_for_one_tenant([0, 0, 0, 1]);
         let group = scene.take();
         let wish = Failure::RetryLater { after: Duration::from_secs(30), pause: false };
         scene.fail_at(&group, before, Answer::Failed(wish, "later".to_owned()));
@@ -105,7 +109,7 @@ fn a_group_has_one_tenant() {
 fn aggregates_share_a_transaction_only_if_there_is_no_free_place_for_each() {
     for (aggregates, sizes) in [(4, [1, 1, 1, 1]), (10, [3, 3, 2, 2]), (40, [5, 5, 5, 5])] {
         let mut scene = scene(4, 5);
-        scene.publish(0..aggregates);
+        scene.publish_for_one_tenant(0..aggregates);
         scene.pass(1);
         assert_eq!(scene.given.iter().map(|task| task.events.len()).collect::<Vec<_>>(), sizes);
     }
@@ -114,7 +118,7 @@ fn aggregates_share_a_transaction_only_if_there_is_no_free_place_for_each() {
 #[test]
 fn each_event_of_a_group_has_the_whole_time_of_its_handler() {
     let mut scene = scene(1, 20);
-    scene.publish(0..10);
+    scene.publish_for_one_tenant(0..10);
     let group = scene.take();
     scene.pass(10 * 30);
     assert!(scene.given.is_empty(), "the group was given up");
@@ -126,6 +130,6 @@ fn each_event_of_a_group_has_the_whole_time_of_its_handler() {
 fn there_are_no_groups_while_another_worker_limits_the_handler() {
     let limited = Handler { quota: Quota { max_running: Some(2), ..Quota::default() }, ..handler("*", 1, 30) };
     let mut scene = Scene::new(2, &[("old", 1, grouping(20)), ("new", 1, limited)]);
-    scene.publish(0..10);
+    scene.publish_for_one_tenant(0..10);
     assert!(scene.work(10).iter().all(|task| task.len() == 1));
 }
