@@ -51,7 +51,7 @@ async fn the_one_role_lists_the_events_of_an_order_with_their_states_and_its_tim
 
         let printed = run_cli(rig, &["trace", "order/42"]).await?.out;
         for line in [
-            "billing: dead: dead letter 1: <i>no such customer",
+            "billing: dead: dead letter 1: the event can never be processed: <i>no such customer",
             "no consumer and no target wants this event of type order.paiid\u{e4} of tenant Łódź",
             "consumer billing: it takes only order.*d",
             "target acme: it takes only order.paid",
