@@ -154,10 +154,11 @@ pub const KEYS: &[Key] = &[
         "outbox.timers",
         Kind::BoolOrAuto,
         "auto",
-        "Whether this relay moves due [timers](timers.md) into the outbox. The relay uses `public.outbox` if it reads \
-         that table, and otherwise its first table. With `auto`, a relay that reads `public.outbox` always moves \
-         timers, and any other relay moves them only if no relay reads `public.outbox`. Only one relay of a database \
-         and its standbys should move timers. If `auto` would choose several relays, set `false` for all but one.",
+        "Whether this relay moves due [timers](timers.md) into the outbox. Timers go into `public.outbox` if the relay \
+         reads that table, and otherwise into `outbox.table`. With `auto`, a relay that reads `public.outbox` always \
+         moves timers, and any other relay moves them only if no relay reads `public.outbox`. Only one relay of a \
+         database and its standbys should move timers. If `auto` would choose several relays, set `false` for all but \
+         one.",
     ),
     unset("outbox.columns.id", Kind::Column, "The event id, sent as `Nats-Msg-Id`."),
     unset(
@@ -172,8 +173,8 @@ pub const KEYS: &[Key] = &[
         "outbox.columns.payload",
         Kind::Column,
         "The body of the message; the column can have any type. If you rename any column of this section while events \
-         wait, give both names: `body\\|payload` reads `body`, and `payload` in events that the WAL still has with the \
-         old name.",
+         wait, give the new name and then the old name. For example, write `body\\|payload` after you have renamed \
+         `payload` to `body`. The WAL still has the old name in earlier events.",
     ),
     unset(
         "outbox.columns.headers",
@@ -241,7 +242,7 @@ pub const KEYS: &[Key] = &[
         "outbox.{aggregate_type}.{event_type}",
         "The template for subjects. These names in braces are replaced: `id`, `aggregate_type`, `aggregate_id`, \
          `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, and `header.NAME` for a \
-         header of the row. `partition:16` gives each aggregate one of 16 partition numbers.",
+         header of the row. `{partition:N}` divides the aggregates into N groups, and gives the group's number.",
     ),
     key(
         "route.unsafe_token",
@@ -309,7 +310,7 @@ pub const KEYS: &[Key] = &[
     unset(
         "cloudevents.extensions",
         Kind::List,
-        "More columns to send as extension attributes: `region`, or `Region:region` for another name.",
+        "More columns to send as extension attributes: `COLUMN`, or `COLUMN:ATTRIBUTE` for another name.",
     ),
     key(
         "nats.url",
@@ -551,10 +552,10 @@ pub const KEYS: &[Key] = &[
         "consumers.databases",
         Kind::Databases,
         "Other databases that have consumers (workers or the crate `waljet-consumer`), as `postgres://` URLs. The \
-         relay shows these consumers in its metrics and on the status page, like the consumers of its own database. A \
-         URL with the same database name as the relay's own database counts as another address of that database, even \
-         if the host differs. If the URL's role has the privilege, the relay also deletes the consumers' discarded \
-         events after `dead_letter.keep`.",
+         relay shows these consumers in its metrics and on the status page, like the consumers of its own database. If \
+         a URL has the same database name as `postgres.url`, the relay looks for consumers at that URL instead of \
+         `postgres.url`, even if the host differs. The relay also deletes the consumers' discarded events after \
+         `dead_letter.keep`, if the URL's role may delete them.",
     ),
     unset(
         "dispatch.databases",
@@ -587,8 +588,8 @@ pub const KEYS: &[Key] = &[
         "dispatch.listen",
         Kind::Listen,
         "127.0.0.1:9466",
-        "The address of the dispatcher's `/livez`, `/readyz`, `/status` and `/metrics`. The default is not used if \
-         `admin.listen` is \"off\".",
+        "The address of the dispatcher's `/livez`, `/readyz`, `/status` and `/metrics`. If `admin.listen` is \"off\", \
+         the default of this key is \"off\", too.",
     ),
     unset(
         "deliver.master_key_file",
@@ -663,14 +664,14 @@ pub const KEYS: &[Key] = &[
     unset(
         "deliver.replays",
         Kind::List,
-        "The names of replays (`waljet replay --run`) whose events are sent as webhooks. Other replays are ignored.",
+        "The names of replays (`waljet replay --run NAME`) whose events are sent as webhooks. Others are ignored.",
     ),
     key(
         "deliver.listen",
         Kind::Listen,
         "127.0.0.1:9465",
-        "The address of the deliverer's status page, `/livez`, `/readyz`, `/status` and `/metrics`. The default is not \
-         used if `admin.listen` is \"off\".",
+        "The address of the deliverer's status page, `/livez`, `/readyz`, `/status` and `/metrics`. If `admin.listen` \
+         is \"off\", the default of this key is \"off\", too.",
     ),
     unset(
         "deliver.token",

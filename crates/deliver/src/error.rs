@@ -57,7 +57,7 @@ pub const CODES: &[(Code, &str)] = &[
          replace or delete them again. Then run `waljet deliver --accept-gap` to \
          [continue](recovery.md#dispatcher-and-deliverer) with the events that the stream has. Until then, `waljet \
          deliver` ends with exit code 4, and a deliverer inside `waljet run` waits. If you publish the missing events \
-         with `waljet replay`, first add the name of that replay to `deliver.replays`.",
+         with `waljet replay`, add the name of that replay to `deliver.replays` before you start the replay.",
     ),
     (
         ATTEMPTS,
@@ -81,8 +81,9 @@ pub const CODES: &[(Code, &str)] = &[
         "The key in `deliver.master_key_file` is not the key from which the secrets of the targets were derived. The \
          deliverer signs with the new secrets, so receivers refuse its requests. Targets with stored credentials get \
          no requests at all. Put the earlier key back, or [accept the new key](webhooks-operation.md#the-master-key). \
-         You also get this code if you store new headers for a target, and they would replace an imported secret that \
-         cannot be decrypted.",
+         waljet also refuses new headers for a target with this code, if it cannot decrypt the target's stored \
+         credentials. These credentials may contain a secret that you have imported, and replacing them would lose \
+         that secret. In that case, send the secret together with the headers.",
     ),
     (
         EVENT,

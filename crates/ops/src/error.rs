@@ -35,9 +35,10 @@ pub const CODES: &[(Code, &str)] = &[
         CONSUMER,
         "A command about a consumer was refused, and nothing was changed. The message says why. Either no database has \
          a consumer of that name, or several databases have one. Or the consumer lacks the event type that you named. \
-         Or the command is only for consumers of workers, and this consumer has none. Or the consumer's tables are too \
-         old for the command, and `waljet init --consumer` must upgrade them. Or the stream is not the stream that the \
-         consumer has read so far. `waljet consumers --database URL` lists the consumers of a database.",
+         Or the command is only for consumers that have workers, and no worker has declared this consumer. Or the \
+         consumer's tables are too old for the command, and `waljet init --consumer` must upgrade them. Or the stream \
+         is not the stream that the consumer has read so far. `waljet consumers --database URL` lists the consumers of \
+         a database.",
     ),
     (
         CONSUMER_IN_USE,

@@ -248,19 +248,20 @@ pub const CODES: &[(Code, &str)] = &[
         READ_BACK,
         "The relay has read the stream from the position at which publishing must resume. The messages there do not \
          show whether the events at that position are stored, so the relay publishes nothing. The relay keeps trying, \
-         but the same messages give the same result, so do not wait for the error to end. Please report this as a bug, \
-         with the `Waljet-Position` headers of the messages around that position.",
+         but the same messages give the same result, so publishing does not resume by itself. Please report this as a \
+         bug, with the `Waljet-Position` headers of the messages around that position.",
     ),
     (
         READ_BACK_INCOMPLETE,
         "This is a warning that some events may be duplicated. Before the relay sends anything, it reads the stream to \
          see which events after its confirmed position are already stored. The stream no longer has all of these \
          messages: they were purged, deleted, rolled up or consumed from a work queue, or they expired. Or too many of \
-         the messages have no readable position. The relay sends these events again, because a loss would be worse \
-         than a duplicate. If the stream first stored such an event longer ago than its duplicate window, the stream \
-         contains or delivers the event twice, with the same `Nats-Msg-Id`. `waljet_read_back_unsure_events_total` \
-         counts the events that may be duplicated, and the log shows the first of them. To prevent this, let the \
-         stream keep its messages for longer than the relay or its slot can be behind.",
+         the messages have no readable header `Waljet-Position`. The relay sends these events again, because a loss \
+         would be worse than a duplicate. If the stream first stored such an event longer ago than its duplicate \
+         window, the stream contains or delivers the event twice, with the same `Nats-Msg-Id`. \
+         `waljet_read_back_unsure_events_total` counts the events that may be duplicated, and the log shows the first \
+         of them. To prevent this, let the stream keep its messages for longer than the longest lag that you expect of \
+         the relay or its slot.",
     ),
     (
         SAME_ID,

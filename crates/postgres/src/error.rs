@@ -233,10 +233,11 @@ pub const CODES: &[(Code, &str)] = &[
     (
         POLL_XID,
         "A polling relay finds new rows by a column with their transaction id (`outbox.columns.xid`). A trigger \
-         corrects that id if an INSERT supplies its own value. Either the column or the trigger is missing. `waljet \
-         init` creates the trigger. `waljet verify` finds rows that the relay missed without the trigger, and `waljet \
-         init --backfill` publishes them. If an INSERT gets this code as a warning, the trigger has corrected the id, \
-         and the event is published.",
+         corrects that id if an INSERT supplies its own value. Either the column or the trigger is missing. If the \
+         column is missing, add it with the statement in the hint, or correct `outbox.columns.xid`. If the trigger is \
+         missing, `waljet init` creates it. `waljet verify` finds rows that the relay missed without the trigger, and \
+         `waljet init --backfill` publishes them. If an INSERT gets this code as a warning, the trigger has corrected \
+         the id, and the event is published.",
     ),
     (
         POLL_SEQUENCE,

@@ -83,8 +83,9 @@ enum Command {
         #[arg(long, value_name = "RUN")]
         replay: Vec<String>,
         /// Use this if the consumer has stopped with `consumer-type-unsure` and its database was restored. That error
-        /// means that workers have declared an event type which the database did not know. With this flag, the consumer
-        /// processes the events of this type that the stream had before the declaration, instead of skipping them
+        /// means that workers declared an unknown event type right after a restart of the database, so the type is
+        /// either new or was lost in a restore. With this flag, the consumer processes the earlier events of this type
+        /// in the stream. If the type is new, leave out the flag, and the consumer skips these events
         #[arg(long)]
         restored: bool,
         #[command(flatten)]

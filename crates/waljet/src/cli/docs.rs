@@ -173,7 +173,8 @@ shows the flag `--aggregate`, and `waljet tail --aggregate order/42` then prints
 | maintain | [slot](#waljet-slot), [retention](#waljet-retention), [copy](#waljet-copy), [timers](#waljet-timers) |
 
 Commands take the addresses of PostgreSQL and NATS from the [configuration](config.md). In a usage line, `<NAME>` is required, `[NAME]` is
-optional, and `|` separates alternatives. `waljet replay` needs at least one of its alternatives, and accepts several.
+optional, `...` means that the argument can be repeated, and `|` separates alternatives.
+`waljet replay` needs at least one of its alternatives, and accepts several.
 A `TIME` is either a time in the format of RFC 3339, such as `2026-01-31T12:00:00Z`, or says how
 long ago, such as `10m`. An `LSN` is a position in PostgreSQL's write-ahead log (WAL), such as `16/B374D848`.
 

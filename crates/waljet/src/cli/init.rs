@@ -26,8 +26,9 @@ pub(crate) struct Init {
     /// Also publish the rows that are already in the outbox table
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
-    /// Also create what these parts of `waljet run --with` need. The role in `--grant-to` may then run these parts, and
-    /// the role in `--producer` may run workers (with `dispatch`) and manage targets (with `deliver`)
+    /// Also create what these parts of `waljet run --with` need. The role in `--grant-to` then also gets the
+    /// privileges of these parts. The role in `--producer` may then run workers (with `dispatch`) and manage targets
+    /// (with `deliver`). So for workers in the database of the outbox, `--with dispatch --producer ROLE` is enough
     #[arg(long, value_name = "PARTS", value_delimiter = ',', conflicts_with_all = ["deliver", "consumer"])]
     with: Vec<Part>,
     /// Create only the tables for webhooks, and nothing for the relay. Without this flag, these tables are created
