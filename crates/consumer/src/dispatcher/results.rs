@@ -47,7 +47,7 @@ impl ResultLog {
 
 fn lines(events: &[(String, u32)], answer: &Answer) -> Vec<String> {
     match (events, answer) {
-        ([], _) | (_, Answer::Returned | Answer::Silence) => Vec::new(),
+        ([], _) | (_, Answer::Returned | Answer::Lost | Answer::Silence) => Vec::new(),
         (_, Answer::Done) => events.iter().map(|(event, _)| format!("{event}  done")).collect(),
         ([(event, _)], Answer::Failed(Failure::Rejected, reason)) => vec![format!("{event}  rejected: {reason}")],
         (_, Answer::Failed(Failure::RetryLater { after, .. }, _)) => {

@@ -354,7 +354,7 @@ impl<M> Dispatch<M> {
         }
         let lost = self.tasks.range(first..).filter(|(_, task)| task.address == address);
         for number in lost.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.end(number, Answer::Returned);
+            self.end(number, Answer::Lost);
         }
     }
 
@@ -392,7 +392,7 @@ impl<M> Dispatch<M> {
             Some(Answer::Silence)
         } else if worker.heard.saturating_sub(task.listed) > HEARTBEAT || has_ended {
             // The task or its answer got lost, or it arrived after its worker had ended.
-            Some(Answer::Returned)
+            Some(Answer::Lost)
         } else if self.beat - task.sent
             > (task.timeout * (task.calls() + 1)).as_secs() + MARGIN + worker.extra_silence()
         {

@@ -167,6 +167,20 @@ fn events(task: &Assignment<Message>) -> Vec<(usize, u32)> {
 }
 
 #[test]
+fn a_row_is_kept_for_the_ticket_of_a_lost_task_but_not_for_that_of_a_returned_one() {
+    for (answer, is_kept) in [(Answer::Lost, true), (Answer::Returned, false)] {
+        let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
+        scene.publish([0]);
+        let first = scene.take();
+        scene.answer(&first, answer);
+        let second = scene.take();
+        scene.succeed(&second);
+        scene.pass(2);
+        assert_eq!(scene.database.is_done(first.events[0].place), is_kept);
+    }
+}
+
+#[test]
 fn little_is_read_ahead_until_a_worker_has_a_free_place() {
     let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
     scene.publish([0]);

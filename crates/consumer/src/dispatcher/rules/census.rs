@@ -47,7 +47,8 @@ impl Tally {
 
     pub(super) fn note(&mut self, answer: &Answer, beat: Beat) {
         let reason = match answer {
-            Answer::Returned => "the task was lost, or has waited for too long in its worker's queue",
+            Answer::Returned => "the task has waited for too long in its worker's queue",
+            Answer::Lost => "the task was lost on its way to the worker, or its answer was lost",
             Answer::Failed(Failure::Worker, reason) => reason,
             _ => return self.returns = None,
         };

@@ -12,7 +12,7 @@
 //! | what is known | what happens |
 //! | --- | --- |
 //! | the database has the first events as done | they leave the lane, whatever the answer; any others start again |
-//! | the task was returned | its events start again at once |
+//! | the task was returned or lost | its events start again at once |
 //! | a group has failed at one of its events | that event starts again singly, and the others in new groups |
 //! | several events have failed, and any of them may be the cause | its events start again singly, to find the one at fault |
 //! | anything else | the first event has failed: see [`Dispatch::fail`] |
@@ -42,8 +42,10 @@ pub(crate) enum Answer {
     Done,
     /// The task has failed, for this reason.
     Failed(Failure, String),
-    /// Its handler has not run, and nothing is wrong with its worker. For example, the task got lost on its way.
+    /// Its worker has taken it out of its queue without starting it. So nobody has its ticket any more.
     Returned,
+    /// It has not reached its worker, or its answer has got lost. Nothing is wrong with the worker.
+    Lost,
     /// Its worker does not send requests any more: it has died, or is blocked for longer than it may be.
     Silence,
 }
@@ -107,7 +109,8 @@ impl<M> Dispatch<M> {
             let stands_for_all = self.representative(&task, &answer).is_some_and(|one| committed.contains(&one));
             let is_done = |place: &Place| stands_for_all || committed.contains(place);
             let are_all_done = task.places().all(|place| is_done(&place));
-            if answer != Answer::Done || !are_all_done {
+            let is_ticket_gone = answer == Answer::Returned || (answer == Answer::Done && are_all_done);
+            if !is_ticket_gone {
                 self.remember_possibly_running(&task);
             }
             self.count_result(&task.address, &answer, are_all_done);
@@ -126,7 +129,7 @@ impl<M> Dispatch<M> {
                     self.failure_histories.remove(key);
                     flow.succeeded(key, done);
                     self.postpone_if_wanted(flow, key);
-                } else if answer == Answer::Returned {
+                } else if matches!(answer, Answer::Returned | Answer::Lost) {
                     flow.start_again(key);
                 } else if has_culprit {
                     self.regroup(flow, key, culprit, &answer);
@@ -186,7 +189,7 @@ impl<M> Dispatch<M> {
         let has_failed = match answer {
             Answer::Failed(Failure::RetryLater { .. } | Failure::Conflict, _) => false,
             Answer::Done | Answer::Failed(..) => !are_all_done,
-            Answer::Returned | Answer::Silence => false,
+            Answer::Returned | Answer::Lost | Answer::Silence => false,
         };
         self.tally.failed_tasks += u64::from(has_failed);
         self.tally.note(answer, self.beat);
@@ -278,8 +281,8 @@ impl<M> Dispatch<M> {
             Answer::Done => {
                 (Failure::Event, "the worker answered done, but its transaction was not committed".to_owned())
             }
-            // A returned task does not come here.
-            Answer::Silence | Answer::Returned => {
+            // A returned or lost task does not come here.
+            Answer::Silence | Answer::Returned | Answer::Lost => {
                 let was_suspect = replace(&mut history.is_suspect, true);
                 if was_suspect {
                     (Failure::Event, format!("its worker became silent, and so did one before: {CAUSES_OF_SILENCE}"))
