@@ -3,6 +3,7 @@
 #![no_main]
 
 #[path = "../../crates/event/src/pattern.rs"]
+#[expect(dead_code, reason = "only one function of the file is fuzzed")]
 mod pattern;
 #[path = "../../crates/pipeline/src/message/route/properties.rs"]
 mod properties;

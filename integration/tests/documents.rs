@@ -259,7 +259,8 @@ fn what_the_readme_says_to_run_is_there() -> Result<()> {
         ensure!(root().join(file).is_file(), "{file} is missing");
     }
     for page in pages()? {
-        let text = read(&page)?;
+        // The programs in TypeScript import files of the reader's project.
+        let text = read(&page)?.replace("from \"./", "from \"");
         // A script in code: `./demo --short`, or a line of a block.
         for part in text.split("./").skip(1).zip(text.split("./")) {
             let (after, before) = part;

@@ -81,7 +81,7 @@ pub const CODES: &[(Code, &str)] = &[
         "The key in `deliver.master_key_file` is not the key from which the secrets of the targets were derived. The \
          deliverer signs with the new secrets, so receivers refuse its requests. Targets with stored credentials get \
          no requests at all. Put the earlier key back, or [accept the new key](webhooks-operation.md#the-master-key). \
-         waljet also refuses new headers for a target with this code, if it cannot decrypt the target's stored \
+         New headers for a target are refused with this code, too, if the master key does not decrypt its stored \
          credentials. These credentials may contain a secret that you have imported, and replacing them would lose \
          that secret. In that case, send the secret together with the headers.",
     ),

@@ -123,6 +123,8 @@ fn each_event_of_a_group_has_the_whole_time_of_its_handler() {
     scene.pass(10 * 30);
     assert!(scene.given.is_empty(), "the group was given up");
     scene.pass(2 * 30);
+    // The worker has a free place again.
+    scene.unanswered.clear();
     assert_eq!((group.events.len(), scene.take().events.len()), (10, 1));
 }
 
