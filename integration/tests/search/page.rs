@@ -62,7 +62,12 @@ async fn the_page_finds_out_why_an_order_has_no_invoice_and_repairs_three_causes
         submit(browser, "newest-type", "order.paye*").await?;
         shows(browser, "lookup-result", "What became of itorder.payed! order/7, tenant Łódź").await?;
         ensure!(browser.run("document.querySelectorAll('#lookup-result tbody tr').length").await? == 1);
+        submit(browser, "lookup-id", "oder/7").await?;
+        shows(browser, "lookup-result", "search only for its id: 7").await?;
+        submit(browser, "lookup-id", &rejected).await?;
+        shows(browser, "event", "attempts so far: 1").await?;
         submit(browser, "lookup-id", &misspelt).await?;
+        shows(browser, "event", "publish the event again").await?;
         let total = format!("\"total\": {TOTAL}");
         for text in ["no consumer and no target wants", "it takes only order.paid", &total, "\"iban\": \"[hidden]\""] {
             shows(browser, "event", text).await?;

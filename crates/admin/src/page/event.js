@@ -111,11 +111,13 @@ function parts(sheet, trace) {
  * @param {WayStep} step
  */
 function row(sheet, step) {
-  const { title, state, what, hint } = step;
+  const { title, state, what, hint, attempts } = step;
   const buttons = repairs(sheet, step);
   // A command is only needed where the page cannot help.
   const command = hint && !buttons.length && tag('small', {}, hint);
-  return [title, isTrouble(step) ? wrong(state) : state, [what, command], buttons];
+  // A retry may fail with the same error. Then only this number shows that it has run.
+  const tried = state === 'dead' && attempts ? tag('small', {}, `attempts so far: ${attempts}`) : false;
+  return [title, isTrouble(step) ? wrong(state) : state, [what, tried, command], buttons];
 }
 
 /**

@@ -145,9 +145,7 @@ function show(search) {
   const rows = [...events.map((event) => eventRow(search, event)), ...timers.map(timerRow)];
   // An aggregate is read as a story, from its beginning.
   if (!search.query.search) rows.reverse();
-  const none = search.query.search
-    ? 'No event and no timer was found. Name an aggregate as its type and its id, such as order/42.'
-    : 'No event was found.';
+  const none = nothingFound(search.query.search);
   const faults = [...unread.map((why) => `not every consumer and target could be read: ${why}`), ...warnings];
   fill(
     'lookup-result',
@@ -155,6 +153,17 @@ function show(search) {
     ...faults.map((fault) => tag('p', {}, wrong(fault))),
   );
   fill('lookup-note', ...(searched ? howFar(search, searched) : []));
+}
+
+/** @param {string | undefined} text What the user has searched for. */
+function nothingFound(text) {
+  if (!text) return 'No event was found.';
+  const id = text.slice(text.indexOf('/') + 1);
+  const advice =
+    id && id !== text
+      ? `If the aggregate’s type may be misspelt, search only for its id: ${id}`
+      : 'Name an aggregate as its type and its id, such as order/42.';
+  return `No event and no timer was found. ${advice}`;
 }
 
 /**

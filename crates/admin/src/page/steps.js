@@ -6,6 +6,7 @@ import { timed } from './values.js';
 /** @import { RelayAnswer, Step, Summary, Timer, WayStep } from './types.d.ts' */
 
 const FINE = ['scheduled', 'stored', 'replayed', 'committed', 'done', 'sending'];
+const REPUBLISH = 'If its type or tenant is wrong, correct the code that publishes it, and publish the event again.';
 
 /**
  * Returns whether a person has to look at a step. Waiting is normal unless something can be done about it.
@@ -25,7 +26,7 @@ export function steps(event, relay) {
   const of = (part) => (step) => ({ ...step, part, title: `${part} ${step.name}` });
   /** @type {WayStep[]} */
   const nobody = unwanted
-    ? [{ part: 'stream', name: '', title: 'consumers and targets', state: 'unwanted', what: unwanted }]
+    ? [{ part: 'stream', name: '', title: 'consumers and targets', state: 'unwanted', what: unwanted, hint: REPUBLISH }]
     : [];
   return [relayStep(event, relay), ...consumers.map(of('consumer')), ...targets.map(of('target')), ...nobody];
 }

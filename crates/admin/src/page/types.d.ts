@@ -126,6 +126,7 @@ export interface Step {
   state: string;
   what: string;
   hint?: string | null;
+  attempts?: number | null;
   letter?: number | null;
   behind?: string | null;
   resume?: string | null;
