@@ -116,7 +116,7 @@ function row(sheet, step) {
   // A command is only needed where the page cannot help.
   const command = hint && !buttons.length && tag('small', {}, hint);
   // A retry may fail with the same error. Then only this number shows that it has run.
-  const tried = state === 'dead' && attempts ? tag('small', {}, `attempts so far: ${attempts}`) : false;
+  const tried = state === 'dead' && attempts ? tag('small', {}, `attempts so far: ${attempts}`) : null;
   return [title, isTrouble(step) ? wrong(state) : state, [what, tried, command], buttons];
 }
 
