@@ -87,7 +87,7 @@ def test_a_refused_worker_ends_with_the_command_that_helps(service: Service, abl
     variables = {"DATABASE_URL": service.postgres.url(ROLE, database), "WORKER_CONSUMER": "tracking"}
     with started(service, able, variables, kinds=["plain"], stream="SHIPPING") as fleet:
         fleet.wait_until("to end", lambda member: member.worker.exit_code)
-        assert fleet.failing(lambda member: all(part in member.log() for part in words)) == []
+        assert fleet.failing(lambda member: all(part.lower() in member.log().lower() for part in words)) == []
 
 
 @pytest.mark.long

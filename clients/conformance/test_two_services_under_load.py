@@ -54,7 +54,9 @@ class Business:
             raise
 
     def lost_orders(self) -> set[str]:
-        return set(self.paid_orders()) - {event.order_id for event in self.ledger.events["orders"]}
+        # The other service has shipped most lost orders, so the outbox can still get later events of them.
+        paid = {event.order_id for event in self.ledger.events["orders"] if event.type == "order.paid"}
+        return set(self.paid_orders()) - paid
 
 
 @contextlib.contextmanager
