@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import re
 from collections.abc import Iterator
 
 import psycopg
@@ -13,7 +14,7 @@ from rig.service import ROLE, Service
 
 DECLARED = "SELECT waljet.add_consumer('tracking', '{a.b}', 'first', 15, 'ORDERS');"
 
-# For each refusal, the statements that cause it, and the words that a worker has to say.
+# For each refusal, the statements that cause it, and regular expressions for the words that a worker has to say.
 REFUSALS = {
     "other stream": (DECLARED, ["waljet consumers move tracking --stream SHIPPING"]),
     "other role": (
@@ -26,7 +27,8 @@ REFUSALS = {
     ),
     "older tables": (
         "DROP FUNCTION waljet.add_consumer(text, text[], text, integer, text)",
-        ["stream", "waljet 0.3.0", "waljet init --consumer"],
+        # The option is named Stream in Go.
+        ["[Ss]tream", r"waljet 0\.3\.0", "waljet init --consumer"],
     ),
 }
 
@@ -87,7 +89,7 @@ def test_a_refused_worker_ends_with_the_command_that_helps(service: Service, abl
     variables = {"DATABASE_URL": service.postgres.url(ROLE, database), "WORKER_CONSUMER": "tracking"}
     with started(service, able, variables, kinds=["plain"], stream="SHIPPING") as fleet:
         fleet.wait_until("to end", lambda member: member.worker.exit_code)
-        assert fleet.failing(lambda member: all(part.lower() in member.log().lower() for part in words)) == []
+        assert fleet.failing(lambda member: all(re.search(part, member.log()) for part in words)) == []
 
 
 @pytest.mark.long
