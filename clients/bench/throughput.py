@@ -83,7 +83,7 @@ def compare(options: argparse.Namespace) -> None:
                 rounds.append(run(stages[entry.backlog, entry.aggregates], entry))
                 progress(f"round {number}: {entry.name}: {rounds[-1].rate:,.0f}")
     print_samples({entry.name: rounds for entry, rounds in samples.items()})
-    print_goals({(entry.language, entry.contestant): spread(rounds)[1] for entry, rounds in samples.items()})
+    print_ratios({entry: [sample.rate for sample in samples[entry]] for entry in filter(is_chosen, QUEUES)})
     if options.plot:
         groups: dict[str, list[Bar]] = {}
         for entry in filter(is_chosen, QUEUES):
@@ -92,22 +92,27 @@ def compare(options: argparse.Namespace) -> None:
         options.plot.write_text(svg(groups))
 
 
-def print_goals(rates: Mapping[tuple[str, str], float]) -> None:
-    """Compares the medians of those contestants that have run."""
+def print_ratios(rates: Mapping[Entry, Sequence[float]]) -> None:
+    """Takes each ratio within a round, because the machine's speed changes from one round to the next."""
     rows = []
-    for language in dict.fromkeys(language for language, _ in rates):
+    for language in dict.fromkeys(entry.language for entry in rates):
+        own = {entry.contestant: rounds for entry, rounds in rates.items() if entry.language == language}
         queues = [entry.contestant for entry in QUEUES if entry.language == language and entry.kind == "other"]
-        for what, ours, others, goal in [
-            ("groups against the effect alone", "group", ["alone"], 1.2),
-            ("the same with async def", "group-async", ["alone-async"], 1.2),
-            ("groups against the fastest queue", "group", queues, 1.2),
-            ("groups with failures against those without", "group-failing", ["group"], 0.7),
+        for what, ours, others in [
+            ("groups against the effect alone", "group", ["alone"]),
+            ("the same with async def", "group-async", ["alone-async"]),
+            ("groups against the fastest queue", "group", queues),
+            ("groups with failures against those without", "group-failing", ["group"]),
+            ("single events against River, once", "single", ["river-once"]),
+            ("batches against the fastest queue", "batch", queues),
         ]:
-            fastest = max(rates.get((language, other), 0) for other in others)
-            if fastest and (language, ours) in rates:
-                rows.append([f"{language}: {what}", f"{rates[language, ours] / fastest:.2f}", f"{goal}"])
+            fastest = max((own[other] for other in others if other in own), key=statistics.median, default=None)
+            if fastest and ours in own:
+                ratios = [rate / other for rate, other in zip(own[ours], fastest, strict=True)]
+                median = statistics.median(ratios)
+                rows.append([f"{language}: {what}", f"{median:.2f}", f"{min(ratios):.2f} to {max(ratios):.2f}"])
     if rows:
-        table(["", "ratio", "goal"], rows)
+        table(["", "ratio", "rounds"], rows)
 
 
 def run(stage: Stage, entry: Entry) -> Sample:
