@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import psycopg
+from rig.dev import start_dev
 from rig.go import Module
 from rig.process import Process, environment, free_port
 from rig.programs import CLIENTS
@@ -79,20 +80,14 @@ def test_workers_run_with_what_pip_and_cargo_install_from_git() -> None:
         install(folder)
         postgres = Postgres(folder, program("WALJET_PG_BIN"))
         cleanup.callback(postgres.crash)
-        variables = {
-            "PATH": str(program("WALJET_NATS_SERVER").parent),
-            "DATABASE_URL": postgres.url(),
-            "NATS_URL": f"nats://127.0.0.1:{free_port()}",
-            "WALJET_ADMIN__LISTEN": "off",
-        }
+        variables = {"DATABASE_URL": postgres.url(), "NATS_URL": f"nats://127.0.0.1:{free_port()}"}
 
         def start(name: str, *command: str | Path) -> Process:
             process = Process(folder / name, command, variables=variables)
             cleanup.callback(process.kill)
             return process
 
-        dev = start("dev", folder / "bin/waljet", "dev")
-        dev.wait_until("to be ready", lambda: "NATS_URL=" in dev.out.read_text())
+        start_dev(folder / "bin/waljet", folder, variables, cleanup)
         tx = cleanup.enter_context(psycopg.connect(postgres.url(), autocommit=True))
         tx.execute("CREATE TABLE invoice (worker text)")
         tx.execute("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created')")

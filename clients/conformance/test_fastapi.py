@@ -12,6 +12,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from rig.dev import start_dev
 from rig.process import PATIENCE, Process, free_port
 from rig.programs import CLIENTS
 from rig.servers import answers, program
@@ -48,18 +49,10 @@ class Project:
             self.run(command)
 
         # The workers get no NATS_URL: they have to find this server.
-        dev = self.start(
-            "dev",
-            program("WALJET_PROGRAM"),
-            "dev",
-            PATH=str(program("WALJET_NATS_SERVER").parent),
-            NATS_URL=f"nats://127.0.0.1:{free_port()}",
-            WALJET_ADMIN__LISTEN="off",
-        )
-        dev.wait_until("to be ready", lambda: "NATS_URL=" in dev.out.read_text())
+        start_dev(program("WALJET_PROGRAM"), folder, self._variables, cleanup)
 
-    def start(self, name: str, *command: str | Path, **variables: str) -> Process:
-        process = Process(self._folder / name, command, variables=self._variables | variables)
+    def start(self, name: str, *command: str | Path) -> Process:
+        process = Process(self._folder / name, command, variables=self._variables)
         self._cleanup.callback(process.kill)
         return process
 

@@ -16,6 +16,7 @@ from typing import Any
 import nats
 import psycopg
 import pytest
+from rig.dev import start_dev
 from rig.process import PATIENCE, Process, environment, free_port, listens
 from rig.programs import CLIENTS
 from rig.servers import program
@@ -66,18 +67,15 @@ class Dev:
         service.sql("CREATE DATABASE patterns")
         self._folder, self._cleanup, self.port = folder, cleanup, free_port()
         self._variables = {
-            "PATH": str(program("WALJET_NATS_SERVER").parent),
             "PYTHONPATH": str(CLIENTS / "python/src"),
             "DATABASE_URL": service.postgres.url(database="patterns"),
             "NATS_URL": f"nats://127.0.0.1:{free_port()}",
             "PORT": str(self.port),
-            "WALJET_ADMIN__LISTEN": "off",
         }
         subject, target = find("`(route.subject = .*?)`", PATTERNS), find("```toml\n(.*?)```", SERVERLESS)
         target = target.replace("https://billing.example", f"http://127.0.0.1:{self.port}")
         (folder / "waljet.toml").write_text(f'{subject}\n{target}allow_http = true\nallow_networks = ["127.0.0.1"]\n')
-        self.process = self.start("dev", program("WALJET_PROGRAM"), "dev")
-        self.prints("NATS_URL=")
+        self.process = start_dev(program("WALJET_PROGRAM"), folder, self._variables, cleanup)
         self.tx = cleanup.enter_context(psycopg.connect(self._variables["DATABASE_URL"], autocommit=True))
 
     def start(self, name: str, *command: str | Path) -> Process:
