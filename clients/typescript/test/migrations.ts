@@ -48,11 +48,14 @@ heavyTest("drizzle-kit push changes nothing of ours, and creates the same table 
   assert.match(await push(await newDatabase(OUTBOX), withoutIndex), /No changes detected/);
 });
 
-test("with our model, Prisma's migrations change nothing of ours, and its client reads the outbox", async (t) => {
-  const url = await newDatabase(...MIGRATIONS, POLLING);
+test("with our model, Prisma's migrations add only the index for polling, and its client reads the outbox", async (t) => {
+  const url = await newDatabase(...MIGRATIONS);
   assert.match(await migrationTo(url, ""), /DROP TABLE .*"outbox"/);
   assert.deepEqual(await sql(url, "TABLE waljet.timer"), []);
   const model = readFileSync(join(PACKAGE, "outbox.prisma"), "utf8");
+  const forTheModel = await migrationTo(url, model);
+  assert.match(forTheModel.trim(), /^-- CreateIndex\nCREATE INDEX "outbox_waljet_poll" [^;]*;$/);
+  await sql(url, forTheModel);
   assert.equal((await migrationTo(url, model)).trim(), "-- This is an empty migration.");
 
   const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });

@@ -59,6 +59,9 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
     let replace = "ALTER TABLE outbox RENAME TO kept; CREATE TABLE outbox (LIKE kept INCLUDING ALL);
         ALTER PUBLICATION waljet ADD TABLE outbox";
     client.batch_execute(replace).await?;
+    // The relay now checks that the change of the publication has skipped no row. That is no cost of a search.
+    let replaced = waits_until(&rig, &client, sleep(Duration::from_secs(5))).await?.1;
+    println!("after the table was replaced, another event reaches the stream after {replaced}");
     rig.ready().await?;
     measure(&rig, &client, "without their rows").await?;
     rig.relay()?.terminate(LIMIT)?;
