@@ -5,6 +5,7 @@
 mod free_text;
 
 use std::borrow::Cow;
+use std::slice;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -79,23 +80,23 @@ impl Redaction {
     /// A payload is data. If it has a name without a value behind it, as the first line of a table has, the value may
     /// be anywhere. So such a payload is hidden as a whole.
     pub(crate) fn payload_text<'a>(&self, payload: &'a str) -> Cow<'a, str> {
-        let shown = self.text(payload);
-        match self.mentioned_in(payload) {
-            Some(name) if shown == payload && !is_json(payload) => {
-                format!("{HIDDEN}: it is not JSON, and has the word {name}, which dead_letter.redact names").into()
-            }
-            _ => shown,
+        let has_no_value = |name: &&String| free_text::without_values(payload, slice::from_ref(*name)) == payload;
+        if !is_json(payload)
+            && let Some(name) = self.mentioned_in(payload).find(has_no_value)
+        {
+            return format!("{HIDDEN}: it is not JSON, and has the word {name}, which dead_letter.redact names").into();
         }
+        self.text(payload)
     }
 
-    fn mentioned_in(&self, text: &str) -> Option<&String> {
+    fn mentioned_in(&self, text: &str) -> impl Iterator<Item = &String> {
         let lowercase = text.to_ascii_lowercase();
-        self.names.iter().find(|name| lowercase.contains(name.as_str()))
+        self.names.iter().filter(move |name| lowercase.contains(name.as_str()))
     }
 
     fn within<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
         // JSON can write any letter of a name as an escape.
-        if self.names.is_empty() || self.mentioned_in(text).is_none() && !text.contains('\\') {
+        if self.names.is_empty() || self.mentioned_in(text).next().is_none() && !text.contains('\\') {
             return text.into();
         }
         match levels {
@@ -193,6 +194,8 @@ mod tests {
         assert_eq!(shown(b"paid in full"), r#""paid in full""#);
         assert_eq!(shown(b"user=ann&iban=DE7&n=1"), r#""user=ann&iban=[hidden]&n=1""#);
         assert!(shown(b"user,iban\nann,DE7").starts_with("\"[hidden]: it is not JSON"));
+        // The value of one name is found, and that of the other one is not.
+        assert!(shown(b"link,iban\n/pay?token=a1 ,DE7").starts_with("\"[hidden]: it is not JSON"));
         assert_eq!(shown(b"\xffiban"), r#""5 B that are not text""#);
     }
 
