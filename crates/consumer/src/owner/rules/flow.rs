@@ -375,10 +375,15 @@ impl<M> Flow<M> {
     }
 
     /// Lets a paused lane wait for its turn, behind all others.
+    ///
+    /// An event that was only interrupted, as by the death of its worker, keeps its turn: behind a rate, the others can
+    /// take hours. It does so only once, or events that are always interrupted would use up that rate.
     fn end_pause(&mut self, key: &Arc<str>) {
         let turn = self.turns.last();
         if let Some(lane) = self.make_idle(key) {
-            lane.turn = turn;
+            if !lane.events.front().is_some_and(|first| first.tries.was_interrupted_once()) {
+                lane.turn = turn;
+            }
             self.make_ready(key);
         }
     }

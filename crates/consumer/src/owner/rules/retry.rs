@@ -251,6 +251,11 @@ impl Tries {
         }
     }
 
+    /// Returns whether its last try has failed for a reason that does not count, and the try before has not.
+    pub(super) fn was_interrupted_once(self) -> bool {
+        self.uncounted == 1
+    }
+
     /// Returns whether it may fail for ever without using up its attempts.
     pub(super) fn is_stuck(self) -> bool {
         self.uncounted >= STUCK

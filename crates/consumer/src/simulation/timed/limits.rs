@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Call, Service, handler, limited, ms, options, seconds};
+use super::{Call, Service, Task, handler, limited, ms, options, seconds};
 use crate::dispatcher::Hindrance;
 use crate::dispatcher::rules::{Handler, Patience, WorkerOptions};
 use crate::owner::rules::{Failure, Time};
@@ -59,6 +59,21 @@ fn max_running_is_used_and_never_exceeded_although_a_takeover_finds_calls_runnin
     assert_eq!(service.calls.iter().map(|call| call.running).max(), Some(4));
     let full = service.calls.iter().filter(|call| call.running == 4).count();
     assert!(full * 10 > service.calls.len() * 7, "{full} of {}", service.calls.len());
+}
+
+#[test]
+fn the_events_of_a_dead_worker_do_not_wait_behind_the_backlog_of_a_rate() {
+    let mut service = Service::new(&options(&[limited("mail", Some("10/s"), None, false)]), |_| (seconds(1), None));
+    service.publish("mail", None, 0..1000);
+    service.pass(seconds(5));
+    let dead = service.workers.remove(0);
+    for claim in dead.running.iter().flat_map(Task::claims) {
+        service.database.roll_back(claim);
+    }
+    let (interrupted, _) = dead.running[0].message().event.unwrap();
+    let waited = service.until_called(interrupted);
+    assert!(waited < seconds(10), "{waited:?}");
+    service.finish();
 }
 
 #[test]
