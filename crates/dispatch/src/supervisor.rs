@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{Instrument, info, info_span, warn};
+use tracing::{Instrument, error_span, info, warn};
 use waljet_consumer::dispatcher::{Dispatcher, Role};
 use waljet_consumer::error::{BROKER, DATABASE, REMOVED, STREAM};
 use waljet_fault::{Fault, shell_option};
@@ -182,7 +182,8 @@ impl<'a> Supervisor<'a> {
     fn start(&mut self, consumer: &Consumer, Source { stream, subjects }: Source) -> Engine {
         let ((stopping, stop), (role, roles)) = (watch::channel(false), watch::channel(Role::default()));
         let (Nats { requests, max_payload }, database) = (self.nats.clone(), Connector(self.database.clone()));
-        let span = info_span!("dispatch", consumer = consumer.name(), database = self.name);
+        // With this level, a log that has only warnings or errors names the consumer, too.
+        let span = error_span!("dispatch", consumer = consumer.name(), database = self.name);
         let (former_subjects, max_moved_events) = (consumer.former_subjects.clone(), self.options.max_moved_events);
         let consumer = consumer.declared.subscribe();
         let engine = async move {
