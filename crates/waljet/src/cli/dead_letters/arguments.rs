@@ -221,8 +221,11 @@ fn state(text: &str) -> Result<DeadLetterState, String> {
 }
 
 fn known(name: &str) -> Result<String, String> {
-    let known = TEXT_FIELDS.contains(&name);
-    if known { Ok(name.to_owned()) } else { Err(format!("expected one of {}", TEXT_FIELDS.join(", "))) }
+    match name {
+        _ if TEXT_FIELDS.contains(&name) => Ok(name.to_owned()),
+        "payload" => Err("the payload has its own options: --payload FILE, or --no-payload".to_owned()),
+        _ => Err(format!("expected one of {}", TEXT_FIELDS.join(", "))),
+    }
 }
 
 fn field(text: &str) -> Result<(String, Option<String>), String> {
