@@ -4,6 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from rig.dispatcher import until
 from rig.process import PATIENCE
 from rig.servers import Nats, program
 
@@ -55,6 +56,29 @@ def test_the_login_in_a_url_is_decoded(
         asyncio.run(connect())
     finally:
         server.kill()
+
+
+def test_the_log_says_when_the_server_is_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    nats = Nats(tmp_path, program("WALJET_NATS_SERVER"))
+
+    async def play() -> None:
+        broker = Broker("w", nats.url, ignore)
+        nats.kill()
+        connecting = asyncio.create_task(broker.stay_connected())
+        # The first outage is at the worker's start, and the second one ends a connection.
+        for _ in range(2):
+            await until(lambda: "trying again" in caplog.text)
+            nats.servers[0].start()
+            await until(lambda: broker.connected and caplog.messages[-1] == "w: NATS: connected again")
+            caplog.clear()
+            nats.kill()
+        connecting.cancel()
+        await broker.close()
+
+    try:
+        asyncio.run(play())
+    finally:
+        nats.kill()
 
 
 def test_different_logins_are_refused_if_they_need_decoding() -> None:

@@ -34,7 +34,8 @@ class Broker:
             given |= _common_login(urls)
         # Only a single URL may leave out its port.
         servers = urls[0] if isinstance(servers, str) and len(urls) == 1 else urls
-        self._options: dict[str, Any] = {**DEFAULTS, "name": name, "error_cb": self._log, **given, "servers": servers}
+        callbacks = {"error_cb": self._log, "reconnected_cb": self._log_recovery}
+        self._options: dict[str, Any] = {**DEFAULTS, "name": name, **callbacks, **given, "servers": servers}
         self._name, self._receive = name, receive
         self._client = Client()
         self._inbox = ""
@@ -52,6 +53,7 @@ class Broker:
             except (nats.errors.Error, OSError, TypeError, ValueError) as error:
                 # The client repeats what can succeed later.
                 raise WorkerError(f"the options for NATS do not work: {describe(error)}") from error
+            await self._log_recovery()
             inbox = self._client.new_inbox()
             await self._client.subscribe(inbox, cb=self._receive)
             self._inbox = inbox
@@ -82,6 +84,12 @@ class Broker:
         if (text := describe(error)) != self._last_error:
             self._last_error = text
             log(logging.WARNING, self._name, f"NATS: {text}; trying again")
+
+    async def _log_recovery(self) -> None:
+        """It has the level of the errors, because Python prints no lower level by default."""
+        if self._last_error:
+            self._last_error = ""
+            log(logging.WARNING, self._name, "NATS: connected again")
 
 
 def _local_server(consumer: str) -> str:
