@@ -54,7 +54,9 @@ const OF_UNSERVED_TYPE: [Metric<()>; 1] =
     [("waljet_dispatch_unserved_type", "1 if no worker has a handler for this declared type.", |()| Some(1.0))];
 
 const OF_PAUSED_TYPE: [Metric<()>; 1] =
-    [("waljet_dispatch_paused_type", "1 if an operator or waljet copy has paused the type or pattern.", |()| Some(1.0))];
+    [("waljet_dispatch_paused_type", "1 if an operator or waljet copy has paused the type or pattern.", |()| {
+        Some(1.0)
+    })];
 
 const OF_HANDLER: [Metric<()>; 1] =
     [("waljet_dispatch_handler_state", "1 for the state that a handler is in.", |()| Some(1.0))];
