@@ -1,6 +1,7 @@
 //! The database, with the rules that the SQL of the crate has.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::stream::Message;
@@ -12,6 +13,8 @@ use crate::owner::rules::{
 
 /// After so many events, a load answers for no further key, as it does after so many bytes.
 const LOADED_AT_ONCE: usize = 150;
+/// As in a real session.
+const BETWEEN_INVENTORIES: Time = Time::from_secs(10);
 
 /// A stored event.
 #[derive(Debug)]
@@ -22,7 +25,7 @@ struct Row {
     due: Option<Time>,
     dead: bool,
     reason: Option<String>,
-    /// The epoch of the owner that was told that it is due. An owner must not need to be told twice.
+    /// The epoch of the owner that was told that it is due. A search does not find a row twice.
     told: u64,
 }
 
@@ -77,6 +80,7 @@ pub(super) struct Database {
     /// The keys with the numbers of their rows.
     index: BTreeSet<(Arc<str>, i64)>,
     last_row: i64,
+    next_inventory: Time,
     open: Vec<Transaction>,
     /// The effects, in the order of their commits.
     pub(super) effects: Vec<(usize, u32)>,
@@ -272,13 +276,21 @@ impl Database {
     }
 
     /// Returns the keys whose first event has become due since an owner last asked.
+    ///
+    /// An event without a time of its own is named again by each inventory. Its predecessor may have been committed late,
+    /// by a handler that had timed out, and then the owner does not know that it can go on.
     pub(super) fn due(&mut self, epoch: u64, now: Time) -> Vec<Arc<str>> {
+        if epoch != self.epoch {
+            return Vec::new();
+        }
+        let is_inventory = now >= self.next_inventory;
+        if is_inventory {
+            self.next_inventory = now + BETWEEN_INVENTORIES;
+        }
         let (mut keys, mut due) = (HashSet::new(), Vec::new());
-        for row in self.rows.values_mut().filter(|row| epoch == self.epoch && keys.insert(row.key.clone())) {
-            if row.due.is_none() && !row.dead {
-                row.make_due(now);
-            }
-            if !row.is_blocked(now) && std::mem::replace(&mut row.told, epoch) != epoch {
+        for row in self.rows.values_mut().filter(|row| keys.insert(row.key.clone()) && !row.is_blocked(now)) {
+            let is_news = std::mem::replace(&mut row.told, epoch) != epoch;
+            if is_news || (is_inventory && row.due.is_none()) {
                 due.push(row.key.clone());
             }
         }
@@ -299,6 +311,10 @@ impl Database {
     /// Returns the attempts of the dead letters.
     pub(super) fn dead_letters(&self) -> Vec<u32> {
         self.rows.values().filter(|row| row.dead).map(|row| row.record.attempts).collect()
+    }
+
+    pub(super) fn oldest_row(&self) -> Option<&impl Debug> {
+        self.rows.values().next()
     }
 
     pub(super) fn stored(&self) -> usize {

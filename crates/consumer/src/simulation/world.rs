@@ -91,7 +91,8 @@ impl World {
                 return self.compare();
             }
         }
-        Err(format!("it does not end: {:?}", self.processes.last()))
+        let (row, owner) = (self.database.oldest_row(), self.processes.last());
+        Err(format!("it does not end at {:?}. The oldest stored event: {row:?}. The owner: {owner:?}", self.now))
     }
 
     /// Something happens to the stream or to a process.

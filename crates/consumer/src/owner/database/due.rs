@@ -2,7 +2,8 @@
 //!
 //! A row stays due until its event is done, and a million rows can wait for their turn. So each search continues where
 //! the last one has ended, and the flow remembers what was found. An *inventory* goes through all keys, and finds what
-//! the searches cannot: an event whose predecessor is gone, because a crash or an operator came between the two.
+//! the searches cannot: an event whose predecessor is gone, but not by this owner's doing. That follows from a crash,
+//! from an operator's command, or from the late commit of a handler that had timed out.
 
 use std::sync::Arc;
 
