@@ -81,8 +81,10 @@ impl Redaction {
     /// be anywhere. So such a payload is hidden as a whole.
     pub(crate) fn payload_text<'a>(&self, payload: &'a str) -> Cow<'a, str> {
         let has_no_value = |name: &&String| free_text::without_values(payload, slice::from_ref(*name)) == payload;
-        if !is_json(payload)
-            && let Some(name) = self.mentioned_in(payload).find(has_no_value)
+        let mut mentioned = self.mentioned_in(payload).peekable();
+        if mentioned.peek().is_some()
+            && !is_json(payload)
+            && let Some(name) = mentioned.find(has_no_value)
         {
             return format!("{HIDDEN}: it is not JSON, and has the word {name}, which dead_letter.redact names").into();
         }
