@@ -1,7 +1,10 @@
 //! Writes to the database of a rig, and reads its positions in the WAL.
 
 use anyhow::Result;
-use waljet_testbed::{Rig, Workload, WorkloadOptions, connect};
+use tokio_postgres::Client;
+use waljet_testbed::{Rig, Workload, WorkloadOptions, connect, wait_for};
+
+use crate::LIMIT;
 
 /// The end of the WAL, for [`position`].
 pub const END: &str = "pg_current_wal_lsn()";
@@ -12,6 +15,24 @@ pub const CONFIRMED: &str = "confirmed_flush_lsn";
 /// Runs statements.
 pub async fn sql_on(rig: &Rig, sql: &str) -> Result<()> {
     Ok(connect(&rig.postgres.url()).await?.batch_execute(sql).await?)
+}
+
+/// Waits until a condition of SQL is true, such as `EXISTS (SELECT FROM effect)`. The server may restart meanwhile.
+///
+/// The attempts share one connection, because a new one costs the server much more than the query.
+pub async fn until_true(rig: &Rig, condition: &str) -> Result<()> {
+    let query = format!("SELECT WHERE ({condition})");
+    let mut last_used: Option<Client> = None;
+    wait_for(condition, LIMIT, async || {
+        let client = match last_used.take() {
+            Some(client) => client,
+            None => connect(&rig.postgres.url()).await?,
+        };
+        let holds = client.query_opt(&query, &[]).await?.is_some();
+        last_used = Some(client);
+        anyhow::Ok(holds)
+    })
+    .await
 }
 
 /// Commits rows, one transaction each, of one key and with rising versions.

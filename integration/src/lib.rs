@@ -27,7 +27,9 @@ pub use cli::{
     CliOutput, PrintedFault, fails, follow_hint, found, found_warning, good, not_ready, remedy, run_cli, run_cli_with,
     run_ends,
 };
-pub use database::{CONFIRMED, END, confirmed_at_most, confirmed_lsn, insert, load, position, sql_on, wal_end};
+pub use database::{
+    CONFIRMED, END, confirmed_at_most, confirmed_lsn, insert, load, position, sql_on, until_true, wal_end,
+};
 pub use earlier::{copy, keep_crashed_database, keep_database, keep_streams, take_database_back, take_streams_back};
 pub use pace::{nap, not_ready_for, pause, progress, seed, stored};
 pub use scrape::{Families, add_scrape, all_metrics, family, label_names};

@@ -11,6 +11,9 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 /// The pause of a wait that has lasted for seconds.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
+/// The longest pause after an attempt that took long itself, for example because it started a program.
+const LONGEST_REST: Duration = Duration::from_millis(500);
+
 /// Returns the pause before the next attempt: a tenth of the time that has passed.
 ///
 /// So a wait ends at most a tenth later than it could. With a short, fixed pause, the probes of waiting tests would
@@ -74,13 +77,15 @@ pub async fn wait_for<A: Answer>(what: &str, limit: Duration, mut probe: impl As
     let end = start + limit;
     let mut reason = String::new();
     loop {
+        let attempt = tokio::time::Instant::now();
         match tokio::time::timeout_at(end, probe()).await.map(Answer::settle) {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(why)) => reason = why,
             Err(_) if reason.is_empty() => "no answer to the last attempt".clone_into(&mut reason),
             Err(_) => {}
         }
-        let pause = pause_after(start.elapsed());
+        // Without a rest, attempts that take long would keep a core busy.
+        let pause = pause_after(start.elapsed()).max(attempt.elapsed().min(LONGEST_REST));
         if tokio::time::Instant::now() + pause >= end {
             bail!(overdue(what, limit, &reason));
         }

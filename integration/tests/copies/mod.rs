@@ -8,7 +8,7 @@ mod staging;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, messages_in, report_skipped};
+use waljet_integration::{LIMIT, messages_in, report_skipped, until_true};
 use waljet_testbed::{Pair, Rig, connect, wait_for};
 
 /// Returns whether the build of PostgreSQL has the programs for backups. If not, the test is noted as skipped.
@@ -41,7 +41,7 @@ async fn holds(url: &str, condition: &str) -> Result<bool> {
 }
 
 async fn until(rig: &Rig, condition: &str) -> Result<()> {
-    wait_for(condition, LIMIT, async || holds(&rig.postgres.url(), condition).await).await.with_context(|| rig.log())
+    until_true(rig, condition).await.with_context(|| rig.log())
 }
 
 /// Waits until a stream of the rig's broker has an event, and returns the ids of all that it has then.

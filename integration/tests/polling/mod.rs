@@ -10,8 +10,8 @@ mod tables;
 mod without_wal;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, rig, run_cli, run_cli_with, settings, sql_on};
-use waljet_testbed::{Rig, connect, wait_for};
+use waljet_integration::{LIMIT, rig, run_cli, run_cli_with, settings, sql_on, until_true};
+use waljet_testbed::{Rig, connect};
 
 /// Starts servers on which no slot is possible, for a polling relay.
 async fn polled() -> Result<Rig> {
@@ -50,8 +50,7 @@ async fn count(rig: &Rig, from: &str) -> Result<i64> {
 }
 
 async fn wait_for_count(rig: &Rig, from: &str, rows: i64) -> Result<()> {
-    let reached = async || Ok::<_, anyhow::Error>(count(rig, from).await? == rows);
-    wait_for(&format!("{rows} rows of {from}"), LIMIT, reached).await.with_context(|| rig.log())
+    until_true(rig, &format!("SELECT count(*) = {rows} FROM {from}")).await.with_context(|| rig.log())
 }
 
 /// Runs a command that must succeed, and returns its output.

@@ -8,7 +8,7 @@ mod setup;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio_postgres::Client;
-use waljet_integration::{LIMIT, messages, run_cli, run_cli_with, sql_on};
+use waljet_integration::{LIMIT, messages, run_cli, run_cli_with, sql_on, until_true};
 use waljet_testbed::{Rig, connect, wait_for};
 
 fn url(rig: &Rig, role: &str) -> String {
@@ -44,9 +44,7 @@ async fn value(client: &Client, expression: &str) -> Result<String> {
 
 /// Waits until a condition is true for the superuser.
 async fn until(rig: &Rig, condition: &str) -> Result<()> {
-    let client = connect(&rig.postgres.url()).await?;
-    let holds = async || anyhow::Ok(value(&client, condition).await? == "true");
-    wait_for(condition, LIMIT, holds).await.with_context(|| rig.log())
+    until_true(rig, condition).await.with_context(|| rig.log())
 }
 
 /// Waits until the stream has at least so many messages, and returns the ids of all.

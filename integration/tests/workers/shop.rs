@@ -1,8 +1,8 @@
 //! A relay, a dispatcher, and a table of effects. Dispatcher and workers have only the privileges that `init` grants.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{LIMIT, run_cli, sql_on};
+use waljet_integration::{LIMIT, run_cli, sql_on, until_true};
 use waljet_testbed::{HttpResponse, PortLease, Program, ProgramOptions, Rig, connect, http_get, wait_for};
 
 pub(super) const EFFECT: &str = "INSERT INTO effect (aggregate, number) VALUES ($1, $2)";
@@ -43,13 +43,7 @@ impl Shop {
 
     /// Waits until a condition of SQL holds.
     pub(super) async fn until(&self, condition: &str) -> Result<()> {
-        wait_for(condition, LIMIT, async || {
-            let client = connect(&self.rig.postgres.url()).await?;
-            let holds: Option<bool> = client.query_one(&format!("SELECT {condition}"), &[]).await?.try_get(0)?;
-            ensure!(holds == Some(true), "{}", self.dispatcher.log());
-            Ok(true)
-        })
-        .await
+        until_true(&self.rig, condition).await.with_context(|| self.dispatcher.log())
     }
 
     /// Waits until each event has an effect, and checks that it has one, in the order of its aggregate.
