@@ -1,6 +1,9 @@
 """Which NATS server a worker takes, and how it logs in."""
 
 import asyncio
+import gc
+import itertools
+import time
 from pathlib import Path
 
 import pytest
@@ -77,6 +80,35 @@ def test_the_log_says_when_the_server_is_back(tmp_path: Path, caplog: pytest.Log
 
     try:
         asyncio.run(play())
+    finally:
+        nats.kill()
+
+
+def test_nothing_stays_open_at_whichever_step_of_connecting_the_worker_stops(tmp_path: Path) -> None:
+    nats = Nats(tmp_path, program("WALJET_NATS_SERVER"))
+
+    async def stop_after(steps: int) -> bool:
+        """Returns whether the connection was complete by then."""
+        broker = Broker("w", nats.url, ignore)
+        connecting = asyncio.create_task(broker.stay_connected())
+        for _ in range(steps):
+            # The server answers meanwhile, so that each step of the event loop takes the client further.
+            time.sleep(0.002)  # noqa: ASYNC251
+            await asyncio.sleep(0)
+        was_connected = broker.connected
+        connecting.cancel()
+        await broker.close()
+        await asyncio.sleep(0)
+        assert connecting.done(), f"it goes on connecting if it is stopped after {steps} steps"
+        # A socket that nobody has closed causes a warning when it is collected, and that fails the test.
+        return was_connected
+
+    try:
+        for steps in itertools.count():
+            was_connected = asyncio.run(stop_after(steps))
+            gc.collect()
+            if was_connected:
+                break
     finally:
         nats.kill()
 

@@ -40,6 +40,7 @@ class Broker:
         self._client = Client()
         self._inbox = ""
         self._last_error = ""
+        self._connecting: asyncio.Task[Any] | None = None
 
     @property
     def connected(self) -> bool:
@@ -47,6 +48,7 @@ class Broker:
 
     async def stay_connected(self) -> None:
         """Never returns. The client connects again after most errors, but gives up after some, such as a login's."""
+        self._connecting = asyncio.current_task()
         while True:
             try:
                 await self._client.connect(**self._options)
@@ -75,10 +77,14 @@ class Broker:
                 await self._client.flush(2)
 
     async def close(self) -> None:
-        with contextlib.suppress(nats.errors.Error, OSError):
+        """Ends `stay_connected`, and closes the connection, also if it is still being opened."""
+        # In Python 3.11, `asyncio.wait_for` in the client ignores a cancellation that comes together with its result.
+        while self._connecting and self._connecting.cancel():
+            await asyncio.wait([self._connecting], timeout=0.1)
+        # The client raises AssertionError if it has never tried to connect.
+        with contextlib.suppress(nats.errors.Error, OSError, AssertionError):
             async with asyncio.timeout(2):
-                if self._inbox:
-                    await self._client.close()
+                await self._client.close()
 
     async def _log(self, error: Exception) -> None:
         if (text := describe(error)) != self._last_error:
