@@ -2,6 +2,7 @@
 
 use waljet_fault::{Fault, shell_word};
 use waljet_job::halt;
+use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, SqlSession};
 
 use crate::Test;
@@ -23,9 +24,8 @@ impl Dispatcher {
     pub(super) async fn start(test: &Test<'_>, subject: &str) -> Result<Self, Fault> {
         refuse_used_consumer(&test.session, subject).await?;
         let earlier = test.session.first_column("read the consumers", "SELECT id FROM waljet.consumer").await?;
-        // The name of a stream has no backslash.
-        let stream = test.stream.name().replace('\'', "''");
-        let new_consumers = format!("stream = '{stream}' AND id <> ALL ('{{{}}}')", earlier.join(","));
+        let stream = quote_literal(test.stream.name());
+        let new_consumers = format!("stream = {stream} AND id <> ALL ('{{{}}}')", earlier.join(","));
 
         let database = test.request.database.clone();
         let mut environment = with_url(database.environment()?.into_iter().collect());
@@ -65,9 +65,8 @@ impl Dispatcher {
 
 /// Fails if the worker's consumer has a position, which is one in another stream, or if it is in another database.
 async fn refuse_used_consumer(session: &SqlSession, subject: &str) -> Result<(), Fault> {
-    // Only such characters are in a subject that the database has made.
-    let subject: String = subject.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.')).collect();
-    let declared = format!("FROM waljet.consumer_declaration d WHERE waljet.work_subject(identity) = '{subject}'");
+    let subject = quote_literal(subject);
+    let declared = format!("FROM waljet.consumer_declaration d WHERE waljet.work_subject(identity) = {subject}");
     let context = "read the consumer of the worker";
     let Some(name) = session.first_column(context, &format!("SELECT name {declared}")).await?.pop() else {
         let what = "the worker has declared its consumer in another database than that of this test";
