@@ -77,7 +77,7 @@ impl Grouping {
 
     /// Returns the first entry of the transaction whose end was not received, if none of its entries was sent.
     pub(crate) fn unfinished(&self, window: &Window) -> Option<u64> {
-        if window.is_complete() {
+        if window.is_between_transactions() {
             return None;
         }
         let last = window.end().checked_sub(1)?;
@@ -102,7 +102,7 @@ impl Grouping {
         let why = loop {
             let Some(entry) = window.get(end) else {
                 self.seen = Some((first, end));
-                if window.is_complete() {
+                if window.is_between_transactions() {
                     break End::Complete;
                 }
                 // Only this transaction itself could free space for more.

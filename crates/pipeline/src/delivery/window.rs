@@ -230,8 +230,10 @@ impl Window {
         dropped
     }
 
-    /// Removes the entries from this number on. Returns the number of entries and bytes.
+    /// Removes the last transaction, which begins at this number. Returns the number of entries and bytes.
     pub(crate) fn withdraw(&mut self, number: u64) -> (usize, usize) {
+        // The transaction before it has ended, even if it has no mark.
+        self.unfinished = None;
         let at = usize::try_from(number.saturating_sub(self.front)).unwrap_or(usize::MAX).min(self.entries.len());
         let (mut entries, mut bytes) = (0, 0);
         for entry in self.entries.drain(at..) {
@@ -248,12 +250,6 @@ impl Window {
             return self.left.is_some_and(|left| left.lsn == commit_lsn);
         }
         self.get(number - 1).is_some_and(|entry| entry.position.commit_lsn == commit_lsn)
-    }
-
-    /// Returns whether the transaction of the last entry has ended: there is a mark after its commit.
-    pub(crate) fn is_complete(&self) -> bool {
-        let Some(last) = self.entries.back() else { return true };
-        self.marks.back().is_some_and(|mark| mark.lsn > last.position.commit_lsn)
     }
 
     /// Returns whether the next event begins a transaction.
@@ -440,15 +436,24 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_transaction_without_a_mark_has_ended_if_the_next_one_was_withdrawn() {
+        let mut window = Window::default();
+        window.admit(message(10), Instant::now());
+        window.admit(message(20), Instant::now());
+        window.withdraw(1);
+        assert!(window.is_between_transactions());
+    }
+
+    #[tokio::test]
     async fn a_mark_further_back_does_not_reopen_a_transaction_that_has_ended() {
         let mut window = Window::default();
         window.admit(message(10), Instant::now());
         window.mark(Lsn(11));
         window.admit(message(20), Instant::now());
         window.mark(Lsn(5));
-        assert!(!window.is_complete());
+        assert!(!window.is_between_transactions());
         window.withdraw(1);
-        assert!(window.is_complete());
+        assert!(window.is_between_transactions());
         window.done(0);
         assert_eq!(window.confirmed(), Some(Lsn(11)));
     }
