@@ -1,4 +1,4 @@
-//! The cost of a retry long after the event was first sent.
+//! Dead letters that outlive a relay, and the cost of a retry long after the event was first sent.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
 
@@ -9,7 +9,7 @@ use waljet_event::Lsn;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryDeadLetters, SourceFaults, Transaction, monitor, options,
 };
-use waljet_pipeline::{NoCheckpoints, Pipeline, WindowOptions};
+use waljet_pipeline::{DeadLetters, NoCheckpoints, Outcome, Pipeline, WindowOptions};
 
 /// Twenty events a second, and the last ones all at the same time.
 fn transaction(number: u64) -> Transaction {
@@ -41,4 +41,29 @@ async fn the_search_for_a_sent_parked_event_starts_shortly_before_it_was_sent() 
     };
     let (result, ()) = tokio::join!(pipeline.run(stopped), script);
     assert!(result.unwrap().drained);
+}
+
+#[tokio::test(start_paused = true)]
+async fn parked_events_are_released_if_the_relay_before_closes_their_discarded_dead_letter_late() {
+    let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::from_secs(120), 1);
+    let database = Database::new((1..=20).map(transaction).collect(), broker.clone(), SourceFaults::default(), 1);
+    broker.refuse(["event-1".to_owned()]);
+    let dead_letters = MemoryDeadLetters::new(0.0, Duration::from_millis(3), 1);
+    let relay = async || {
+        let ends = database.parts(NoCheckpoints, dead_letters.clone());
+        let (_stop, stopped) = watch::channel(false);
+        let running = Pipeline::new(ends, options(), monitor(WindowOptions::default()), 1).run(stopped);
+        assert!(tokio::time::timeout(Duration::from_secs(60), running).await.is_err(), "the relay has ended");
+    };
+    relay().await;
+    assert_eq!((broker.stored().len(), dead_letters.open()), (17, 3));
+
+    dead_letters.discard(1);
+    // It arrives after the new relay has read the dead letters, and before that relay reads the decisions.
+    let last_request_of_the_first_relay = async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        dead_letters.settle(&[(1, Outcome::Discarded)]).await.unwrap();
+    };
+    tokio::join!(relay(), last_request_of_the_first_relay);
+    assert_eq!((broker.stored().len(), dead_letters.open()), (19, 0));
 }

@@ -195,6 +195,12 @@ impl OpenLetters {
         }
     }
 
+    /// Returns the numbers of those that were already discarded when they were read, and are not in the stream.
+    pub(crate) fn discarded(&self) -> impl Iterator<Item = u64> {
+        let is_discarded = |open: &Open| open.state == DeadLetterState::Discarded && open.stage == Stage::Waiting;
+        self.dead_letters.iter().filter(move |(_, open)| is_discarded(open)).map(|(number, _)| *number)
+    }
+
     /// Applies the decision of an operator. Returns whether it discards the dead letter.
     pub(crate) fn decide(&mut self, dead_letter: OpenDeadLetter) -> bool {
         let (number, wanted, key) = (dead_letter.number, dead_letter.state, dead_letter.key);

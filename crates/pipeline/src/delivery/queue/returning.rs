@@ -113,7 +113,8 @@ impl Queue {
     }
 
     /// Settles the open dead letters that the stream has: their store may have gone back to a time before they were
-    /// published. They would hold back later events, and a retry would store them twice.
+    /// published. They would hold back later events, and a retry would store them twice. Also settles those that an
+    /// operator has discarded.
     pub(crate) async fn compare_dead_letters<K: Sink>(&mut self, sink: &mut K) -> Result<Result<(), Fault>, Fault> {
         let (wanted, handovers) = (self.dead_letters.in_transit.to_compare.clone(), self.dead_letters.handovers);
         if wanted.is_empty() {
@@ -131,6 +132,10 @@ impl Queue {
         for (number, sequence) in found {
             self.retry_stored(number, sequence, None);
         }
+        // The relay before this one may still close them in the store. Then they would not be among the decisions, and
+        // the events behind them would stay parked.
+        let DeadLetterTracker { open, in_transit, .. } = &mut self.dead_letters;
+        in_transit.settled.extend(open.discarded().map(|number| (number, Outcome::Discarded)));
         Ok(Ok(()))
     }
 
