@@ -382,7 +382,7 @@ async fn simulate(seed: u64, mistake: Option<Mistake>) -> World {
 }
 
 fn run(seed: u64, mistake: Option<Mistake>) -> World {
-    with_paused_clock(simulate(seed, mistake))
+    with_paused_clock(|| simulate(seed, mistake))
 }
 
 #[test]

@@ -207,7 +207,7 @@ async fn run(seed: u64) -> (Totals, Vec<String>) {
 #[test]
 fn whatever_goes_back_every_committed_event_is_stored_once_or_a_gap_is_reported_and_closed() {
     for seed in seeds(SEEDS) {
-        let (totals, log) = with_paused_clock(run(seed));
+        let (totals, log) = with_paused_clock(|| run(seed));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it:\n{}", log.join("\n"));
     }
 }
@@ -242,7 +242,7 @@ async fn goes_back_behind_a_recovery(seed: u64) -> Totals {
 #[test]
 fn what_is_written_after_a_database_went_back_behind_a_recovery_is_stored() {
     for seed in seeds(20) {
-        assert_eq!(with_paused_clock(goes_back_behind_a_recovery(seed)), Totals::default(), "seed {seed}");
+        assert_eq!(with_paused_clock(|| goes_back_behind_a_recovery(seed)), Totals::default(), "seed {seed}");
     }
 }
 
@@ -267,10 +267,10 @@ async fn new_slot_after_going_back(seed: u64, is_recorded: bool) -> Totals {
 #[test]
 fn a_slot_that_is_created_after_the_database_went_back_hides_no_row() {
     for seed in seeds(SEEDS) {
-        let totals = with_paused_clock(new_slot_after_going_back(seed, true));
+        let totals = with_paused_clock(|| new_slot_after_going_back(seed, true));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
     }
-    assert!((0..SEEDS).any(|seed| !with_paused_clock(new_slot_after_going_back(seed, false)).lost.is_empty()));
+    assert!((0..SEEDS).any(|seed| !with_paused_clock(|| new_slot_after_going_back(seed, false)).lost.is_empty()));
 }
 
 /// Why events have to come from the table.
@@ -319,7 +319,7 @@ fn one_recovery_closes_each_kind_of_gap_in_order_wherever_it_crashes() {
     let causes = [Cause::Backfill, Cause::LostSlot, Cause::MovedSlot, Cause::TableNotPublished, Cause::TableRenamed];
     for seed in seeds(SEEDS) {
         let cause = causes[seed as usize % causes.len()];
-        let world = with_paused_clock(one_gap(seed, cause, None));
+        let world = with_paused_clock(|| one_gap(seed, cause, None));
         assert_eq!(world.totals(), Totals::default(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
         assert!(world.is_in_order(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
     }
@@ -327,7 +327,7 @@ fn one_recovery_closes_each_kind_of_gap_in_order_wherever_it_crashes() {
 
 #[test]
 fn the_simulation_detects_a_recovery_that_omits_repeats_or_reorders_rows() {
-    let runs = |cause, flaw| (0..50).map(move |seed| with_paused_clock(one_gap(seed, cause, Some(flaw))));
+    let runs = |cause, flaw| (0..50).map(move |seed| with_paused_clock(|| one_gap(seed, cause, Some(flaw))));
     assert!(runs(Cause::LostSlot, Flaw::OmitsRow).any(|world| !world.totals().lost.is_empty()));
     assert!(runs(Cause::LostSlot, Flaw::ForgetsStream).any(|world| !world.totals().duplicated.is_empty()));
     assert!(runs(Cause::TableRenamed, Flaw::IgnoresRename).any(|world| !world.is_in_order()));
@@ -350,8 +350,8 @@ fn the_simulation_detects_a_relay_that_compares_histories_by_numbers() {
         [|world| _ = world.database.go_back(Lsn(3_000)), |world| world.broker.go_back(20, 40)];
     for fault in faults {
         let store = |seed| MemoryCheckpoints::new(0.0, seed);
-        assert!((0..10).any(|seed| with_paused_clock(loses_events(seed, store(seed).with_numbers_only(), fault))));
-        assert!(!(0..10).any(|seed| with_paused_clock(loses_events(seed, store(seed), fault))));
+        assert!((0..10).any(|seed| with_paused_clock(|| loses_events(seed, store(seed).with_numbers_only(), fault))));
+        assert!(!(0..10).any(|seed| with_paused_clock(|| loses_events(seed, store(seed), fault))));
     }
 }
 
@@ -381,7 +381,7 @@ async fn stream_goes_back_during_a_recovery(seed: u64, after: Duration) -> Total
 #[test]
 fn a_stream_that_goes_back_at_any_step_of_a_recovery_loses_nothing() {
     for seed in seeds(SEEDS) {
-        let totals = with_paused_clock(stream_goes_back_during_a_recovery(seed, Duration::from_millis(seed % 200)));
+        let totals = with_paused_clock(|| stream_goes_back_during_a_recovery(seed, Duration::from_millis(seed % 200)));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
     }
 }
@@ -413,7 +413,7 @@ async fn begin_a_recovery(world: &World, policy: Policy) {
 #[test]
 fn a_stream_that_is_lost_during_an_automatic_recovery_needs_one_decision_of_an_operator() {
     for seed in seeds(20) {
-        with_paused_clock(async {
+        with_paused_clock(|| async {
             let world = with_an_unpublished_event(seed).await;
             let repair = || Repair::new(&world.database, &world.broker, &world.checkpoints, seed);
             begin_a_recovery(&world, Policy::Publication).await;
@@ -431,7 +431,7 @@ fn a_stream_that_is_lost_during_an_automatic_recovery_needs_one_decision_of_an_o
 
 #[test]
 fn a_new_leader_that_is_behind_for_a_moment_is_no_gap_for_a_recovery() {
-    with_paused_clock(async {
+    with_paused_clock(|| async {
         let world = with_an_unpublished_event(1).await;
         let mut repair = Repair::new(&world.database, &world.broker, &world.checkpoints, 1);
         repair.stale_readings.set(3);
@@ -443,7 +443,7 @@ fn a_new_leader_that_is_behind_for_a_moment_is_no_gap_for_a_recovery() {
 #[test]
 fn another_creation_time_alone_is_no_gap() {
     for seed in seeds(20) {
-        with_paused_clock(async {
+        with_paused_clock(|| async {
             let mut world = World::new(seed);
             for _ in 0..4 {
                 let gap = world.relay(Duration::from_secs(15), None).await;

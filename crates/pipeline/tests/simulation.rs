@@ -371,7 +371,7 @@ fn lost(committed: &[String], stored: &[String], given_up: &HashSet<String>) -> 
 }
 
 fn simulate(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals {
-    with_paused_clock(run(seed, fence, order))
+    with_paused_clock(|| run(seed, fence, order))
 }
 
 fn check(fence: Fence) {

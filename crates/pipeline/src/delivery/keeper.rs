@@ -74,12 +74,14 @@ impl<C: Checkpoints> Keeper<C> {
                 schedule.time_of(self.lock().due(&progress, self.store.own_wal(), self.interval))
             };
             tokio::select! {
+                biased;
+                // This comes first, so that constant changes cannot delay the save.
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 changed = progress.changed() => match changed {
                     Ok(()) => continue,
                     Err(_) => pending::<()>().await,
                 },
                 () = self.changed.notified() => continue,
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
             loop {
                 // The borrow must end before the save.

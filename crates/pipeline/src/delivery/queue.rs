@@ -141,6 +141,7 @@ impl Queue {
         let mut tick = beats(TICK);
         while self.identity.is_none() && self.deadline.is_none() {
             tokio::select! {
+                biased;
                 items = self.items.recv() => self.take(items, Instant::now())?,
                 _ = tick.tick() => self.mark_alive(),
             }

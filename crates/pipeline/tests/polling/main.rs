@@ -201,8 +201,7 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
 }
 
 fn simulate(seed: u64) -> ([Totals; 4], usize) {
-    // The beats of the pipeline count from their first use in a thread.
-    let ran = std::thread::spawn(move || with_paused_clock(run(seed))).join();
+    let ran = std::panic::catch_unwind(|| with_paused_clock(|| run(seed)));
     ran.unwrap_or_else(|_| panic!("repeat with WALJET_SIM_SEED={seed}"))
 }
 

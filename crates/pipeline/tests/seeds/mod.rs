@@ -1,6 +1,10 @@
 //! Which seeds a simulation runs, and how it runs one.
 
 use std::ops::Range;
+use std::panic::resume_unwind;
+use std::thread;
+
+use tokio::runtime::Builder;
 
 /// Returns the seeds to run. `WALJET_SIM_SEEDS=5000` sets their number, and `WALJET_SIM_SEED=7` repeats one.
 pub(crate) fn seeds(usual: u64) -> Range<u64> {
@@ -8,6 +12,10 @@ pub(crate) fn seeds(usual: u64) -> Range<u64> {
     number("WALJET_SIM_SEED").map_or_else(|| 0..number("WALJET_SIM_SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
 }
 
-pub(crate) fn with_paused_clock<T>(run: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(run)
+/// Runs one simulation on a new thread. Each thread counts its beats from its first timer, so on a thread that has run
+/// another simulation, the result would depend on the real time that has passed since.
+pub(crate) fn with_paused_clock<T: Send, F: Future<Output = T>>(run: impl FnOnce() -> F + Send) -> T {
+    let runtime = || Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let ran = thread::scope(|scope| scope.spawn(|| runtime().block_on(run())).join());
+    ran.unwrap_or_else(|panic| resume_unwind(panic))
 }
