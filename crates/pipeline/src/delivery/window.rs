@@ -351,7 +351,8 @@ impl Budget {
         Self { options, used: Mutex::default(), released: Notify::new(), starving: Notify::new() }
     }
 
-    /// Waits until there is space for an event of this size, and reserves it.
+    /// Waits until there is space for an event of this size, and reserves it. The caller must have handed over all
+    /// events that it reserved before: while it waits, the lane concludes that no more will come.
     ///
     /// # Cancel safety
     ///
@@ -365,6 +366,7 @@ impl Budget {
             if self.try_take(size) {
                 return;
             }
+            self.lock().waiting = Some(size);
             self.starving.notify_one();
             released.await;
         }
@@ -385,8 +387,6 @@ impl Budget {
         let room = self.has_room(&used, size);
         if room {
             (used.events, used.bytes, used.waiting) = (used.events + 1, used.bytes + size, None);
-        } else {
-            used.waiting = Some(size);
         }
         room
     }
@@ -433,6 +433,17 @@ mod tests {
         let history = History { system_id: 1, timeline: 1 };
         let position = Position { history, commit_lsn: Lsn(lsn), ordinal: 0 };
         Arc::new(crate::testing::message(position, &lsn.to_string()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_window_is_not_starving_while_reserved_events_are_still_to_be_handed_over() {
+        let budget = Budget::new(WindowOptions { max_events: 1, max_bytes: 100 });
+        assert!(budget.try_take(10) && !budget.try_take(10));
+        assert!(!budget.is_starving());
+        tokio::select! {
+            () = budget.take(10) => panic!("there is no space"),
+            () = budget.starving() => assert!(budget.is_starving()),
+        }
     }
 
     #[tokio::test]
