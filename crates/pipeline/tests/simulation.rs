@@ -55,8 +55,9 @@ fn stepping_clock() -> Timestamp {
 fn random_options(random: &mut fastrand::Rng, fence: Fence) -> PipelineOptions {
     PipelineOptions {
         window: match fence {
+            // After a reconnect, up to 64 KiB of skipped changes count for the next event.
             Fence::Atomic | Fence::Torn => {
-                WindowOptions { max_events: random.usize(ROOM..100), max_bytes: random.usize(15_000..100_000) }
+                WindowOptions { max_events: random.usize(ROOM..100), max_bytes: random.usize(70_000..100_000) }
             }
             _ => WindowOptions { max_events: random.usize(1..100), max_bytes: random.usize(1..100_000) },
         },
@@ -245,11 +246,11 @@ struct DeadEvents {
 }
 
 impl DeadEvents {
-    fn new(dead_letters: &MemoryDeadLetters, moved: &HashMap<String, String>, order: Option<DeadLetterOrder>) -> Self {
+    fn new(dead_letters: &MemoryDeadLetters, moved: &[(String, String)], order: Option<DeadLetterOrder>) -> Self {
         let all = ids(dead_letters, &DeadLetterState::ALL);
         let parks = order == Some(DeadLetterOrder::Park);
-        let blocked = all.iter().map(|id| key(id)).chain(moved.values().cloned()).filter(|_| parks).collect();
-        let moved = moved.keys().cloned().collect();
+        let (moved, new_keys): (HashSet<_>, Vec<_>) = moved.iter().cloned().unzip();
+        let blocked = all.iter().map(|id| key(id)).chain(new_keys).filter(|_| parks).collect();
         Self { all, given_up: ids(dead_letters, &[DeadLetterState::Discarded]), moved, blocked, order }
     }
 
@@ -271,8 +272,8 @@ struct Unpublishable {
     too_large: Vec<String>,
     /// Those that the broker refuses.
     refused: Vec<String>,
-    /// Those that an operator gave another key, with that key.
-    moved: RefCell<HashMap<String, String>>,
+    /// Those that an operator gave another key, with that key. One event may be moved several times.
+    moved: RefCell<Vec<(String, String)>>,
 }
 
 impl Unpublishable {
@@ -319,7 +320,7 @@ impl Unpublishable {
                             if random.u8(..) < 30 {
                                 let other = key(&format!("event-{}", random.u8(..)));
                                 event.aggregate_id = Some(other.clone().into());
-                                self.moved.borrow_mut().insert(id.clone(), other);
+                                self.moved.borrow_mut().push((id.clone(), other));
                             }
                         });
                         broker.accept(&id);
