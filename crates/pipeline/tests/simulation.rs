@@ -127,6 +127,9 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals 
         }
     };
     let broker = Broker::new(fence, broker_faults, window, random.u64(..));
+    if order.is_some() {
+        broker.delay_only_within_duplicate_window();
+    }
     let transactions = transactions(&mut random);
     let committed: Vec<Vec<String>> =
         transactions.iter().map(|tx| tx.changes.iter().flatten().cloned().collect()).collect();

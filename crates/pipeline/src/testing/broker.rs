@@ -64,6 +64,8 @@ struct State {
     /// The maximum number of events that one read-back returns.
     read_back: usize,
     duplicate_window: Duration,
+    /// A message of a broken connection arrives within this time.
+    longest_delay: Duration,
     stream: Vec<Record>,
     seen: HashMap<String, (Instant, u64)>,
     wire: Vec<InFlight>,
@@ -138,6 +140,7 @@ impl Broker {
             random,
             read_back,
             duplicate_window,
+            longest_delay: Duration::from_secs(8),
             stream: Vec::new(),
             seen: HashMap::new(),
             wire: Vec::new(),
@@ -157,6 +160,12 @@ impl Broker {
         let mut state = self.lock();
         state.faults = BrokerFaults::default();
         state.full_until = Instant::now();
+    }
+
+    /// Lets no message be held up for longer than the duplicate window, as the guarantees with dead letters require.
+    pub fn delay_only_within_duplicate_window(&self) {
+        let mut state = self.lock();
+        state.longest_delay = state.longest_delay.min(state.duplicate_window);
     }
 
     /// Sets which events are too large to be sent.

@@ -133,7 +133,8 @@ impl Sink for SimulatedSink {
         // A batch without its last message is never answered, and never stored.
         if last && (arrived || state.fence == Fence::Torn) {
             // Messages that were sent before the connection broke may still arrive, even much later.
-            let delay = if broken { state.random.u64(0..8_000) } else { 1 };
+            let longest = u64::try_from(state.longest_delay.as_millis()).unwrap_or(u64::MAX);
+            let delay = if broken { state.random.u64(0..longest) } else { 1 };
             let messages = std::mem::take(&mut self.batch);
             state.wire.push(InFlight {
                 generation,
