@@ -407,6 +407,8 @@ impl Source for ScriptedSource {
         self.next = state.transactions.partition_point(|tx| tx.commit_lsn < start);
         self.first_at = Instant::now() + Duration::from_millis(state.random.u64(0..50));
         self.connected = true;
+        // Like PostgreSQL, it tells each connection where its WAL ends.
+        self.reported = Lsn::ZERO;
         self.disconnects = state.disconnects;
         for table in [OUTBOX, OTHER_TABLE] {
             self.queue.push_back(frame(start, SourceChange::Layout(Box::new(layout(table)))));
