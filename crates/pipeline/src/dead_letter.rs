@@ -211,8 +211,8 @@ pub trait DeadLetters: Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Makes this relay the only one that may write dead letters, and reads those that are stored, past the position
-    /// `since`; with `ids`, also the ids of those that were not published. From then on the store rejects writes of
-    /// other relays.
+    /// `since`; with `ids`, also the ids of those that were not published. From then on the store takes no new dead
+    /// letters from other relays, and gives them none to send. They may still store the results of earlier work.
     ///
     /// # Errors
     ///
@@ -230,6 +230,11 @@ pub trait DeadLetters: Send + Sync + 'static {
     fn put(&self, dead_letters: &[DeadLetter]) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send;
 
     /// Reads the dead letters that an operator wants to retry or has discarded, and that are not settled.
+    ///
+    /// # Errors
+    ///
+    /// [`DEAD_LETTERS_TAKEN`](crate::error::DEAD_LETTERS_TAKEN) if another relay has called [`load`](Self::load) before
+    /// they were read. If this relay carried out a later decision, the other relay would never learn of it.
     fn decisions(&self) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send;
 
     /// Reads complete dead letters, to send them. Stores the stream's last `sequence` with those that have none. Dead
@@ -237,7 +242,7 @@ pub trait DeadLetters: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Any fault of the store. Nothing may be sent then.
+    /// Any fault of the store, or a takeover by another relay. Nothing may be sent then.
     fn take(
         &self,
         numbers: &[u64],

@@ -202,9 +202,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         DEAD_LETTERS_TAKEN,
-        "While this relay was suspended, another relay read the slot and took over the dead letters. The other relay \
-         also handles the events that this relay was about to store as dead letters. When this relay gets the slot \
-         again, it reads all dead letters and continues.",
+        "While this relay was suspended or disconnected, another relay read the slot and took over the dead letters. \
+         The other relay also handles the events that this relay was about to store as dead letters. When this relay \
+         gets the slot again, it reads all dead letters and continues.",
     ),
     (
         DEAD_LETTERS_FULL,

@@ -423,6 +423,15 @@ impl Monitor {
         state.dead_letters.holds_events = holds_events;
     }
 
+    /// Notes that another relay has the dead letters, and reports them from now on.
+    pub(crate) fn dead_letters_taken(&self) {
+        let mut state = self.lock();
+        let letters = &mut state.dead_letters;
+        (letters.dead, letters.parked, letters.fault) = (0, 0, None);
+        letters.reasons.clear();
+        self.changes.note(Part::DeadLetters, None, "another relay has taken over the dead letters");
+    }
+
     pub(crate) fn dead_letters_work(&self) {
         if self.lock().dead_letters.fault.take().is_some() {
             self.changes.note(Part::DeadLetters, None, "the store is available again");

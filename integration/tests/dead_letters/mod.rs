@@ -3,6 +3,7 @@
 mod history;
 mod odd_text;
 mod poison;
+mod takeover;
 mod unanswered;
 
 use anyhow::{Context, Result, ensure};

@@ -201,19 +201,23 @@ impl DeadLetterBucket {
         Ok(split(&event.into()))
     }
 
+    /// Returns the sequence of this relay's token. Fails if another relay has replaced it.
+    async fn check_owner(&self) -> Result<u64, Fault> {
+        let relay = self.bucket.get(&format!("{}.relay", self.prefix)).await?;
+        let ours = relay.filter(|relay| relay.value == self.token.as_bytes());
+        ours.map(|relay| relay.sequence).ok_or_else(|| self.taken_over())
+    }
+
+    fn taken_over(&self) -> Fault {
+        Fault::new(DEAD_LETTERS_TAKEN, format!("another relay has taken over the dead letters of {:?}", self.prefix))
+    }
+
     /// Returns a sequence of the bucket at which this relay was the one that may store dead letters. To find it, the
     /// relay writes its token again.
     async fn confirm_owner(&self) -> Result<u64, Fault> {
         let (key, token) = (format!("{}.relay", self.prefix), Bytes::copy_from_slice(self.token.as_bytes()));
-        if let Some(relay) = self.bucket.get(&key).await?.filter(|relay| relay.value == token)
-            && let Some(at) = self.bucket.replace(&key, Some(relay.sequence), token).await?
-        {
-            return Ok(at);
-        }
-        Err(Fault::new(
-            DEAD_LETTERS_TAKEN,
-            format!("could not store dead letters: another relay has taken over {:?}", self.prefix),
-        ))
+        let sequence = self.check_owner().await?;
+        self.bucket.replace(&key, Some(sequence), token).await?.ok_or_else(|| self.taken_over())
     }
 
     /// Stores a new dead letter if nothing was written to the bucket since a sequence, in particular no token of
@@ -382,6 +386,7 @@ impl DeadLetters for DeadLetterBucket {
                 dead_letters.extend(try_join_all(asks.iter().map(look)).await?.into_iter().flatten());
             }
             dead_letters.sort_unstable_by_key(|dead_letter| dead_letter.number);
+            self.check_owner().await?;
             Ok(dead_letters)
         };
         self.bucket.settle(asked.await).await
@@ -401,8 +406,11 @@ impl DeadLetters for DeadLetterBucket {
             }
             Ok::<_, Fault>(Some((number, dead_letter)))
         };
-        let taken = try_join_all(numbers.iter().map(|number| take(*number))).await;
-        Ok(self.bucket.settle(taken).await?.into_iter().flatten().collect())
+        let take_all = async {
+            let taken = try_join_all(numbers.iter().map(|number| take(*number))).await?;
+            self.check_owner().await.map(|_| taken)
+        };
+        Ok(self.bucket.settle(take_all.await).await?.into_iter().flatten().collect())
     }
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {

@@ -302,11 +302,12 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
-        self.request("read the dead letters", async |session| step(decisions(session, &self.slot)).await).await
+        self.request("read the dead letters", async |session| decisions(session, &self.slot, &self.token).await).await
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
-        self.request("read dead letters", async |session| take(session, numbers, sequence).await).await
+        let read = async |session: &mut Control| take(session, &self.slot, &self.token, numbers, sequence).await;
+        self.request("read dead letters", read).await
     }
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
@@ -398,25 +399,38 @@ async fn put(
         Some(put_payload(&transaction, &part, row.get("number"), 0, payload))
     });
     try_join_all(payloads).await?;
-    let sql = "SELECT FROM waljet.dead_letter_relay WHERE slot = $1 AND token = $2 FOR SHARE";
-    step(transaction.query_opt(sql, &[&slot, &token])).await?.ok_or(Failed::TakenOver)?;
+    check_owner(&transaction, slot, token, "FOR SHARE").await?;
     let open = rows.iter().map(row::open_letter).collect();
     drop((rows, insert, part));
     step(transaction.commit()).await.map(|()| open)
 }
 
-async fn decisions(session: &mut Control, slot: &str) -> Result<Vec<OpenDeadLetter>, tokio_postgres::Error> {
+/// Fails if another relay has written its token. With a `lock`, none can write it until the transaction ends.
+async fn check_owner(transaction: &Transaction<'_>, slot: &str, token: &str, lock: &str) -> Result<(), Failed> {
+    let sql = format!("SELECT FROM waljet.dead_letter_relay WHERE slot = $1 AND token = $2 {lock}");
+    step(transaction.query_opt(&sql, &[&slot, &token])).await?.map(drop).ok_or(Failed::TakenOver)
+}
+
+async fn decisions(session: &mut Control, slot: &str, token: &str) -> Result<Vec<OpenDeadLetter>, Failed> {
     let sql = format!(
         "SELECT {} FROM waljet.dead_letter \
          WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
         row::open(session.encoding)
     );
-    let transaction = session.transaction().await?;
-    let open = transaction.query(&sql, &[&slot]).await?.iter().map(row::open_letter).collect();
-    transaction.commit().await.map(|()| open)
+    let transaction = step(session.transaction()).await?;
+    let open = step(transaction.query(&sql, &[&slot])).await?.iter().map(row::open_letter).collect();
+    // Without a lock, which would write to the WAL each second. The next relay finds these decisions when it loads.
+    check_owner(&transaction, slot, token, "").await?;
+    step(transaction.commit()).await.map(|()| open)
 }
 
-async fn take(session: &mut Control, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Failed> {
+async fn take(
+    session: &mut Control,
+    slot: &str,
+    token: &str,
+    numbers: &[u64],
+    sequence: u64,
+) -> Result<Vec<(u64, DeadLetter)>, Failed> {
     let numbers: Vec<i64> = numbers.iter().map(|number| row::signed(*number)).collect();
     let columns = row::all(session.encoding);
     let transaction = step(session.transaction()).await?;
@@ -435,6 +449,7 @@ async fn take(session: &mut Control, numbers: &[u64], sequence: u64) -> Result<V
     });
     let letters = letters.collect();
     drop(rows);
+    check_owner(&transaction, slot, token, "FOR SHARE").await?;
     step(transaction.commit()).await?;
     Ok(letters)
 }

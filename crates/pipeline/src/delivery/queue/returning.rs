@@ -26,6 +26,7 @@ impl Queue {
         let (events, bytes) = self.window.clear();
         self.budget.release(events, bytes);
         self.generation.void = true;
+        self.monitor.dead_letters_taken();
         if !std::mem::replace(&mut self.dead_letters.in_transit.taken_over, true) {
             self.pause.taken_over();
         }
@@ -191,10 +192,12 @@ impl Queue {
         let answer = match answer {
             Ok(answer) => answer,
             Err(fault) if fault.action == Action::Gap => return Err(fault),
+            Err(fault) if fault.code == DEAD_LETTERS_TAKEN => {
+                warn!(code = %fault.code, "{fault}");
+                self.taken_over();
+                return Ok(());
+            }
             Err(fault) => {
-                if fault.code == DEAD_LETTERS_TAKEN {
-                    self.taken_over();
-                }
                 let now = Instant::now();
                 self.dead_letters.not_before = now + self.dead_letters.backoff.next_pause(now, fault.retry_within);
                 // These two are requested again anyway.
