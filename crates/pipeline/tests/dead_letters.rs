@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -66,4 +67,28 @@ async fn parked_events_are_released_if_the_relay_before_closes_their_discarded_d
     };
     tokio::join!(relay(), last_request_of_the_first_relay);
     assert_eq!((broker.stored().len(), dead_letters.open()), (19, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_that_a_takeover_removes_while_the_relay_stops_do_not_count_as_stored() {
+    let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::from_secs(120), 1);
+    let database = Database::new([1, 200].map(transaction).into(), broker.clone(), SourceFaults::default(), 1);
+    broker.refuse(["event-1".to_owned()]);
+    let dead_letters = MemoryDeadLetters::new(0.0, Duration::from_millis(3), 1);
+    let (ends, monitor) = (database.parts(NoCheckpoints, dead_letters.clone()), monitor(WindowOptions::default()));
+    let pipeline = Pipeline::new(ends, options(), Arc::clone(&monitor), 1);
+    let (stop, stopped) = watch::channel(false);
+    let script = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        broker.lose_all_messages();
+        // The second event is committed after 10 s, and waits for its acknowledgement.
+        tokio::time::sleep(Duration::from_millis(5_500)).await;
+        assert_eq!((monitor.status().window.events, dead_letters.open()), (1, 1));
+        stop.send_replace(true);
+        dead_letters.take_over();
+    };
+    let (result, ()) = tokio::join!(pipeline.run(stopped), script);
+    assert!(!result.unwrap().drained);
+    let status = monitor.status();
+    assert_eq!((status.window.events, status.dead_letters.dead), (0, 0), "the other relay reports them");
 }

@@ -90,7 +90,7 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
         }
         self.queue.skipped.log_skipped();
         self.queue.monitor.sink_state(ConnectionState::Closed);
-        Ok(self.queue.window.is_empty())
+        Ok(self.queue.is_drained())
     }
 
     /// Opens a generation, with unlimited retries. `None` if there is nothing left to publish.

@@ -68,6 +68,8 @@ pub(crate) struct Queue {
     clock: fn() -> Timestamp,
     drain_timeout: Duration,
     accept_gap: bool,
+    /// See [`PipelineOptions::endless`].
+    endless: bool,
     /// Whether events that can never be stored are omitted, as in a replay.
     omits_refused: bool,
     identity: Option<Identity>,
@@ -120,6 +122,7 @@ impl Queue {
             clock: options.clock,
             drain_timeout: options.drain_timeout,
             accept_gap: options.accept_gap,
+            endless: options.endless,
             omits_refused: options.republish.is_some(),
             identity: None,
             stream: None,
@@ -195,6 +198,11 @@ impl Queue {
 
     pub(crate) fn finished(&self) -> bool {
         self.deadline.is_some_and(|deadline| self.window.is_empty() || Instant::now() >= deadline)
+    }
+
+    /// Returns whether all events are stored that this run has to store.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.window.is_empty() && !self.dead_letters.in_transit.left_events
     }
 
     /// Returns whether there is no time left.

@@ -162,6 +162,11 @@ impl Broker {
         state.full_until = Instant::now();
     }
 
+    /// Loses every message from now on, without an answer.
+    pub fn lose_all_messages(&self) {
+        self.lock().faults.message_lost = 1.0;
+    }
+
     /// Lets no message be held up for longer than the duplicate window, as the guarantees with dead letters require.
     pub fn delay_only_within_duplicate_window(&self) {
         let mut state = self.lock();

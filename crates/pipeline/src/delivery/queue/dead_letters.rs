@@ -71,6 +71,8 @@ pub(super) struct InTransit {
     pub(super) mark_to_store: Option<StreamMark>,
     /// Whether another relay has taken over the dead letters, according to the store.
     pub(super) taken_over: bool,
+    /// Whether that takeover has removed events that this run had to store before its end.
+    pub(super) left_events: bool,
     /// Dead letters that were sent and whose id the broker already had, or the id of another event in the same batch.
     pub(super) known_ids: HashSet<u64>,
     /// Dead letters to store, with the numbers of their entries.

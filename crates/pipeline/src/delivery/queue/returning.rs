@@ -26,7 +26,10 @@ impl Queue {
         let (events, bytes) = self.window.clear();
         self.budget.release(events, bytes);
         self.generation.void = true;
+        // A relay that goes on stands by, and has nothing left to store. Any other run must report these events.
+        self.dead_letters.in_transit.left_events |= events > 0 && (self.deadline.is_some() || !self.endless);
         self.monitor.dead_letters_taken();
+        self.show();
         if !std::mem::replace(&mut self.dead_letters.in_transit.taken_over, true) {
             self.pause.taken_over();
         }
