@@ -21,6 +21,13 @@ def proxy(service: Service) -> Iterator[Proxy]:
 
 
 @pytest.fixture(scope="module")
+def standby(service: Service) -> Iterator[Postgres]:
+    standby = Postgres(service.folder, service.postgres.binaries, primary=service.postgres.url())
+    yield standby
+    standby.crash()
+
+
+@pytest.fixture(scope="module")
 def shared(service: Service, programs: list[Program], proxy: Proxy) -> Iterator[Fleet]:
     url = f"postgresql://{ROLE}@127.0.0.1:{proxy.port}/postgres"
     with working(service, programs, {"DATABASE_URL": url}, concurrency=CONCURRENCY) as fleet:
@@ -70,22 +77,30 @@ def test_connections_that_hang_are_replaced_also_while_they_are_being_opened(fle
 
 
 def test_workers_leave_a_former_primary_and_say_why_they_cannot_work(
-    fleet: Fleet, service: Service, proxy: Proxy
+    fleet: Fleet, service: Service, standby: Postgres, proxy: Proxy
 ) -> None:
-    standby = Postgres(service.folder, service.postgres.binaries, primary=service.postgres.url())
-    try:
-        logged = {member.program.name: len(member.log()) for member in fleet.members}
-        proxy.target = standby.port
-        proxy.cut()
-        fleet.publish(*(events := some_events()))
-        fleet.having("alive").wait_until(
-            "to warn", lambda member: "standby" in member.log()[logged[member.program.name] :]
-        )
-        # The name is right again. The connections to the standby stay open unless the workers close them.
-        proxy.target = service.postgres.port
-        assert_each_ran_once(fleet, events)
-    finally:
-        standby.crash()
+    logged = {member.program.name: len(member.log()) for member in fleet.members}
+    proxy.target = standby.port
+    proxy.cut()
+    fleet.publish(*(events := some_events()))
+    fleet.having("alive").wait_until("to warn", lambda member: "standby" in member.log()[logged[member.program.name] :])
+    # The name is right again. The connections to the standby stay open unless the workers close them.
+    proxy.target = service.postgres.port
+    assert_each_ran_once(fleet, events)
+
+
+def test_workers_that_declare_their_consumer_at_a_former_primary_leave_it(
+    service: Service, standby: Postgres, programs: list[Program]
+) -> None:
+    """A worker declares its consumer at its start, and again after each switchover."""
+    with closing(Proxy(standby.port)) as proxy:
+        url = f"postgresql://{ROLE}@127.0.0.1:{proxy.port}/postgres"
+        with started(service, programs, {"DATABASE_URL": url}) as fleet:
+            fleet.having("alive").wait_until("to warn", lambda member: "read-only" in member.log())
+            proxy.target = service.postgres.port
+            fleet.wait_until("to declare its types", lambda member: member.consumer.types())
+            fleet.publish(*(events := some_events()))
+            assert_each_ran_once(fleet, events)
 
 
 def test_no_mail_is_sent_while_the_workers_cannot_claim(fleet: Fleet, proxy: Proxy) -> None:

@@ -94,11 +94,18 @@ class Declaration:
 
     async def _declare(self, watch: _watch.Watch) -> str | Exception:
         _watch.begin(watch)
+        refusal: Exception | None = None
         try:
             async with self._access.transaction() as tx:
                 await self._access.execute(tx, SET_MARK)
                 if not await self._access.execute(tx, READ_MARK):
                     raise WorkerError(f"{self._name}: {NOT_SHARED}")
-                return str(await self._access.execute(tx, self._sql))
+                try:
+                    return str(await self._access.execute(tx, self._sql))
+                except Exception as error:
+                    # The connection may lead to a former primary, so the next try needs another one.
+                    refusal = error
+                    watch.interrupt()
+                    raise
         except Exception as error:
-            return error
+            return refusal or error
