@@ -96,7 +96,8 @@ def test_workers_that_declare_their_consumer_at_a_former_primary_leave_it(
     with closing(Proxy(standby.port)) as proxy:
         url = f"postgresql://{ROLE}@127.0.0.1:{proxy.port}/postgres"
         with started(service, programs, {"DATABASE_URL": url}) as fleet:
-            fleet.having("alive").wait_until("to warn", lambda member: "read-only" in member.log())
+            warning = "could not call waljet.add_consumer"
+            fleet.having("alive").wait_until("to warn", lambda member: warning in member.log())
             proxy.target = service.postgres.port
             fleet.wait_until("to declare its types", lambda member: member.consumer.types())
             fleet.publish(*(events := some_events()))
