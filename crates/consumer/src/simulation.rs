@@ -7,6 +7,7 @@
 mod counts;
 mod crew;
 mod database;
+mod digest;
 mod directed;
 mod dispatcher;
 mod process;
@@ -76,4 +77,17 @@ fn each_event_has_its_effect_once_and_in_order_whatever_workers_do() {
     let is_whole = run(SEEDS_WITH_WORKERS, |seed| World::new(seed).with_workers(), add);
     println!("{total:?}");
     assert!(!is_whole || total.len() == Incident::COUNT, "{total:?}");
+}
+
+#[test]
+fn a_seed_repeats_its_run_exactly() {
+    let digest = |seed| {
+        let mut world = World::new(seed).with_workers();
+        world.run().unwrap();
+        world.digest()
+    };
+    let first: Vec<_> = (0..10).map(digest).collect();
+    let second: Vec<_> = (0..10).map(digest).collect();
+    assert_eq!(first, second);
+    assert_ne!(first[0], first[1], "the digest does not depend on the run");
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use super::digest::Digest;
 use super::stream::Message;
 use crate::dispatcher::rules::{Beginning, Handover};
 use crate::owner::database::{Declaration, DeclaredType, OperatorPauses};
@@ -84,6 +85,8 @@ pub(super) struct Database {
     open: Vec<Transaction>,
     /// The effects, in the order of their commits.
     pub(super) effects: Vec<(usize, u32)>,
+    /// What the owners have decided. It is kept here, because the database outlives them.
+    pub(super) digest: Digest,
 }
 
 impl Database {
@@ -102,6 +105,7 @@ impl Database {
     }
 
     pub(super) fn hand_over(&mut self, epoch: u64, handover: &Handover, now: Time) {
+        self.digest.add_handover(handover);
         if epoch == self.epoch {
             self.handover = Some((serde_json::to_string(handover).unwrap(), now));
         }
@@ -143,12 +147,19 @@ impl Database {
         }
     }
 
+    /// Answers the query of a dispatcher about the events of ended tasks.
+    pub(super) fn committed(&mut self, events: &[Place]) -> HashSet<Place> {
+        self.digest.add(events);
+        events.iter().copied().filter(|event| self.is_done(*event)).collect()
+    }
+
     fn is_claimed(&self, place: Place) -> bool {
         self.open.iter().any(|open| open.place == place)
     }
 
     /// Ends the transactions of an owner's tasks, except for some.
     pub(super) fn end_others(&mut self, epoch: u64, tasks: &[u64]) {
+        self.digest.add((epoch, tasks));
         self.open.retain(|open| open.epoch != epoch || tasks.contains(&open.task));
     }
 
@@ -163,6 +174,7 @@ impl Database {
 
     /// Does a command, unless there is another owner. Returns what it has loaded.
     pub(super) fn perform(&mut self, epoch: u64, command: &Command<Message>, now: Time) -> Vec<Loaded<Message>> {
+        self.digest.add_command(command);
         let is_waiting = |row: &&mut Row| row.due.is_some_and(|due| due > now);
         match command {
             Command::Load { keys, depth } => {
@@ -239,6 +251,7 @@ impl Database {
 
     /// Moves the position on, and forgets what it passes, except for some sequences.
     pub(super) fn heartbeat(&mut self, epoch: u64, position: Position, keep: &[u64]) -> bool {
+        self.digest.add((epoch, position, keep));
         if epoch == self.epoch {
             let passed = self.position.sequence + 1..=position.sequence;
             self.position = position;

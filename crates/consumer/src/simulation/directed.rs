@@ -3,7 +3,6 @@
 mod groups;
 mod silence;
 
-use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -69,6 +68,7 @@ impl Scene {
     fn pass(&mut self, seconds: u32) {
         for _ in 0..seconds {
             self.rules.beat(&mut self.flow, self.now);
+            self.database.digest.add_report(&self.rules);
             self.database.due(1, self.now).iter().for_each(|key| self.flow.due(key));
             (0..10).for_each(|_| self.turn());
             let position = self.flow.done_to();
@@ -88,7 +88,7 @@ impl Scene {
             self.rules.hear(&mut self.flow, &address.into(), request, self.now);
         }
         if let Some(places) = self.rules.begin_check(&self.flow) {
-            let committed: HashSet<_> = places.into_iter().filter(|place| self.database.is_done(*place)).collect();
+            let committed = self.database.committed(&places);
             self.rules.finish_check(&mut self.flow, &committed, self.now);
         }
         while self.flow.make_room(self.now)
@@ -105,6 +105,8 @@ impl Scene {
             self.database.answer(1, &command, &mut self.flow, self.now);
         }
         let given = self.rules.assign(&mut self.flow, self.now, usize::MAX);
+        self.database.digest.add_assignments(&given);
+        self.database.digest.add_plans(&self.rules, &self.flow);
         self.unanswered.extend(given.iter().map(|task| (task.address.to_string(), task.task)));
         self.given.extend(given);
     }

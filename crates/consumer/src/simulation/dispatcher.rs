@@ -35,13 +35,17 @@ impl Dispatcher {
         match random.u8(..16) {
             0..6 => {
                 for (address, request) in crew.requests(self.epoch, random) {
-                    self.rules.hear(flow, &address, request, now);
+                    database.digest.add(self.rules.hear(flow, &address, request, now));
                 }
-                self.rules.take_recalls().iter().for_each(|address| crew.recall(address));
+                let recalled = self.rules.take_recalls();
+                database.digest.add(&recalled);
+                recalled.iter().for_each(|address| crew.recall(address));
                 if let Some(message) = self.rules.scout_after(flow).and_then(|after| stream.next(after)) {
                     self.rules.sight(flow, message.sighting());
                 }
-                for assignment in self.rules.assign(flow, now, BYTES) {
+                let assignments = self.rules.assign(flow, now, BYTES);
+                database.digest.add_assignments(&assignments);
+                for assignment in assignments {
                     if !crew.receive(self.epoch, &assignment, random) {
                         self.rules.undelivered(assignment.task);
                     }
@@ -51,18 +55,19 @@ impl Dispatcher {
                 if let Some(committed) = self.committed.take() {
                     self.rules.finish_check(flow, &committed, now);
                 } else if let Some(places) = self.rules.begin_check(flow) {
-                    self.committed = Some(places.into_iter().filter(|place| database.is_done(*place)).collect());
+                    self.committed = Some(database.committed(&places));
                 }
             }
             12..15 => match self.declaration.take() {
-                Some(declaration) => drop(self.rules.declared(flow, declaration)),
+                Some(declaration) => database.digest.add(self.rules.declared(flow, declaration)),
                 None => {
                     self.declaration =
                         self.rules.needs_declaration(flow, random.u64(1..4)).then(|| database.declaration());
                 }
             },
             _ => {
-                self.rules.beat(flow, now);
+                database.digest.add(self.rules.beat(flow, now));
+                database.digest.add_report(&self.rules);
                 if let Some(handover) = self.rules.take_handover(now) {
                     database.hand_over(self.epoch, &handover, now);
                 }
@@ -71,5 +76,6 @@ impl Dispatcher {
                 }
             }
         }
+        database.digest.add_plans(&self.rules, flow);
     }
 }

@@ -7,7 +7,7 @@ mod fairness;
 mod limits;
 mod outages;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::database::{Claim, Database, Transaction};
@@ -277,13 +277,14 @@ impl Service {
         let (now, database) = (self.now, &mut self.database);
         if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
             rules.beat(flow, now);
+            database.digest.add_report(rules);
             rules.declared(flow, database.declaration());
             database.due(*epoch, now).iter().for_each(|key| flow.due(key));
             flow.counted(database.stored());
             database.heartbeat(*epoch, flow.done_to(), &rules.rows_to_keep(flow.done_to().sequence));
         }
         if let Some(places) = rules.begin_check(flow) {
-            let committed: HashSet<_> = places.into_iter().filter(|place| database.is_done(*place)).collect();
+            let committed = database.committed(&places);
             rules.finish_check(flow, &committed, now);
         }
         if let Some(handover) = rules.take_handover(now) {
@@ -306,7 +307,11 @@ impl Service {
         }
         let recalled = rules.take_recalls();
         self.workers.iter_mut().filter(|worker| recalled.contains(&worker.address)).for_each(Worker::return_queue);
-        for assignment in rules.assign(flow, now, usize::MAX) {
+        let assignments = rules.assign(flow, now, usize::MAX);
+        database.digest.add(&recalled);
+        database.digest.add_assignments(&assignments);
+        database.digest.add_plans(rules, flow);
+        for assignment in assignments {
             if let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) {
                 worker.queue.push_back(Task { epoch: *epoch, assignment, end: None });
             }

@@ -41,10 +41,12 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
+        let mut database = Database::new(1);
+        database.digest.seed = seed;
         Self {
             random: fastrand::Rng::with_seed(seed),
             stream: Stream::new(AGGREGATES),
-            database: Database::new(1),
+            database,
             processes: Vec::new(),
             crew: None,
             undeclared: BTreeSet::new(),
@@ -93,6 +95,10 @@ impl World {
         }
         let (row, owner) = (self.database.oldest_row(), self.processes.last());
         Err(format!("it does not end at {:?}. The oldest stored event: {row:?}. The owner: {owner:?}", self.now))
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        self.database.digest.value()
     }
 
     /// Something happens to the stream or to a process.
