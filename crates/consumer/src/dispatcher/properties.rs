@@ -59,6 +59,7 @@ pub fn check(lines: &[u8]) -> u64 {
             check_task(&task, &handlers[&task.address], is_committed);
             sent.push(task);
         }
+        rules.check_invariants(&flow);
     }
     flow.done_to().sequence
 }

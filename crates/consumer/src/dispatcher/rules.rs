@@ -1,97 +1,64 @@
-//! Which worker gets an event, and what its answer means.
+//! Which worker gets an event, and what its answer means. These rules have no I/O and read no clock.
 //!
 //! ```text
-//! stream ──► intake ──► Flow ── assignment ──► worker ── answer, or silence ──► database ── verdict ──► Flow
+//! stream ──► Declared ──► Flow ── Scheduler ──► Tasks ──► worker ── answer, or silence ──► database ── Verdict ──► Flow
 //! ```
 //!
-//! A *task* is one event, a batch or a group, for one transaction of a worker. It comes with a *ticket*, a text that the worker
-//! passes to `waljet.claim` in that transaction. The claim records the events as done, and fails if one is done
-//! already. Two things keep each event to one effect, whatever a worker does:
+//! [`Dispatch`] has no rule of its own. It calls its parts in order, and tells each one what another has decided. Every
+//! part owns its state:
 //!
-//! - **The database says whether an event is done**, not the worker: see [`verdict`].
-//! - **The record that an event is done stays while an old ticket for it may still be claimed**: see
-//!   [`Dispatch::rows_to_keep`].
+//! | part | decides |
+//! | --- | --- |
+//! | [`Tasks`] | whether an event is done. **This part keeps each event to one effect** |
+//! | [`Declared`] | which events count for the consumer, and on what terms they are tried |
+//! | [`Gates`] | whether a handler may start an event now: all limits, pauses and outages |
+//! | [`Workers`] | which workers are alive, what they handle, and whether they have room |
+//! | [`Scheduler`] | which of the events that may start goes first, to which worker, and with which others |
+//! | [`Prefetch`] | which events belong in memory |
+//! | [`Blame`] | whether a failure is the fault of the event or of its worker |
 //!
-//! The other rules decide only when an event starts, and so cannot lose or repeat one: [`gate`] has the limits, pauses
-//! and outages of a handler, and [`lookahead`] with [`supply`] keeps one handler from holding back another.
+//! Only [`Tasks`] and [`Declared`] get the [`Flow`] to change, because only they may take an event out of it. The other
+//! parts get at most its [`Schedule`](crate::owner::rules::Schedule), with which they cannot lose or repeat an event.
 
-mod assignment;
-mod census;
-mod choice;
-mod company;
-mod demand;
-mod gate;
-mod handlers;
+mod blame;
+mod clock;
+mod counts;
+mod declared;
+mod gates;
+mod handler;
 mod handover;
-mod intake;
-mod lookahead;
-mod supply;
-mod verdict;
+#[cfg(any(test, feature = "fuzzing"))]
+mod invariants;
+mod prefetch;
+mod report;
+mod request;
+mod scheduler;
+mod tasks;
 mod workers;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-pub(crate) use self::assignment::Assignment;
-use self::assignment::Leftovers;
-use self::census::Tally;
-use self::gate::{CounterId, Gate};
-pub(crate) use self::gate::{GateId, Label, Quota};
-pub(crate) use self::handlers::Patience;
+use self::blame::Blame;
+pub(crate) use self::blame::CAUSES_OF_SILENCE;
+pub(crate) use self::clock::Beat;
+use self::clock::Clock;
+use self::counts::Counts;
+use self::declared::Declared;
+use self::gates::Gates;
+use self::handler::GateId;
+pub(crate) use self::handler::{Handler, Label, Quota, stable_hash};
 pub(crate) use self::handover::Handover;
-use self::handover::HandoverState;
-use self::intake::Intake;
-use self::lookahead::Lookahead;
-pub(crate) use self::lookahead::Sighting;
-use self::supply::Supply;
-use self::verdict::FailureHistory;
-pub(crate) use self::verdict::{Answer, CAUSES_OF_SILENCE};
-use self::workers::{HEARTBEAT, Workers};
-pub(crate) use self::workers::{Handler, WorkerAddress, WorkerOptions};
-use crate::owner::database::{Declaration, DeclaredType};
-use crate::owner::rules::{Arrived, Failure, Flow, Place, Read, Time};
-
-/// About a second in which messages got through the broker. Silence is counted in beats, so that neither an outage of
-/// the broker nor a dispatcher that was frozen makes a worker look dead.
-pub(crate) type Beat = u64;
-
-/// The rows of [`Dispatch::rows_to_keep`] pile up in `waljet.consumer_done`, and only the next owner may delete them.
-/// So with this many, the owner gives the consumer up and takes it again when no task is open. With ten times as many,
-/// it does so at once.
-const MOST_KEPT_ROWS: usize = 10_000;
-/// The database takes the number of a task as an `integer`.
-const MOST_TASKS: u64 = 2_000_000_000;
-/// What a task may take beyond its handler's time for each call and for the commit. A worker may wait 10 s for a claim,
-/// and a handler without a transaction needs two of them.
-const MARGIN: Beat = 25;
-
-/// What a worker says.
-#[derive(Debug)]
-pub(crate) struct Request {
-    pub(crate) concurrency: usize,
-    pub(crate) options: WorkerOptions,
-    /// The tasks that it has not answered.
-    pub(crate) working: Vec<Listed>,
-    pub(crate) answers: Vec<Answered>,
-}
-
-/// What a worker says about one task.
-#[derive(Debug)]
-pub(crate) struct Answered {
-    pub(crate) task: u64,
-    pub(crate) answer: Answer,
-    /// The index of the event at which a group has failed.
-    pub(crate) event: Option<usize>,
-}
-
-/// What the id of a task says.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Listed {
-    /// `None` for a task of another owner.
-    pub(crate) number: Option<u64>,
-    pub(crate) label: Option<Label>,
-}
+use self::handover::HandoverWriter;
+pub(crate) use self::prefetch::Sighting;
+use self::prefetch::{Prefetch, Progress};
+pub(crate) use self::request::{Answer, Answered, Listed, Patience, Request, WorkerAddress, WorkerOptions};
+use self::scheduler::{Advisers, Scheduler, Start};
+pub(crate) use self::tasks::Assignment;
+use self::tasks::{Circumstances, Tasks, Verdict};
+use self::workers::Workers;
+use crate::owner::database::{Declaration, DeclaredType, OperatorPauses};
+use crate::owner::rules::{Arrived, Failure, Flow, Place, Queue, Read, Time};
 
 /// What a new owner begins with.
 #[derive(Debug)]
@@ -104,367 +71,373 @@ pub(crate) struct Beginning {
     pub(crate) now: Time,
 }
 
-/// Events that a worker has a ticket for.
-#[derive(Debug, Default)]
-struct Task {
-    number: u64,
-    address: WorkerAddress,
-    runs: Vec<Run>,
-    /// Whether its handler is called for each event, and at which of them its worker says that it has failed.
-    is_group: bool,
-    failed_event: Option<usize>,
-    /// Whether its event may have ended another worker: see [`FailureHistory::is_suspect`].
-    is_suspect: bool,
-    /// Its handler, and what it counts for there.
-    gate: GateId,
-    counter: CounterId,
-    /// How many calls of its handler ran when it started, with itself.
-    calls_at_start: usize,
-    /// Whether it is to show if a handler that is down works again.
-    is_trial: bool,
-    timeout: Duration,
-    started: Time,
-    /// The time until its answer, once it has ended.
-    took: Duration,
-    sent: Beat,
-    /// When its worker last said that it has it.
-    listed: Beat,
-}
-
-impl Task {
-    /// Returns all its events.
-    fn places(&self) -> impl Iterator<Item = Place> {
-        self.runs.iter().flat_map(|run| &run.places).copied()
-    }
-
-    /// Returns how often its handler is called.
-    fn calls(&self) -> u32 {
-        if self.is_group { self.places().count() as u32 } else { 1 }
-    }
-}
-
-/// The events that a task has of one aggregate: the first ones of its lane, in order.
-#[derive(Debug)]
-struct Run {
-    key: Arc<str>,
-    places: Vec<Place>,
-}
-
 /// The workers of one owner, and their tasks.
 #[derive(Debug)]
 pub(crate) struct Dispatch<M> {
-    intake: Intake<M>,
-    /// The types that were reported as declared after some of their events.
-    late_types: BTreeSet<String>,
+    clock: Clock,
+    tasks: Tasks,
+    declared: Declared<M>,
+    gates: Gates,
     workers: Workers,
-    /// Whether a worker has asked whose types the database has. Until then, no event is passed over.
-    has_met_worker: bool,
-    gates: BTreeMap<GateId, Gate>,
-    /// How many calls with each label run that are no open tasks of this owner.
-    inherited: HashMap<Label, usize>,
-    /// What the workers ask for together, and what the declaration says.
-    is_fair: bool,
-    is_by_tenant: bool,
-    patience: Option<Patience>,
-    declared_attempts: u32,
-    /// The pauses of operators, and how many runs of `waljet consumers resume` were acted on.
-    paused_types: Vec<String>,
-    resumes: i32,
-    max_moved_events: usize,
-    lookahead: Lookahead,
-    supply: Supply,
-    leftovers: Leftovers,
-    handover: HandoverState,
-    /// The workers that have to return the tasks in their queues.
-    recalled: BTreeSet<WorkerAddress>,
-    tasks: BTreeMap<u64, Task>,
-    last_task: u64,
-    /// The tasks about which the database has to be asked, and those about which it is being asked.
-    ended: Vec<(Task, Answer)>,
-    checking: Vec<(Task, Answer)>,
-    checked_at: Beat,
-    /// After the last assignments, no worker could take another task.
-    are_all_busy: bool,
-    /// By the key of the lane whose first event has failed.
-    failure_histories: HashMap<Arc<str>, FailureHistory>,
-    /// The sequences after the stored position for which the ticket of an ended task may still be claimed.
-    may_be_claimed_late: BTreeSet<u64>,
-    /// How many rows [`Dispatch::rows_to_keep`] has returned so far.
-    kept_rows: usize,
-    beat: Beat,
-    /// The time of the last request, beat or assignment.
-    now: Time,
-    /// When a worker last left, or none was there. A worker that only restarts comes back soon after this.
-    last_departure: Beat,
-    succeeded: u64,
-    /// How many tasks in a row have failed because of a server or a worker.
-    unavailable_in_a_row: u32,
-    tally: Tally,
-    /// Whether any task has ended whose transaction may still be open.
-    has_given_up: bool,
+    scheduler: Scheduler,
+    prefetch: Prefetch,
+    blame: Blame,
+    handover: HandoverWriter,
+    counts: Counts,
 }
 
+/// The beginning, and what passes between two owners.
 impl<M> Dispatch<M> {
     pub(crate) fn new(flow: &mut Flow<M>, beginning: Beginning) -> Self {
         let Beginning { declaration, handover, max_moved_events, now } = beginning;
+        let (handover, age) = handover.unwrap_or_default();
         let mut rules = Self {
-            intake: Intake::new(declaration.types),
-            late_types: BTreeSet::new(),
+            clock: Clock { now, beat: 0 },
+            tasks: Tasks::default(),
+            declared: Declared::new(flow, declaration.types, declaration.attempts),
+            gates: Gates::inherit(handover.gates, handover.resumes, age, now),
             workers: Workers::default(),
-            has_met_worker: false,
-            gates: BTreeMap::new(),
-            inherited: HashMap::new(),
-            is_fair: false,
-            is_by_tenant: false,
-            patience: None,
-            declared_attempts: declaration.attempts,
-            paused_types: Vec::new(),
-            resumes: 0,
-            max_moved_events,
-            lookahead: Lookahead::default(),
-            supply: Supply::default(),
-            leftovers: Leftovers::default(),
-            handover: HandoverState::default(),
-            recalled: BTreeSet::new(),
-            tasks: BTreeMap::new(),
-            last_task: 0,
-            ended: Vec::new(),
-            checking: Vec::new(),
-            checked_at: 0,
-            are_all_busy: false,
-            failure_histories: HashMap::new(),
-            may_be_claimed_late: BTreeSet::new(),
-            kept_rows: 0,
-            beat: 0,
-            now,
-            last_departure: 0,
-            succeeded: 0,
-            unavailable_in_a_row: 0,
-            tally: Tally::default(),
-            has_given_up: false,
+            scheduler: Scheduler::default(),
+            prefetch: Prefetch::new(max_moved_events),
+            blame: Blame::default(),
+            handover: HandoverWriter::new(handover.workers),
+            counts: Counts::default(),
         };
-        if let Some((handover, age)) = handover {
-            rules.inherit(flow, handover, age);
+        if handover.is_by_tenant {
+            rules.declared.inherit_turns_by_tenant();
+            flow.schedule().tell_tenants_apart();
         }
-        rules.set_retries(flow);
         rules.follow_operator(flow, declaration.pauses);
         rules
     }
 
+    /// Returns what to write for the successor, if that has changed.
+    pub(crate) fn take_handover(&mut self, now: Time) -> Option<Handover> {
+        let clock = Clock { now, ..self.clock };
+        self.handover.take(clock, &self.gates, &self.workers, self.declared.is_by_tenant())
+    }
+
+    /// Returns whether a new owner has to take over, which may be this process.
+    pub(crate) fn is_worn_out(&self, flow: &Flow<M>) -> bool {
+        self.tasks.is_worn_out(flow.running())
+    }
+}
+
+/// Events arrive from the stream.
+impl<M> Dispatch<M> {
+    /// Returns whether [`Dispatch::read`] should get another message.
+    pub(crate) fn wants_message(&self, flow: &Flow<M>) -> bool {
+        !self.declared.is_full() && self.prefetch.wants_message(flow, &self.workers)
+    }
+
     /// Takes a message from the stream, with the time of its event's commit.
     pub(crate) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) -> Read {
-        self.intake.read(flow, arrived, committed)
+        self.declared.read(flow, arrived, committed)
+    }
+
+    /// Returns the sequence after which a scout should begin, if one should run.
+    pub(crate) fn scout_after(&self, flow: &Flow<M>) -> Option<u64> {
+        self.prefetch.scout_after(flow, self.clock.beat)
+    }
+
+    /// Takes what the scout has seen.
+    pub(crate) fn sight(&mut self, flow: &Flow<M>, sighting: Sighting) {
+        self.prefetch.sight(flow, sighting, &self.declared);
     }
 
     /// Returns whether the declaration has to be read now. If so, answer with [`Dispatch::declared`].
     pub(crate) fn needs_declaration(&mut self, flow: &Flow<M>, beats_since: Beat) -> bool {
-        // While events wait or run, an operator's pause and its end are noticed within a beat.
-        let is_idle = self.intake.is_empty() && flow.running() + flow.ready_lanes() == 0;
-        let is_urgent = self.has_met_worker && self.intake.is_urgent(flow);
-        let needs = is_urgent || beats_since >= if is_idle { 3 } else { 1 };
-        if needs && self.has_met_worker {
-            self.intake.ask();
-        }
-        needs
+        self.declared.begin_reading(flow, beats_since)
     }
 
     /// Takes the declaration. Returns the types whose older events are skipped, each only once.
     pub(crate) fn declared(&mut self, flow: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
-        self.declared_attempts = declaration.attempts;
-        self.set_retries(flow);
         self.follow_operator(flow, declaration.pauses);
-        // Events of a dropped type must not wait for a worker any more.
-        if self.intake.types.iter().any(|known| !declaration.types.contains(known)) {
-            flow.wake();
-        }
-        let late = self.intake.decide(flow, declaration.types);
-        late.into_iter().filter(|pattern| self.late_types.insert(pattern.clone())).collect()
+        self.declared.finish_reading(flow, declaration.types, declaration.attempts)
     }
 
     /// Returns a type that may or may not count for an event that was read. The consumer has to stop then.
     pub(crate) fn unsure_type(&self) -> Option<&DeclaredType> {
-        self.intake.unsure.as_ref()
+        self.declared.unsure_type()
     }
 
+    fn follow_operator(&mut self, flow: &mut Flow<M>, pauses: OperatorPauses) {
+        if let Some(resumed) = self.gates.follow_operator(pauses) {
+            flow.schedule().hurry(resumed);
+            self.handover.mark_outdated();
+        }
+    }
+}
+
+/// Workers send requests, or become silent.
+impl<M> Dispatch<M> {
     /// Returns whether all types of these handlers are declared.
     pub(crate) fn knows(&self, handlers: &[Handler]) -> bool {
-        let is_known = |pattern: &String| self.intake.types.iter().any(|declared| declared.pattern == *pattern);
-        handlers.iter().flat_map(|handler| &handler.types).all(is_known)
+        self.declared.knows(handlers)
     }
 
     /// Returns whether this worker has sent no request since the last beat.
     pub(crate) fn is_first_in_beat(&self, address: &str) -> bool {
-        self.workers.all.get(address).is_none_or(|worker| worker.heard < self.beat)
+        self.workers.get(address).is_none_or(|worker| worker.last_request() < self.clock.beat)
     }
 
     /// Takes a worker's request. Returns whether the worker is new, is back, or stops.
     pub(crate) fn hear(&mut self, flow: &mut Flow<M>, address: &WorkerAddress, request: Request, now: Time) -> bool {
-        self.now = now;
-        self.has_met_worker = self.has_met_worker || self.knows(&request.options.handlers);
-        let known = self.workers.all.get(address);
-        let (is_new, was_running) = (known.is_none(), known.is_some_and(workers::Worker::is_running));
-        if known.is_some_and(|worker| self.beat - worker.heard > HEARTBEAT) {
-            // The worker was blocked. What was sent to it meanwhile lies in its socket, so this request cannot list it.
-            self.tasks.values_mut().filter(|task| task.address == *address).for_each(|task| task.listed = self.beat);
+        self.clock.now = now;
+        self.declared.meet_worker(&request.options.handlers);
+        let news = self.workers.hear(address, &request, self.clock.beat);
+        if news.was_blocked {
+            // What was sent to it meanwhile lies in its socket, so this request cannot list it.
+            self.tasks.excuse_worker(address, self.clock.beat);
         }
-        if self.workers.hear(address, &request, self.beat) {
-            flow.wake();
+        if news.adds_a_type {
+            flow.schedule().wake();
         }
         self.follow_workers(flow);
-        if is_new {
-            self.welcome(flow, address);
+        if news.is_new && request.concurrency > 0 {
+            self.welcome(flow, address, &request.options.handlers);
         }
-        let (listed, mut other_tasks, mut inherited) = (request.working.len(), 0, Vec::new());
-        for Listed { number, label } in request.working {
-            match number.and_then(|number| self.tasks.get_mut(&number)) {
-                Some(task) => task.listed = self.beat,
-                None => {
-                    other_tasks += 1;
-                    inherited.extend(label);
+
+        let other_tasks = self.tasks.note_listed(&request.working, self.clock.beat);
+        if self.workers.note_listed(address, request.working.len(), &other_tasks) {
+            self.gates.count_inherited_calls(self.workers.inherited_calls());
+        }
+        for answered in request.answers {
+            if self.tasks.accept_answer(address, &answered) {
+                if answered.answer == Answer::Done {
+                    self.workers.note_finished(address, now);
                 }
+                self.end(answered.task, answered.answer);
             }
         }
-        let mut finished = 0;
-        for Answered { task: number, answer, event } in request.answers {
-            if let Some(task) = self.tasks.get_mut(&number).filter(|task| task.address == *address) {
-                task.failed_event = event.filter(|event| task.is_group && *event < task.places().count());
-                finished += usize::from(answer == Answer::Done);
-                self.end(number, answer);
-            }
-        }
-        let Some(worker) = self.workers.all.get_mut(address) else { return false };
-        (worker.listed, worker.other_tasks) = (listed, other_tasks);
-        (0..finished).for_each(|_| worker.has_finished_a_task(now));
-        if worker.is_stopping() {
-            self.last_departure = self.beat;
-        }
-        let has_changed = was_running == worker.is_stopping();
-        if worker.inherited != inherited {
-            worker.inherited = inherited;
-            self.count_inherited_calls();
-        }
-        has_changed
-    }
-
-    /// Nobody has received this task, nor the later ones of its worker.
-    pub(crate) fn undelivered(&mut self, first: u64) {
-        let Some(address) = self.tasks.get(&first).map(|task| task.address.clone()) else { return };
-        if let Some(worker) = self.workers.all.get_mut(&address) {
-            worker.is_unreachable = true;
-        }
-        let lost = self.tasks.range(first..).filter(|(_, task)| task.address == address);
-        for number in lost.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.end(number, Answer::Lost);
-        }
-    }
-
-    /// Messages get through again. Workers need time to connect, too.
-    pub(crate) fn outage_is_over(&mut self) {
-        self.workers.all.values_mut().for_each(|worker| worker.excuse(self.beat));
-        self.tasks.values_mut().for_each(|task| task.listed = self.beat);
+        news.starts_or_stops
     }
 
     /// Gives up on silent workers and lost tasks, and notices that events are held back.
     ///
     /// Returns how many workers have become silent with tasks.
     pub(crate) fn beat(&mut self, flow: &mut Flow<M>, now: Time) -> usize {
-        (self.beat, self.now) = (self.beat + 1, now);
-        let beat = self.beat;
-        let lost = self.workers.all.values().filter(|worker| worker.is_given_up(beat) && worker.tasks > 0).count();
-        let overdue = self.tasks.iter().filter_map(|(number, task)| Some((*number, self.overdue(task)?)));
-        for (number, answer) in overdue.collect::<Vec<_>>() {
+        self.clock = Clock { now, beat: self.clock.beat + 1 };
+        let given_up = self.workers.given_up_with_tasks(self.clock.beat);
+        for (number, answer) in self.tasks.overdue(&self.workers, self.clock.beat) {
             self.end(number, answer);
         }
-        if self.workers.notice_silence(beat) || self.workers.running().next().is_none() {
-            self.last_departure = beat;
-        }
+        self.workers.notice_silence(self.clock.beat);
         self.follow_workers(flow);
-        self.tend_gates(flow);
-        self.watch_progress(flow);
-        lost
+
+        self.gates.tidy(flow, now);
+        self.gates.count_inherited_calls(self.workers.inherited_calls());
+        self.follow_deployments(flow);
+
+        let progress = Progress {
+            succeeded: self.counts.succeeded(),
+            unavailable_in_a_row: self.counts.unavailable_in_a_row(),
+            is_held_back_by_gates: self.gates.hold_events_back(now),
+            is_fair: self.declared.is_fair(),
+        };
+        self.prefetch.watch_progress(flow, progress, &self.workers, self.clock);
+        given_up
     }
 
-    /// Returns the answer for a task that will get none.
-    fn overdue(&self, task: &Task) -> Option<Answer> {
-        let worker = self.workers.all.get(&task.address)?;
-        let has_ended = worker.is_stopping() && worker.listed == 0 && self.beat - worker.heard > 1;
-        if worker.is_given_up(self.beat) {
-            Some(Answer::Silence)
-        } else if worker.heard.saturating_sub(task.listed) > HEARTBEAT || has_ended {
-            // The task or its answer got lost, or it arrived after its worker had ended.
-            Some(Answer::Lost)
-        } else if self.beat - task.sent
-            > (task.timeout * (task.calls() + 1)).as_secs() + MARGIN + worker.extra_silence()
-        {
-            // The task may have spent a whole silence in its worker's socket.
-            Some(Answer::timed_out(task.timeout))
-        } else {
-            None
+    /// Messages get through again. Workers need time to connect, too.
+    pub(crate) fn outage_is_over(&mut self) {
+        self.workers.excuse_all(self.clock.beat);
+        self.tasks.excuse_all(self.clock.beat);
+    }
+
+    /// Applies what the running workers ask for, if they have changed.
+    fn follow_workers(&mut self, flow: &mut Flow<M>) {
+        if !self.workers.take_change() {
+            return;
+        }
+        self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
+        self.declared.follow_workers(flow, &self.workers, self.gates.have_limit_per_tenant());
+        if self.declared.is_by_tenant() && !flow.is_by_tenant() {
+            flow.schedule().tell_tenants_apart();
+            self.prefetch.forget_sightings();
+        }
+        self.handover.mark_outdated();
+    }
+
+    /// A worker has sent its first request. If it has just started, it may have corrected handlers.
+    fn welcome(&mut self, flow: &mut Flow<M>, address: &str, handlers: &[Handler]) {
+        if flow.may_have_failed() && !self.handover.is_former_worker(address) {
+            self.gates.note_deployment(handlers);
+            self.follow_deployments(flow);
         }
     }
 
-    /// Takes an answer. What it means is decided when the database was asked.
-    pub(crate) fn end(&mut self, number: u64, answer: Answer) {
-        let Some(mut task) = self.tasks.remove(&number) else { return };
-        if let Some(worker) = self.workers.all.get_mut(&task.address) {
-            worker.tasks -= 1;
-            worker.suspects -= usize::from(task.is_suspect);
+    /// Makes the failed events of the handlers due that have got a new worker.
+    fn follow_deployments(&mut self, flow: &mut Flow<M>) {
+        if let Some(deployed) = self.gates.take_deployments(self.clock.now) {
+            flow.schedule().hurry(deployed);
         }
-        task.took = self.now.saturating_sub(task.started);
-        if let Some(gate) = self.gates.get_mut(&task.gate) {
-            gate.end(task.counter);
-            // The provider has asked for the pause, so it does not wait for the database.
-            if let Answer::Failed(Failure::RetryLater { after, pause: true }, _) = answer {
-                gate.pause(task.counter, self.now + after);
-                self.close(task.gate);
-            }
+    }
+}
+
+/// Events become tasks.
+impl<M> Dispatch<M> {
+    /// Gives the events that can start to workers. The events of a task have at most so many bytes, or there is one.
+    pub(crate) fn assign(&mut self, flow: &mut Flow<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
+        self.clock.now = now;
+        flow.schedule().resume(now);
+        // Each start makes room for a moment, so a beat could not see these two limits by itself.
+        if flow.is_nearly_full() || !self.wants_message(flow) {
+            self.prefetch.note_blocked_reading();
         }
-        self.ended.push((task, answer));
+        if self.prefetch.is_move_limit_reached(flow) {
+            self.counts.note_move_limit(self.clock.beat);
+        }
+
+        let mut assignments = self.assign_ready(flow, bytes);
+        // Only now, so that an event which can start is not moved into the database with those that cannot.
+        if self.prefetch.review(&mut flow.schedule(), &mut self.gates, &self.workers, &self.declared, now) {
+            assignments.extend(self.assign_ready(flow, bytes));
+        }
+        self.workers.note_demand(self.clock);
+        assignments
     }
 
-    /// A gate has closed unexpectedly. Its tasks that have not started have to come back, and a successor has to know.
-    fn close(&mut self, gate: GateId) {
-        let own = self.tasks.values().filter(|task| task.gate == gate);
-        self.recalled.extend(own.map(|task| task.address.clone()));
-        (self.handover.is_outdated, self.supply.is_wanted) = (true, true);
+    /// Returns when [`Dispatch::assign`] has to be called again, if nothing else happens.
+    pub(crate) fn next_assignment(&self, flow: &Flow<M>) -> Option<Time> {
+        [flow.next_resumption(), self.scheduler.next_opening(), self.prefetch.next_review()].into_iter().flatten().min()
+    }
+
+    /// No more tasks are given out, so the answers to the last ones must not wait.
+    pub(crate) fn stop_assigning(&mut self) {
+        self.workers.forget_demand();
     }
 
     /// Returns the workers that have to return the tasks in their queues, before they get further ones.
     pub(crate) fn take_recalls(&mut self) -> BTreeSet<WorkerAddress> {
-        std::mem::take(&mut self.recalled)
+        self.workers.take_recalls()
+    }
+
+    fn assign_ready(&mut self, flow: &mut Flow<M>, bytes: usize) -> Vec<Assignment<M>> {
+        let mut queues = flow.schedule().ready_queues();
+        while queues.iter().filter(|queue| self.divert(flow, queue)).count() > 0 {
+            queues = flow.schedule().ready_queues();
+        }
+        let mut round = self.scheduler.begin_round(queues, bytes, &self.workers, &self.gates, self.clock.now);
+        let mut assignments = Vec::new();
+        loop {
+            let Self { clock, workers, gates, blame, scheduler, .. } = self;
+            let mut advisers = Advisers { clock: *clock, workers, gates, blame };
+            let Some(start) = scheduler.start_next(&mut round, &mut flow.schedule(), &mut advisers) else { break };
+            assignments.push(self.open_task(flow, start));
+        }
+        if round.waits_for_storing() {
+            self.prefetch.request_review();
+        }
+        assignments
+    }
+
+    /// Takes out the events of a queue that go to no worker. Returns whether there were any.
+    fn divert(&self, flow: &mut Flow<M>, queue: &Queue) -> bool {
+        self.declared.discard_if_dropped(flow, queue)
+            || (self.workers.leave_unserved(&queue.kind, flow, self.clock.beat)
+                && flow.schedule().wait_for_handler(queue))
+    }
+
+    /// Gives events that have started to a worker.
+    fn open_task(&mut self, flow: &mut Flow<M>, start: Start<M>) -> Assignment<M> {
+        let Start { key, gate, offer, runs } = start;
+        let pass = self.gates.start(&mut flow.schedule(), &key, gate, self.tasks.next_number(), self.clock.now);
+        if self.gates.has_slow_rate(gate) {
+            self.handover.mark_outdated();
+        }
+        let is_suspect = self.blame.is_suspect(&key);
+        self.workers.note_start(&offer.address, is_suspect, self.clock.beat);
+        self.tasks.open(offer, runs, pass, is_suspect, self.clock)
+    }
+}
+
+/// Tasks end, and the database says what they have done.
+impl<M> Dispatch<M> {
+    /// Takes an answer. What it means is decided when the database was asked.
+    pub(crate) fn end(&mut self, number: u64, answer: Answer) {
+        let pause = answer.pause();
+        let Some(task) = self.tasks.end(number, answer, self.clock.now) else { return };
+        let pass = task.pass;
+        self.workers.note_end(&task.address, task.is_suspect);
+        self.gates.end(pass);
+        // The provider has asked for the pause, so it does not wait for the database.
+        if let Some(pause) = pause {
+            self.gates.pause(pass, self.clock.now + pause);
+            self.gate_has_closed(pass.gate);
+        }
+    }
+
+    /// Nobody has received this task, nor the later ones of its worker.
+    pub(crate) fn undelivered(&mut self, first: u64) {
+        let Some((address, lost)) = self.tasks.sent_since(first) else { return };
+        self.workers.note_unreachable(&address);
+        lost.into_iter().for_each(|number| self.end(number, Answer::Lost));
+    }
+
+    /// Returns the events of ended tasks that the database has to be asked about.
+    ///
+    /// Answer with [`Dispatch::finish_check`]. Tasks that end before that wait for the next check.
+    pub(crate) fn begin_check(&mut self, flow: &Flow<M>) -> Option<Vec<Place>> {
+        self.tasks.begin_check(self.clock.beat, |ended| self.scheduler.can_check_later(ended, flow, &self.workers))
+    }
+
+    /// Takes those events of [`Dispatch::begin_check`] that the database has as done, and decides about each task.
+    pub(crate) fn finish_check(&mut self, flow: &mut Flow<M>, committed: &HashSet<Place>, now: Time) {
+        self.clock.now = now;
+        for verdict in self.tasks.finish_check(committed) {
+            self.counts.add_verdict(&verdict, self.clock.beat);
+            self.workers.note_result(&verdict.task().address, verdict.is_done(), verdict.is_failure());
+            self.tell_gate(flow, &verdict);
+
+            let gate = verdict.task().pass.gate;
+            let circumstances = Circumstances { now, is_outage: self.gates.is_down(gate), workers: &self.workers };
+            for failed in verdict.apply(flow, &mut self.blame, circumstances) {
+                self.counts.add_failed_event(&failed);
+                if failed.is_first_failure_of_handler && self.gates.first_attempt_failed(gate, &failed.key, now) {
+                    self.gate_has_closed(gate);
+                }
+            }
+        }
     }
 
     /// Returns the sequences whose rows in `waljet.consumer_done` have to stay when the position moves to `to`.
-    ///
-    /// The other rows up to the position are deleted. But a worker that was frozen, or a thread that has timed out, can
-    /// still claim its old ticket, and only the row refuses that second effect. The next owner deletes these rows,
-    /// since its epoch refuses all older tickets.
     pub(crate) fn rows_to_keep(&mut self, to: u64) -> Vec<u64> {
-        let later = self.may_be_claimed_late.split_off(&(to + 1));
-        let passed = std::mem::replace(&mut self.may_be_claimed_late, later);
-        self.kept_rows += passed.len();
-        passed.into_iter().collect()
-    }
-
-    /// Returns whether a new owner has to take over, which may be this process.
-    pub(crate) fn is_worn_out(&self, flow: &Flow<M>) -> bool {
-        self.last_task >= MOST_TASKS
-            || self.kept_rows >= if flow.running() == 0 { MOST_KEPT_ROWS } else { 10 * MOST_KEPT_ROWS }
+        self.tasks.rows_to_keep(to)
     }
 
     /// Returns the tasks whose transactions may stay open, if any other task can have one.
     pub(crate) fn open_tasks(&self, flow: &Flow<M>) -> Option<Vec<u64>> {
-        let matters = flow.running() > 0 || flow.has_stored();
-        (self.has_given_up && matters).then(|| self.tasks.keys().copied().collect())
+        self.tasks.spared_from_ending(flow)
     }
 
     /// Returns the number of the newest task.
     pub(crate) fn last_task(&self) -> u64 {
-        self.last_task
+        self.tasks.last_number()
     }
-}
 
-/// Returns a hash that is the same in all processes and versions: FNV-1a.
-pub(crate) fn stable_hash(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    /// Lets a task's end open or narrow the gate of its handler.
+    fn tell_gate(&mut self, flow: &mut Flow<M>, verdict: &Verdict) {
+        let pass = verdict.task().pass;
+        if pass.is_trial {
+            self.gates.end_trial(pass);
+            self.prefetch.request_review();
+        }
+        if verdict.is_done() {
+            if let Some(recovered) = self.gates.succeeded(pass) {
+                flow.schedule().hurry(recovered);
+                self.handover.mark_outdated();
+                self.prefetch.request_review();
+            }
+        } else if matches!(verdict.answer(), Answer::Failed(Failure::Conflict, _)) {
+            self.gates.conflict(pass, verdict.task().number, self.tasks.last_number());
+        }
+    }
+
+    /// A gate has closed unexpectedly. Its tasks that have not started have to come back, and a successor has to know.
+    fn gate_has_closed(&mut self, gate: GateId) {
+        self.workers.recall(self.tasks.workers_of(gate));
+        self.handover.mark_outdated();
+        self.prefetch.request_review();
+    }
 }

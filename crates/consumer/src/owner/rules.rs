@@ -29,7 +29,7 @@ mod window;
 
 use std::time::Duration;
 
-pub(crate) use flow::{Command, Flow, Hurry, Limits, NO_HANDLER, Opened, Read, Work};
+pub(crate) use flow::{Command, Flow, Hurry, Limits, NO_HANDLER, Opened, Read, Schedule, Work};
 pub(crate) use lane::{Arrived, Item, Loaded, Place, StoredEvent, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub(crate) use origin::Origin;

@@ -105,6 +105,7 @@ impl Scene {
             self.database.answer(1, &command, &mut self.flow, self.now);
         }
         let given = self.rules.assign(&mut self.flow, self.now, usize::MAX);
+        self.rules.check_invariants(&self.flow);
         self.database.digest.add_assignments(&given);
         self.database.digest.add_plans(&self.rules, &self.flow);
         self.unanswered.extend(given.iter().map(|task| (task.address.to_string(), task.task)));

@@ -94,6 +94,13 @@ impl Process {
         }
     }
 
+    pub(super) fn check_invariants(&self) {
+        match &self.dispatcher {
+            Some(dispatcher) => dispatcher.rules.check_invariants(&self.flow),
+            None => self.flow.check_invariants(),
+        }
+    }
+
     pub(super) fn is_idle(&self, stream: &Stream) -> bool {
         self.flow.done_to().sequence >= self.cursor && !self.flow.has_stored() && stream.next(self.cursor).is_none()
     }

@@ -276,6 +276,8 @@ impl Service {
     fn dispatch(&mut self, Owner { epoch, flow, rules, read }: &mut Owner) {
         let (now, database) = (self.now, &mut self.database);
         if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
+            // With the real limits of memory, a check after each step would take most of the time.
+            rules.check_invariants(flow);
             rules.beat(flow, now);
             database.digest.add_report(rules);
             rules.declared(flow, database.declaration());

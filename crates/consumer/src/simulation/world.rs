@@ -172,9 +172,11 @@ impl World {
         }
         if let Some(crew) = &mut self.crew {
             process.dispatch((&self.stream, &mut self.database, crew), self.now, &mut self.random);
+            process.check_invariants();
         }
         let (stream, database) = (&self.stream, &mut self.database);
         let end = process.step(stream, database, self.now, &mut self.random, chaos, &mut self.counts);
+        process.check_invariants();
         if let Err(end) = end {
             let process = self.processes.remove(index);
             // Only the owner can move the position.

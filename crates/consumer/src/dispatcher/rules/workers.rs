@@ -1,296 +1,316 @@
-//! The workers of a consumer: which ones there are, what they handle, and how much they can take.
+//! The workers of a consumer: which ones are alive, what they handle, and whether they have room.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+mod route;
+mod worker;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem::take;
 use std::sync::Arc;
-use std::time::Duration;
 
-use waljet_event::{Rate, matches_pattern};
+pub(super) use self::route::{Offer, Route};
+pub(super) use self::worker::Worker;
+use super::clock::{Beat, Clock, HEARTBEAT};
+use super::handler::{Handler, Label};
+use super::request::{Listed, Request, WorkerAddress};
+use crate::owner::rules::{Flow, Time};
 
-use super::{Beat, GateId, Label, Patience, Quota, Request, stable_hash};
-use crate::owner::rules::Time;
-use crate::protocol::DEFAULT_SILENCE;
-
-/// A worker sends a request at least once in so many beats.
-pub(super) const HEARTBEAT: Beat = 2;
-/// After so many beats without a request, it gets no tasks.
-const ABSENT: Beat = 3;
-/// After so many, it does not count as a worker. Its tasks go to others, unless it has asked for a longer silence.
-const SILENT: Beat = DEFAULT_SILENCE.as_secs();
-/// A worker may be broken after so many failures in a row.
-const AILING: u32 = 3;
-/// A worker's speed is measured over this time.
-const PERIOD: Duration = Duration::from_millis(50);
-/// It gets ahead what it does in one of so many parts of that time, which hides the way to it and back, and
-/// lets many tasks share a message.
-const AHEAD: usize = 2;
-/// But at most so many tasks for each that it runs.
-const MOST_AHEAD: usize = 4;
-/// An event that a worker may keep for longer is stored first. In the stream, it would hold back the position.
-const SLOW: Duration = Duration::from_secs(30);
+/// How long an event waits in memory for a worker with its type, as in a restart.
+const RESTART: Beat = 3;
 /// For how many types the routes are remembered.
 const REMEMBERED_KINDS: usize = 1_000;
-
-/// The reply subject of a worker's requests. Tasks are sent there, and it tells one worker from another.
-pub(crate) type WorkerAddress = Arc<str>;
-
-/// A handler of a worker.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Handler {
-    pub(crate) types: Vec<String>,
-    pub(crate) timeout: Duration,
-    /// The most events of a task.
-    pub(crate) batch: usize,
-    /// Whether they are a group: the handler is called for each of them, and not once for all.
-    pub(crate) has_groups: bool,
-    /// Handlers with the same name have the same gate, and so share their limits.
-    pub(crate) gate: GateId,
-    pub(crate) quota: Quota,
-}
-
-impl Handler {
-    /// Returns one without limits, which is known by its types.
-    pub(crate) fn new(types: Vec<String>, timeout: Duration, batch: usize) -> Self {
-        Self { gate: stable_hash(&types.join(", ")), types, timeout, batch, has_groups: false, quota: Quota::default() }
-    }
-}
-
-/// What a worker asks for in each of its requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct WorkerOptions {
-    pub(crate) handlers: Vec<Handler>,
-    /// For how long it keeps its tasks without a request.
-    pub(crate) max_silence: Duration,
-    pub(crate) is_fair: bool,
-    /// Without it, the attempts of the declaration count.
-    pub(crate) patience: Option<Patience>,
-}
-
-impl Default for WorkerOptions {
-    fn default() -> Self {
-        Self { handlers: Vec::new(), max_silence: DEFAULT_SILENCE, is_fair: false, patience: None }
-    }
-}
-
-/// Who processes a type.
-#[derive(Debug)]
-pub(super) struct Route {
-    /// The workers that have a handler for it, busy or not. There is at least one.
-    pub(super) offers: Vec<Offer>,
-    pub(super) gate: GateId,
-    /// Whether its events are stored before they start.
-    pub(super) must_store: bool,
-}
-
-/// The handler with which a worker would process a type.
-#[derive(Clone, Debug)]
-pub(super) struct Offer {
-    pub(super) address: WorkerAddress,
-    pub(super) handler: usize,
-    pub(super) timeout: Duration,
-    pub(super) batch: usize,
-    pub(super) has_groups: bool,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Worker {
-    pub(super) options: WorkerOptions,
-    pub(super) concurrency: usize,
-    /// The beat of its last request.
-    pub(super) heard: Beat,
-    /// It has been silent for more than [`SILENT`], and is remembered only because it may keep its tasks for longer.
-    is_away: bool,
-    /// Nobody listens at its address.
-    pub(super) is_unreachable: bool,
-    /// Its unanswered tasks.
-    pub(super) tasks: usize,
-    /// Tasks that it still works on, and that a former owner has sent or this one has given up.
-    pub(super) other_tasks: usize,
-    /// The labels of those of them that have one.
-    pub(super) inherited: Vec<Label>,
-    /// How many tasks its last request has listed.
-    pub(super) listed: usize,
-    /// Those of its tasks whose event may have ended another worker.
-    pub(super) suspects: usize,
-    /// Its failures in a row.
-    pub(super) failures: u32,
-    /// The beat of its last task.
-    pub(super) served: Option<Beat>,
-    /// The last period in which it finished a task, with the tasks of that period and of the one before.
-    finished: (u128, usize, usize),
-}
-
-impl Worker {
-    /// Returns the index of the handler for a type.
-    pub(super) fn handler(&self, kind: &str) -> Option<usize> {
-        self.options
-            .handlers
-            .iter()
-            .position(|handler| handler.types.iter().any(|pattern| matches_pattern(pattern, kind)))
-    }
-
-    pub(super) fn is_ailing(&self) -> bool {
-        self.failures >= AILING
-    }
-
-    pub(super) fn is_stopping(&self) -> bool {
-        self.concurrency == 0
-    }
-
-    /// Returns whether its handlers count when the dispatcher asks who could take an event.
-    pub(super) fn is_running(&self) -> bool {
-        !self.is_stopping() && !self.is_away
-    }
-
-    /// Returns by how many beats it may be silent for longer than other workers.
-    pub(super) fn extra_silence(&self) -> Beat {
-        (self.options.max_silence.as_millis().div_ceil(1000) as Beat).saturating_sub(SILENT)
-    }
-
-    /// Returns whether it has been silent for so long that it loses its tasks.
-    pub(super) fn is_given_up(&self, beat: Beat) -> bool {
-        beat - self.heard > SILENT + self.extra_silence()
-    }
-
-    /// Gives it the usual time to connect after an outage of the broker.
-    pub(super) fn excuse(&mut self, beat: Beat) {
-        // A long silence does not begin anew. Short outages could otherwise leave tasks with a dead worker for ever.
-        self.heard = if self.is_away { self.heard.max(beat.saturating_sub(self.extra_silence())) } else { beat };
-    }
-
-    /// Returns how busy it is, in thousandths of its concurrency. `None` if it can take no task.
-    pub(super) fn load(&self, beat: Beat, now: Time) -> Option<usize> {
-        let ahead = (self.finished_in(period(now)).1 / AHEAD).min(MOST_AHEAD * self.concurrency);
-        let tasks = self.tasks + self.other_tasks;
-        let is_present = !self.is_unreachable && beat - self.heard <= ABSENT;
-        (is_present && tasks < self.concurrency + ahead).then(|| 1000 * tasks / self.concurrency)
-    }
-
-    /// Returns whether it would start a further task at once.
-    pub(super) fn has_free_place(&self, beat: Beat, now: Time) -> bool {
-        self.free_places(beat, now) > 0
-    }
-
-    /// Returns how many further tasks it would start at once.
-    pub(super) fn free_places(&self, beat: Beat, now: Time) -> usize {
-        self.load(beat, now).map_or(0, |_| self.concurrency.saturating_sub(self.tasks + self.other_tasks))
-    }
-
-    pub(super) fn has_finished_a_task(&mut self, now: Time) {
-        let (current, before) = self.finished_in(period(now));
-        self.finished = (period(now), current + 1, before);
-    }
-
-    /// Returns the tasks of a period, and of the one before it.
-    fn finished_in(&self, period: u128) -> (usize, usize) {
-        match self.finished {
-            (last, current, before) if last == period => (current, before),
-            (last, current, _) if last + 1 == period => (0, current),
-            _ => (0, 0),
-        }
-    }
-}
-
-fn period(now: Time) -> u128 {
-    now.as_millis() / PERIOD.as_millis()
-}
 
 /// All workers that send requests, and the silent ones that still have tasks.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
-    pub(super) all: BTreeMap<WorkerAddress, Worker>,
-    routes: HashMap<Arc<str>, Option<Arc<Route>>>,
+    all: BTreeMap<WorkerAddress, Worker>,
+    /// A cache of [`Workers::route`], which is emptied when the running workers change.
+    routes: RefCell<HashMap<Arc<str>, Option<Arc<Route>>>>,
     /// Whether the running workers or their options have changed since [`Workers::take_change`].
     has_changed: bool,
+    /// The workers that have to return the tasks in their queues.
+    recalled: BTreeSet<WorkerAddress>,
+    /// When a worker last left, or none was there. A worker that only restarts comes back soon after this.
+    last_departure: Beat,
+    /// After the last assignments, no worker could take another task.
+    are_all_busy: bool,
 }
 
+/// What a request has changed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct News {
+    /// It is the worker's first request to this owner.
+    pub(super) is_new: bool,
+    /// The worker is new, is back, or stops.
+    pub(super) starts_or_stops: bool,
+    /// The worker has left out requests.
+    pub(super) was_blocked: bool,
+    /// The worker has a type that no running worker had.
+    pub(super) adds_a_type: bool,
+}
+
+/// Who is alive.
 impl Workers {
-    /// Records what a request says about its worker. Returns whether it has a type that no other one has.
-    pub(super) fn hear(&mut self, address: &WorkerAddress, request: &Request, beat: Beat) -> bool {
-        let &Request { concurrency, ref options, .. } = request;
-        let is_same = |worker: &Worker| worker.options == *options && worker.is_running() == (concurrency > 0);
-        let is_same = self.all.get(address).is_some_and(is_same);
-        let is_new = |pattern: &String| !self.patterns().any(|known| known == pattern);
-        let mut types = options.handlers.iter().flat_map(|handler| &handler.types);
-        let adds_a_type = !is_same && concurrency > 0 && types.any(is_new);
+    /// Records what a request says about its worker.
+    pub(super) fn hear(&mut self, address: &WorkerAddress, request: &Request, beat: Beat) -> News {
+        let known = self.all.get(address);
+        let runs = request.concurrency > 0;
+        let was_running = known.is_some_and(Worker::is_running);
+        let is_same = was_running == runs && known.is_some_and(|worker| *worker.options() == request.options);
+        let is_new_type = |pattern: &String| !self.patterns().any(|known| known == pattern);
+        let mut types = request.options.handlers.iter().flat_map(|handler| &handler.types);
+        let news = News {
+            is_new: known.is_none(),
+            starts_or_stops: was_running != runs,
+            was_blocked: known.is_some_and(|worker| beat - worker.last_request() > HEARTBEAT),
+            adds_a_type: !is_same && runs && types.any(is_new_type),
+        };
+
         let worker = self.all.entry(address.clone()).or_default();
+        worker.hear(request.concurrency, beat);
         if !is_same {
-            worker.options = options.clone();
-            self.routes.clear();
-            self.has_changed = true;
+            worker.set_options(request.options.clone());
+            self.note_change();
         }
-        (worker.concurrency, worker.heard) = (concurrency, beat);
-        (worker.is_away, worker.is_unreachable) = (false, false);
-        adds_a_type
+        if !runs {
+            self.last_departure = beat;
+        }
+        news
     }
 
-    /// Stops counting on silent workers, and forgets those without tasks. Returns whether any has just become silent.
-    pub(super) fn notice_silence(&mut self, beat: Beat) -> bool {
+    /// Returns how many workers have been silent for so long that they lose their tasks now.
+    pub(super) fn given_up_with_tasks(&self, beat: Beat) -> usize {
+        self.all.values().filter(|worker| worker.is_given_up(beat) && worker.has_open_task()).count()
+    }
+
+    /// Stops counting on silent workers, and forgets those without tasks.
+    pub(super) fn notice_silence(&mut self, beat: Beat) {
         let mut has_any_left = false;
         self.all.retain(|_, worker| {
-            if !worker.is_away && beat - worker.heard > SILENT {
-                (worker.is_away, has_any_left) = (true, true);
-            }
-            !worker.is_away || worker.tasks > 0
+            has_any_left |= worker.notice_silence(beat);
+            !worker.is_away() || worker.has_open_task()
         });
         if has_any_left {
-            self.routes.clear();
-            self.has_changed = true;
+            self.note_change();
         }
-        has_any_left
+        if has_any_left || self.running().next().is_none() {
+            self.last_departure = beat;
+        }
     }
 
+    /// Gives the workers the usual time to connect after an outage of the broker.
+    pub(super) fn excuse_all(&mut self, beat: Beat) {
+        self.all.values_mut().for_each(|worker| worker.excuse(beat));
+    }
+
+    /// Nobody listens at this address, so it gets no task until its next request.
+    pub(super) fn note_unreachable(&mut self, address: &str) {
+        self.update(address, Worker::note_unreachable);
+    }
+
+    /// Returns whether the running workers or their options have changed since the last call.
     pub(super) fn take_change(&mut self) -> bool {
-        std::mem::take(&mut self.has_changed)
+        take(&mut self.has_changed)
+    }
+
+    pub(super) fn get(&self, address: &str) -> Option<&Worker> {
+        self.all.get(address)
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &WorkerAddress> {
+        self.all.keys()
     }
 
     /// Returns those that neither stop nor are silent.
-    pub(super) fn running(&self) -> impl Iterator<Item = (&WorkerAddress, &Worker)> {
-        self.all.iter().filter(|(_, worker)| worker.is_running())
+    pub(super) fn running(&self) -> impl Iterator<Item = &Worker> {
+        self.all.values().filter(|worker| worker.is_running())
     }
 
-    /// Returns whether a handler of one of them takes several events at once.
-    pub(super) fn have_batches(&self) -> bool {
-        self.running().flat_map(|(_, worker)| &worker.options.handlers).any(|handler| handler.batch > 1)
+    fn note_change(&mut self) {
+        self.routes.get_mut().clear();
+        self.has_changed = true;
     }
 
-    /// Returns the types of their handlers.
+    fn update(&mut self, address: &str, change: impl FnOnce(&mut Worker)) {
+        if let Some(worker) = self.all.get_mut(address) {
+            change(worker);
+        }
+    }
+}
+
+/// What they handle.
+impl Workers {
+    /// Returns the handlers of the running workers.
+    pub(super) fn handlers(&self) -> impl Iterator<Item = &Handler> {
+        self.running().flat_map(|worker| &worker.options().handlers)
+    }
+
+    /// Returns the types of those handlers.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &String> {
-        self.running().flat_map(|(_, worker)| &worker.options.handlers).flat_map(|handler| &handler.types)
+        self.handlers().flat_map(|handler| &handler.types)
+    }
+
+    /// Returns whether one of those handlers takes several events at once.
+    pub(super) fn have_batches(&self) -> bool {
+        self.handlers().any(|handler| handler.batch > 1)
     }
 
     /// Returns who processes a type, if anybody does.
-    pub(super) fn route(&mut self, kind: &Arc<str>) -> Option<Arc<Route>> {
-        if let Some(route) = self.routes.get(kind) {
+    pub(super) fn route(&self, kind: &Arc<str>) -> Option<Arc<Route>> {
+        let mut routes = self.routes.borrow_mut();
+        if let Some(route) = routes.get(kind) {
             return route.clone();
         }
-        if self.routes.len() >= REMEMBERED_KINDS {
-            self.routes.clear();
+        if routes.len() >= REMEMBERED_KINDS {
+            routes.clear();
         }
-        let route = self.find_route(kind).map(Arc::new);
-        self.routes.insert(kind.clone(), route.clone());
+        let route = Route::find(&self.all, kind).map(Arc::new);
+        routes.insert(kind.clone(), route.clone());
         route
     }
 
-    fn find_route(&self, kind: &str) -> Option<Route> {
-        let (mut offers, mut handlers, mut must_store) = (Vec::new(), Vec::new(), false);
-        for (address, worker) in self.running() {
-            let Some(index) = worker.handler(kind) else { continue };
-            let handler = &worker.options.handlers[index];
-            offers.push(Offer {
-                address: address.clone(),
-                handler: index,
-                timeout: handler.timeout,
-                batch: handler.batch,
-                has_groups: handler.has_groups,
-            });
-            must_store |= handler.timeout.max(worker.options.max_silence) > SLOW;
-            handlers.push(handler);
+    /// Returns whether a worker besides this one has a handler for a type.
+    pub(super) fn have_another_for(&self, kind: &Arc<str>, worker: &WorkerAddress) -> bool {
+        self.route(kind).is_some_and(|route| route.offers.iter().any(|offer| offer.address != *worker))
+    }
+
+    /// Returns whether workers run, but none has a handler for a type, and its events should not wait in memory for one.
+    pub(super) fn leave_unserved<M>(&self, kind: &Arc<str>, flow: &Flow<M>, beat: Beat) -> bool {
+        let has_waited = || beat - self.last_departure >= RESTART || flow.is_full();
+        // Without any worker, the stream is the better place to wait.
+        self.route(kind).is_none() && has_waited() && self.running().next().is_some()
+    }
+}
+
+/// How busy they are.
+impl Workers {
+    /// A worker gets a task.
+    pub(super) fn note_start(&mut self, address: &str, is_suspect: bool, beat: Beat) {
+        self.update(address, |worker| worker.note_start(is_suspect, beat));
+    }
+
+    /// A task of a worker has ended.
+    pub(super) fn note_end(&mut self, address: &str, is_suspect: bool) {
+        self.update(address, |worker| worker.note_end(is_suspect));
+    }
+
+    /// A worker says that it has committed a task, which shows its speed.
+    pub(super) fn note_finished(&mut self, address: &str, now: Time) {
+        self.update(address, |worker| worker.note_finished(now));
+    }
+
+    /// The database has said whether a worker's task is done.
+    pub(super) fn note_result(&mut self, address: &str, is_done: bool, is_failure: bool) {
+        if is_done {
+            self.update(address, Worker::note_success);
+        } else if is_failure {
+            self.update(address, Worker::note_failure);
         }
-        // During a deployment, the workers may have different handlers for the type. The strictest one decides.
-        let strictness = |Handler { quota, gate, .. }: &&Handler| {
-            (quota.rate.map(Rate::interval), quota.max_running.map(Reverse), *gate)
-        };
-        Some(Route { offers, gate: handlers.into_iter().max_by_key(strictness)?.gate, must_store })
+    }
+
+    /// A worker has listed so many tasks, of which `others` are no open tasks of this owner. Returns whether that
+    /// changes [`Workers::inherited_calls`].
+    pub(super) fn note_listed(&mut self, address: &str, listed: usize, others: &[Listed]) -> bool {
+        self.all.get_mut(address).is_some_and(|worker| worker.note_listed(listed, others))
+    }
+
+    /// Returns the labels of the limited calls that workers run, but that are no open tasks of this owner.
+    pub(super) fn inherited_calls(&self) -> impl Iterator<Item = Label> {
+        self.all.values().flat_map(Worker::inherited_calls).copied()
+    }
+
+    /// Notes whether any worker could take more than it was given.
+    pub(super) fn note_demand(&mut self, clock: Clock) {
+        let are_all_busy = self.running().all(|worker| worker.load(clock).is_none());
+        self.are_all_busy = are_all_busy;
+    }
+
+    /// Nothing may wait for the workers any more, however busy they are.
+    pub(super) fn forget_demand(&mut self) {
+        self.are_all_busy = false;
+    }
+
+    /// Returns whether no worker could take another task after the last assignments.
+    pub(super) fn are_all_busy(&self) -> bool {
+        self.are_all_busy
+    }
+
+    /// These workers have to return the tasks in their queues.
+    pub(super) fn recall<'a>(&mut self, addresses: impl Iterator<Item = &'a WorkerAddress>) {
+        self.recalled.extend(addresses.cloned());
+    }
+
+    pub(super) fn take_recalls(&mut self) -> BTreeSet<WorkerAddress> {
+        take(&mut self.recalled)
+    }
+}
+
+#[cfg(any(test, feature = "fuzzing"))]
+impl Workers {
+    /// Panics unless the counters of the workers fit the open tasks, and the cached routes fit the workers. A task is
+    /// given by its worker, and by whether its event is a suspect.
+    pub(super) fn check_invariants<'a>(&self, open: impl Iterator<Item = (&'a WorkerAddress, bool)> + Clone) {
+        assert!(open.clone().all(|(address, _)| self.all.contains_key(address)), "the worker of a task is forgotten");
+        for (address, worker) in &self.all {
+            let own = open.clone().filter(|(other, _)| *other == address);
+            worker.check_invariants(own.clone().count(), own.filter(|(_, is_suspect)| *is_suspect).count());
+        }
+        for (kind, route) in self.routes.borrow().iter() {
+            assert_eq!(route.as_deref(), Route::find(&self.all, kind).as_ref(), "the cached route of {kind}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn hear(workers: &mut Workers, address: &str, concurrency: usize, beat: Beat) -> News {
+        let handler = Handler::new(vec!["order.*".to_owned()], Duration::from_secs(5), 1);
+        workers.hear(&address.into(), &Request::idle(concurrency, &[handler]), beat)
+    }
+
+    fn offers(workers: &Workers) -> Vec<String> {
+        let route = workers.route(&"order.paid".into());
+        route.iter().flat_map(|route| &route.offers).map(|offer| offer.address.to_string()).collect()
+    }
+
+    #[test]
+    fn a_route_follows_workers_that_start_stop_and_become_silent() {
+        let mut workers = Workers::default();
+        assert!(hear(&mut workers, "a", 1, 0).adds_a_type);
+        assert_eq!(offers(&workers), ["a"]);
+        assert!(!hear(&mut workers, "b", 1, 5).adds_a_type);
+        assert_eq!(offers(&workers), ["a", "b"]);
+        workers.notice_silence(7);
+        assert_eq!(offers(&workers), ["b"]);
+        assert!(hear(&mut workers, "b", 0, 7).starts_or_stops);
+        assert!(offers(&workers).is_empty());
+    }
+
+    #[test]
+    fn a_silent_worker_is_remembered_only_while_it_has_a_task() {
+        let mut workers = Workers::default();
+        hear(&mut workers, "a", 1, 0);
+        workers.note_start("a", false, 0);
+        workers.notice_silence(7);
+        assert!(workers.get("a").is_some() && workers.running().next().is_none());
+        workers.note_end("a", false);
+        workers.notice_silence(8);
+        assert!(workers.get("a").is_none());
+    }
+
+    #[test]
+    fn the_tasks_of_a_former_owner_take_room() {
+        let mut workers = Workers::default();
+        hear(&mut workers, "a", 1, 0);
+        workers.note_demand(Clock::default());
+        assert!(!workers.are_all_busy());
+        assert!(workers.note_listed("a", 1, &[Listed { number: None, label: Some(7) }]));
+        workers.note_demand(Clock::default());
+        assert!(workers.are_all_busy());
+        assert_eq!(workers.inherited_calls().collect::<Vec<_>>(), [7]);
     }
 }

@@ -4,10 +4,15 @@
 //! failing, it goes to the database with all later events of its key ([`storage`]), and the key is *held* until the
 //! database has none left. The stream's position moves on over the events that are done or stored ([`Window`]). Memory
 //! is limited, so lanes that are in the way are stored early ([`room`]). They keep their turn ([`backlog`]).
+//!
+//! An event leaves the flow for good in three ways: [`Flow::succeeded`], [`Flow::pass_over`] and
+//! [`Flow::discard_first`]. Code that only decides when events start gets a [`Schedule`], which has none of them.
 
 mod backlog;
+mod invariants;
 mod loading;
 mod room;
+mod schedule;
 mod sharing;
 mod storage;
 
@@ -19,6 +24,7 @@ use std::sync::Arc;
 use self::backlog::Turns;
 use self::loading::Loads;
 use self::room::Amount;
+pub(crate) use self::schedule::Schedule;
 pub(crate) use self::storage::{Command, Hurry, NO_HANDLER};
 use super::lane::{Held, Item, Lane, State};
 use super::queues::Queues;
@@ -109,7 +115,7 @@ pub(crate) struct Flow<M> {
     loads: Loads,
     /// The stored events in memory that have not started.
     loaded: Amount,
-    /// Whether events were stored or loaded since [`Flow::take_change`].
+    /// Whether events were stored or loaded since [`Schedule::take_change`].
     has_changed: bool,
     /// When [`Flow::make_room`] next looks for events that are in the way.
     next_eviction: Time,
@@ -147,6 +153,11 @@ impl<M> Flow<M> {
             bytes: 0,
             succeeded: 0,
         }
+    }
+
+    /// Returns the flow for code that decides only when events start.
+    pub(crate) fn schedule(&mut self) -> Schedule<'_, M> {
+        Schedule { flow: self }
     }
 
     /// Returns the last position up to which everything is finished.
@@ -266,17 +277,11 @@ impl<M> Flow<M> {
 
     /// Returns the next event to process. Never two of one key at once.
     pub(crate) fn start(&mut self, now: Time) -> Option<Work<M>> {
-        self.resume(now);
+        self.schedule().resume(now);
         let firsts = self.ready.names().filter_map(|queue| self.ready.all(queue).next());
         let (_, key) = firsts.min_by_key(|(spot, _)| spot.turn).filter(|_| self.running < self.limits.lanes)?;
-        self.start_run(&key.clone(), 1).pop()
-    }
-
-    /// Ends the pauses whose time is over.
-    pub(crate) fn resume(&mut self, now: Time) {
-        while let Some(key) = self.paused.first().filter(|(at, _)| *at <= now).map(|(_, key)| key.clone()) {
-            self.end_pause(&key);
-        }
+        let key = key.clone();
+        self.schedule().start_run(&key, 1).pop()
     }
 
     /// Returns the events of a key that are in memory.
@@ -287,32 +292,6 @@ impl<M> Flow<M> {
     /// Returns the first event of a lane.
     pub(crate) fn first(&self, key: &str) -> Option<&Item<M>> {
         self.events_of(key).next()
-    }
-
-    /// Decides whether the current or next try of a lane's first event is one that was brought forward.
-    pub(crate) fn set_early(&mut self, key: &str, is_early: bool) {
-        if let Some(first) = self.lanes.get_mut(key).and_then(|lane| lane.events.front_mut()) {
-            first.tries.record.is_early = is_early;
-        }
-    }
-
-    /// Starts the first events of a lane that is ready, for one transaction.
-    pub(crate) fn start_run(&mut self, key: &Arc<str>, events: usize) -> Vec<Work<M>> {
-        self.note_start(key);
-        let Some(lane) = self.make_idle(key) else { return Vec::new() };
-        let work = |item: &Item<M>| Work {
-            key: key.clone(),
-            place: item.place,
-            kind: item.kind.clone(),
-            attempt: item.tries.record.attempts + 1,
-            message: item.message.clone(),
-        };
-        let run: Vec<_> = lane.events.iter().take(events).map(work).collect();
-        lane.state = State::Running(run.len());
-        let started = Amount::of_stored(lane.events.iter().take(events));
-        self.loaded -= started;
-        self.running += run.len();
-        run
     }
 
     /// The effects of so many of the running events of a lane are committed. The others start again, without an
@@ -345,6 +324,10 @@ impl<M> Flow<M> {
             Next::Dead => self.set_aside(key, None),
         }
         next == Next::Dead
+    }
+
+    fn first_mut(&mut self, key: &str) -> Option<&mut Item<M>> {
+        self.lanes.get_mut(key)?.events.front_mut()
     }
 
     fn remove_first(&mut self, key: &Arc<str>, events: usize) {

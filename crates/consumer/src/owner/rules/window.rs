@@ -58,6 +58,12 @@ impl Window {
         self.last
     }
 
+    /// Returns whether a message was read, and still holds back the position.
+    pub(crate) fn is_unfinished(&self, sequence: u64) -> bool {
+        let found = self.read.binary_search_by_key(&sequence, |(position, _)| position.sequence);
+        found.is_ok_and(|index| !self.read[index].1)
+    }
+
     /// Returns the first message that is not finished.
     pub(crate) fn first(&self) -> Option<Position> {
         self.read.front().map(|(position, _)| *position)

@@ -2,7 +2,7 @@
 //!
 //! A lane that is moved out of the way keeps its spot in its queue, so it loses no time. Only its key stays in memory.
 //! Such keys are the *backlog*. The dispatcher knows which queues and tenants may start soon. It asks for their next
-//! spots, and [`Flow::prepare`] loads their events. The other loaded events make room for them.
+//! spots, and [`Schedule::prepare`] loads their events. The other loaded events make room for them.
 //!
 //! ```text
 //! the turns in one queue:   1 2 3 4 5 6 7 8 9 10 11 12
@@ -20,7 +20,7 @@ use std::time::Duration;
 use super::super::lane::{Lane, State};
 use super::super::{Queue, Spot, Tenant};
 use super::loading::Cause;
-use super::{Amount, Flow};
+use super::{Amount, Flow, Schedule};
 
 /// The turns below this one are for events that a former owner has stored, or that have waited for a worker.
 const FIRST_USUAL_TURN: u64 = 1 << 62;
@@ -65,15 +65,6 @@ impl<M> Flow<M> {
         self.turns.is_by_tenant
     }
 
-    /// Lets tenants take turns from now on. A key in the backlog gets its tenant when it is loaded.
-    pub(crate) fn tell_tenants_apart(&mut self) {
-        let ready = self.lanes.iter().filter(|(_, lane)| lane.state == State::Ready);
-        let keys: Vec<_> = ready.map(|(key, _)| key.clone()).collect();
-        keys.iter().for_each(|key| _ = self.make_idle(key));
-        self.turns.is_by_tenant = true;
-        keys.iter().for_each(|key| self.make_ready(key));
-    }
-
     /// Lets the next tenant follow the one whose lane starts.
     pub(super) fn note_start(&mut self, key: &str) {
         if self.turns.is_by_tenant
@@ -85,6 +76,40 @@ impl<M> Flow<M> {
         }
     }
 
+    /// Returns whether keys wait for their turn in the database.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.waiting.len() > self.ready.len()
+    }
+
+    /// Returns whether any stored event only waits for its turn.
+    pub(crate) fn has_stored_work(&self) -> bool {
+        self.has_backlog() || self.loaded.events > 0 || !self.loads.is_empty()
+    }
+
+    /// Takes the events of a ready lane out of memory. Its key keeps its spot.
+    pub(super) fn move_to_backlog(&mut self, key: &Arc<str>) {
+        let Some(lane) = self.lanes.get(key) else { return };
+        let Some((queue, spot)) = self.turns.place_of(lane) else { return };
+        let is_single = lane.events.front().is_some_and(|first| first.is_single);
+        if lane.is_loaded() {
+            let amount = Amount::of_stored(&lane.events);
+            self.loaded -= amount;
+            self.events -= amount.events;
+            self.bytes -= amount.bytes;
+            self.make_idle(key);
+            self.lanes.remove(key);
+        } else {
+            self.set_aside(key, Some(Duration::ZERO));
+        }
+        self.waiting.insert(queue, spot, key.clone());
+        if let Some(held) = self.held.get_mut(key) {
+            (held.is_in_backlog, held.is_single) = (true, is_single);
+        }
+    }
+}
+
+/// Queues and turns.
+impl<M> Schedule<'_, M> {
     /// Returns the queues that have a lane in memory.
     pub(crate) fn ready_queues(&self) -> Vec<Queue> {
         self.ready.names().cloned().collect()
@@ -123,7 +148,7 @@ impl<M> Flow<M> {
     pub(crate) fn ready_lanes_of<'a>(
         &'a self,
         queue: &'a Queue,
-        is_open: impl Fn(&Tenant) -> bool,
+        mut is_open: impl FnMut(&Tenant) -> bool,
     ) -> impl Iterator<Item = &'a Arc<str>> {
         let tenants = self.ready.tenants_after(queue, self.turns.served_tenant(queue));
         let open = tenants.filter(move |tenant| is_open(tenant));
@@ -136,7 +161,12 @@ impl<M> Flow<M> {
     }
 
     /// Returns the spots of a queue whose turn is near, if so many queues share the memory.
-    pub(crate) fn next_spots(&self, queue: &Queue, queues: usize, is_open: impl Fn(&Tenant) -> bool) -> Vec<Spot> {
+    pub(crate) fn next_spots(
+        &self,
+        queue: &Queue,
+        queues: usize,
+        mut is_open: impl FnMut(&Tenant) -> bool,
+    ) -> Vec<Spot> {
         // Half of the room stays free for lanes that continue, or become due.
         let room = self.room_for_loaded();
         let lanes = room.events.min(room.bytes / self.loads.usual_size.max(1)) / 2;
@@ -151,7 +181,7 @@ impl<M> Flow<M> {
     pub(crate) fn ends<'a>(
         &'a self,
         queue: &'a Queue,
-        is_open: impl Fn(&Tenant) -> bool,
+        mut is_open: impl FnMut(&Tenant) -> bool,
     ) -> impl Iterator<Item = &'a Spot> {
         let tenants = self.waiting.tenants_after(queue, &None).filter(move |tenant| is_open(tenant));
         let ends = |tenant| {
@@ -159,16 +189,6 @@ impl<M> Flow<M> {
             [lanes.next(), lanes.next_back()]
         };
         tenants.flat_map(ends).flatten().map(|(spot, _)| spot)
-    }
-
-    /// Returns whether keys wait for their turn in the database.
-    pub(crate) fn has_backlog(&self) -> bool {
-        self.waiting.len() > self.ready.len()
-    }
-
-    /// Returns whether any stored event only waits for its turn.
-    pub(crate) fn has_stored_work(&self) -> bool {
-        self.has_backlog() || self.loaded.events > 0 || !self.loads.is_empty()
     }
 
     /// Returns whether loaded events that are not needed soon should make room.
@@ -179,7 +199,7 @@ impl<M> Flow<M> {
 
     /// Returns whether events were stored or loaded since the last call.
     pub(crate) fn take_change(&mut self) -> bool {
-        take(&mut self.has_changed)
+        take(&mut self.flow.has_changed)
     }
 
     /// Brings the events at these spots of a queue into memory. With `must_store`, they have to come from the database.
@@ -187,10 +207,10 @@ impl<M> Flow<M> {
         for spot in &spots {
             let Some(key) = self.waiting.get(queue, spot).cloned() else { continue };
             if must_store && self.lanes.get(&key).is_some_and(|lane| !lane.is_loaded()) {
-                self.move_to_backlog(&key);
+                self.flow.move_to_backlog(&key);
             }
             if self.held.get(&key).is_some_and(|held| held.is_in_backlog && !held.loading) {
-                self.load(&key, Cause::Turn(queue.clone(), spot.clone()));
+                self.flow.load(&key, Cause::Turn(queue.clone(), spot.clone()));
             }
         }
         if self.has_loaded_much() {
@@ -199,7 +219,7 @@ impl<M> Flow<M> {
                 self.lanes.get(*key).is_some_and(Lane::is_loaded) && spots.binary_search(spot).is_err()
             };
             let spare: Vec<_> = self.ready.all(queue).filter(is_spare).map(|(_, key)| key.clone()).collect();
-            spare.iter().for_each(|key| self.move_to_backlog(key));
+            spare.iter().for_each(|key| self.flow.move_to_backlog(key));
         }
     }
 
@@ -208,28 +228,16 @@ impl<M> Flow<M> {
         let keys = self.ready.all(queue).map(|(_, key)| key);
         let from_stream = keys.filter(|key| self.lanes.get(*key).is_some_and(|lane| !lane.is_loaded()));
         for key in from_stream.cloned().collect::<Vec<_>>() {
-            self.move_to_backlog(&key);
+            self.flow.move_to_backlog(&key);
         }
     }
 
-    /// Takes the events of a ready lane out of memory. Its key keeps its spot.
-    pub(super) fn move_to_backlog(&mut self, key: &Arc<str>) {
-        let Some(lane) = self.lanes.get(key) else { return };
-        let Some((queue, spot)) = self.turns.place_of(lane) else { return };
-        let is_single = lane.events.front().is_some_and(|first| first.is_single);
-        if lane.is_loaded() {
-            let amount = Amount::of_stored(&lane.events);
-            self.loaded -= amount;
-            self.events -= amount.events;
-            self.bytes -= amount.bytes;
-            self.make_idle(key);
-            self.lanes.remove(key);
-        } else {
-            self.set_aside(key, Some(Duration::ZERO));
-        }
-        self.waiting.insert(queue, spot, key.clone());
-        if let Some(held) = self.held.get_mut(key) {
-            (held.is_in_backlog, held.is_single) = (true, is_single);
-        }
+    /// Lets tenants take turns from now on. A key in the backlog gets its tenant when it is loaded.
+    pub(crate) fn tell_tenants_apart(&mut self) {
+        let ready = self.lanes.iter().filter(|(_, lane)| lane.state == State::Ready);
+        let keys: Vec<_> = ready.map(|(key, _)| key.clone()).collect();
+        keys.iter().for_each(|key| _ = self.flow.make_idle(key));
+        self.flow.turns.is_by_tenant = true;
+        keys.iter().for_each(|key| self.flow.make_ready(key));
     }
 }

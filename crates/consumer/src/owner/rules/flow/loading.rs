@@ -39,6 +39,11 @@ impl Loads {
     pub(super) fn is_empty(&self) -> bool {
         self.needed.is_empty() && self.due.is_empty()
     }
+
+    /// Returns the keys that wait for a load, or are being loaded.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.needed.iter().chain(&self.asked).map(|(key, _)| key).chain(&self.due)
+    }
 }
 
 impl<M> Flow<M> {

@@ -10,8 +10,8 @@
 //! | lanes that pause after a failed attempt | the flow is full | [`Flow::store_failed_lanes`] |
 //! | lanes whose failures are no attempts | each second, if they are in the way | [`Flow::store_stuck_lanes`] |
 //! | loaded events that cannot start yet | each second, if other lanes wait to be loaded | [`Flow::unload_tails`] |
-//! | loaded lanes whose turn is far away | half of the room for loaded events is in use | [`Flow::prepare`] |
-//! | all lanes of the stream | the flow is full, and an unread event could start | [`Flow::clear_the_way`] |
+//! | loaded lanes whose turn is far away | half of the room for loaded events is in use | [`Schedule::prepare`](super::Schedule::prepare) |
+//! | all lanes of the stream | the flow is full, and an unread event could start | [`Schedule::clear_the_way`](super::Schedule::clear_the_way) |
 
 use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::{Flow, QUEUED_BYTES};
 const EVICTION: Duration = Duration::from_secs(1);
 
 /// What some events take of the memory.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Amount {
     pub(super) events: usize,
     pub(super) bytes: usize,
@@ -91,24 +91,6 @@ impl<M> Flow<M> {
         };
         for (pause_ends, key) in self.paused.iter().filter(has_failed).cloned().collect::<Vec<_>>() {
             self.set_aside(&key, Some(pause_ends.saturating_sub(now)));
-        }
-    }
-
-    /// Stores the lanes that come from the stream, so that later messages can be read. It stops when the database has
-    /// `most` events. A running lane follows when its handler has ended.
-    pub(crate) fn clear_the_way(&mut self, now: Time, most: usize) {
-        let from_stream = self.lanes.iter().filter(|(_, lane)| !lane.is_loaded());
-        let mut lanes: Vec<_> = from_stream.map(|(key, lane)| (lane.turn, lane.state, key.clone())).collect();
-        // The rows then have the order of the turns, which the next owner can follow.
-        lanes.sort_unstable_by_key(|(turn, ..)| *turn);
-        for (_, state, key) in lanes {
-            match state {
-                _ if self.stored_events >= most => return,
-                // If the running event fails, it has to be stored before the others.
-                State::Running(_) => self.lanes.get_mut(&key).into_iter().for_each(|lane| lane.is_in_the_way = true),
-                State::Paused(pause_ends) => self.set_aside(&key, Some(pause_ends.saturating_sub(now))),
-                State::Ready | State::Idle => self.move_to_backlog(&key),
-            }
         }
     }
 

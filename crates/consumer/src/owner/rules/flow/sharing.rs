@@ -34,7 +34,7 @@ impl<M> Flow<M> {
 
     /// Returns the postponement of [`Flow::single_out`], once its event is the first of the lane.
     pub(crate) fn take_postponement(&mut self, key: &str) -> Option<Setback> {
-        self.lanes.get_mut(key)?.events.front_mut()?.postponement.take().map(|setback| *setback)
+        self.first_mut(key)?.postponement.take().map(|setback| *setback)
     }
 
     fn running_events(&mut self, key: &str) -> impl Iterator<Item = &mut Item<M>> + use<'_, M> {

@@ -15,8 +15,6 @@ pub(crate) const NO_HANDLER: &str = "no running worker has a handler for";
 
 /// How many events are stored at once, and how many bytes.
 const STORED_AT_ONCE: (usize, usize) = (500, 4 << 20);
-/// The pause of an event that waits for a worker, unless it is woken.
-const WITHOUT_HANDLER: Duration = Duration::from_secs(3600);
 
 /// What the database has to do, in this order.
 #[derive(Debug)]
@@ -51,42 +49,9 @@ impl Hurry {
 }
 
 impl<M> Flow<M> {
-    /// Lets the events of a lane wait in the database until [`Flow::wake`].
-    pub(crate) fn wait_for_handler(&mut self, key: &Arc<str>) {
-        if let Some(first) = self.lanes.get_mut(key).and_then(|lane| lane.events.front_mut()) {
-            first.reason = Some(format!("{NO_HANDLER} {}", first.kind));
-        }
-        self.set_aside(key, Some(WITHOUT_HANDLER));
-    }
-
-    /// There may be a handler now for the events that wait for one.
-    pub(crate) fn wake(&mut self) {
-        // The command may overtake these.
-        for tried in self.to_store.iter_mut().filter_map(|event| event.tried.as_mut()) {
-            if tried.reason.as_ref().is_some_and(|reason| reason.starts_with(NO_HANDLER)) {
-                tried.next = tried.next.map(|_| Duration::ZERO);
-            }
-        }
-        self.commands.push_back(Command::Wake);
-    }
-
     /// Returns whether any event may be waiting for its next attempt.
     pub(crate) fn may_have_failed(&self) -> bool {
         self.has_stored() || !self.paused.is_empty()
-    }
-
-    /// Ends the pauses of failed events, in memory and in the database. Their next try is no attempt.
-    pub(crate) fn hurry(&mut self, hurry: Hurry) {
-        for (_, key) in self.paused.clone() {
-            let first = self.lanes.get_mut(&key).and_then(|lane| lane.events.front_mut());
-            let first = first.filter(|first| hurry.includes(&first.kind));
-            if first.is_some_and(|first| first.tries.record.bring_forward(hurry.is_after_outage)) {
-                self.end_pause(&key);
-            }
-        }
-        if self.has_stored() {
-            self.commands.push_back(Command::Hurry(hurry));
-        }
     }
 
     /// Removes the first event of a lane that is ready, without an effect.

@@ -20,7 +20,7 @@ const UNDECIDED: (usize, usize) = (1_000, 4 << 20);
 /// The events between the stream and their lanes.
 #[derive(Debug)]
 pub(super) struct Intake<M> {
-    pub(super) types: Vec<DeclaredType>,
+    types: Vec<DeclaredType>,
     /// Each with the time of its commit.
     undecided: Vec<(Arrived<M>, i64)>,
     keys: HashSet<Arc<str>>,
@@ -30,7 +30,7 @@ pub(super) struct Intake<M> {
     /// Whether an event of a declared type is among them.
     delays_an_event: bool,
     /// The type of an undecided event about which only a person can decide.
-    pub(super) unsure: Option<DeclaredType>,
+    unsure: Option<DeclaredType>,
 }
 
 impl<M> Intake<M> {
@@ -39,8 +39,12 @@ impl<M> Intake<M> {
         Self { types, undecided, keys, bytes: 0, asked: 0, delays_an_event: false, unsure: None }
     }
 
-    pub(super) fn is_declared(&self, kind: &str) -> bool {
-        self.is_wanted(kind, i64::MAX)
+    pub(super) fn types(&self) -> &[DeclaredType] {
+        &self.types
+    }
+
+    pub(super) fn unsure_type(&self) -> Option<&DeclaredType> {
+        self.unsure.as_ref()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -107,5 +111,13 @@ impl<M> Intake<M> {
 
     pub(super) fn is_wanted(&self, kind: &str, committed: i64) -> bool {
         self.types.iter().any(|declared| declared.since <= Some(committed) && matches_pattern(&declared.pattern, kind))
+    }
+
+    /// Panics unless `keys` and `bytes` are those of the undecided events.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(super) fn check_invariants(&self) {
+        let undecided = || self.undecided.iter().map(|(arrived, _)| arrived);
+        assert_eq!(self.keys, undecided().map(|arrived| arrived.key.clone()).collect(), "the undecided keys");
+        assert_eq!(self.bytes, undecided().map(|arrived| arrived.size).sum::<usize>(), "the undecided bytes");
     }
 }

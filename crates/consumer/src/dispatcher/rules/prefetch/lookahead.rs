@@ -6,16 +6,15 @@
 //! events of each type and tenant.
 //!
 //! A noted event is *held back* if its handler could take it soon and has nothing else to do. With `fair` or `per`,
-//! it is enough that its tenant has nothing else. For as long as one is held back, [`super::supply`] moves events.
+//! it is enough that its tenant has nothing else. For as long as one is held back, [`Prefetch`](super::Prefetch) moves events.
 
 use std::collections::BTreeMap;
+use std::mem::{replace, take};
 use std::sync::Arc;
 
-use super::gate::Gate;
-use super::supply::SOON;
-use super::{Beat, Dispatch, GateId};
-use crate::dispatcher::Hindrance;
-use crate::owner::rules::{Flow, Queue, Tenant};
+use super::super::clock::{Beat, Clock};
+use super::super::workers::{Worker, Workers};
+use crate::owner::rules::{Flow, Tenant};
 
 /// How many events are noted for a type and tenant.
 const NOTED: usize = 4;
@@ -28,7 +27,7 @@ const SLOW: (u64, u64) = (500, 25);
 /// Moving events is not much faster than this many in a beat, so it does not pay then even if a worker is idle.
 const FAST: u64 = 2_000;
 /// For how many beats the flow has to stand still before the scout starts, unless a limit explains it.
-const PATIENCE: Beat = 3;
+const STALLED_FOR: Beat = 3;
 /// For how many beats the scout goes on after that, since it is mostly needed again soon.
 const LINGER: Beat = 10;
 /// After so many failures of servers or workers in a row, no event could start anywhere.
@@ -43,6 +42,19 @@ pub(crate) struct Sighting {
     pub(crate) tenant: Tenant,
     /// The time of its commit.
     pub(crate) committed: i64,
+}
+
+/// What explains the speed of the flow, at one beat.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Progress {
+    /// How many events have succeeded so far.
+    pub(crate) succeeded: u64,
+    /// How many tasks in a row have failed because of a server or a worker.
+    pub(crate) unavailable_in_a_row: u32,
+    /// Whether a pause, a limit or an outage holds events back.
+    pub(crate) is_held_back_by_gates: bool,
+    /// Whether a worker has asked for `fair`.
+    pub(crate) is_fair: bool,
 }
 
 /// What the scout has seen of one type and tenant.
@@ -81,13 +93,14 @@ impl Notes {
     }
 }
 
+/// What the scout has seen, and whether it is needed.
 #[derive(Debug, Default)]
 pub(super) struct Lookahead {
     notes: BTreeMap<(Arc<str>, Tenant), Notes>,
     /// The last message that the scout has seen.
     seen_to: u64,
     /// Whether a limit has kept the stream from being read since the last beat.
-    pub(super) could_not_read: bool,
+    could_not_read: bool,
     /// For how many beats the flow has stood still although it should not.
     stalled_for: Beat,
     /// Whether that is long enough to act, and until which beat the scout runs.
@@ -96,7 +109,7 @@ pub(super) struct Lookahead {
     /// How many events had succeeded at the last beat.
     succeeded: u64,
     /// Whether a noted event was held back at the last look.
-    pub(super) holds_back: bool,
+    holds_back: bool,
 }
 
 impl Lookahead {
@@ -109,78 +122,65 @@ impl Lookahead {
     pub(super) fn work(&self) -> usize {
         if self.is_needed { self.notes.len() } else { 0 }
     }
-}
 
-impl<M> Dispatch<M> {
-    /// Returns the sequence after which a scout should begin, if one should run.
-    pub(crate) fn scout_after(&self, flow: &Flow<M>) -> Option<u64> {
-        (self.beat < self.lookahead.scouts_until).then(|| self.lookahead.seen_to.max(flow.last_read()))
+    /// Returns whether a noted event was held back at the last look.
+    pub(super) fn holds_back(&self) -> bool {
+        self.holds_back
     }
 
-    /// Takes what the scout has seen.
-    pub(crate) fn sight(&mut self, flow: &Flow<M>, sighting: Sighting) {
-        let Sighting { sequence, key, kind, tenant, committed } = sighting;
-        self.lookahead.seen_to = sequence;
-        if sequence <= flow.last_read() || !self.intake.is_wanted(&kind, committed) {
+    pub(super) fn note_blocked_reading(&mut self) {
+        self.could_not_read = true;
+    }
+
+    /// Returns the sequence after which a scout should begin, if one should run.
+    pub(super) fn scout_after<M>(&self, flow: &Flow<M>, beat: Beat) -> Option<u64> {
+        (beat < self.scouts_until).then(|| self.seen_to.max(flow.last_read()))
+    }
+
+    /// Takes what the scout has seen. It is noted only if the consumer wants the event.
+    pub(super) fn sight<M>(&mut self, flow: &Flow<M>, sighting: Sighting, is_wanted: bool) {
+        let Sighting { sequence, key, kind, tenant, .. } = sighting;
+        self.seen_to = sequence;
+        if sequence <= flow.last_read() || !is_wanted {
             return;
         }
-        let all = &mut self.lookahead.notes;
         let mut name = (kind, tenant.filter(|_| flow.is_by_tenant()));
-        if all.len() >= MOST_NOTED && !all.contains_key(&name) {
+        if self.notes.len() >= MOST_NOTED && !self.notes.contains_key(&name) {
             name.1 = None;
-            if all.len() >= 2 * MOST_NOTED && !all.contains_key(&name) {
+            if self.notes.len() >= 2 * MOST_NOTED && !self.notes.contains_key(&name) {
                 return;
             }
         }
-        all.entry(name).or_default().add(flow, sequence, key);
+        self.notes.entry(name).or_default().add(flow, sequence, key);
     }
 
     /// Decides whether the scout is needed. Call it at each beat.
-    pub(super) fn watch_progress(&mut self, flow: &Flow<M>) {
-        let (beat, now) = (self.beat, self.now);
-        let finished = self.succeeded - std::mem::replace(&mut self.lookahead.succeeded, self.succeeded);
-        let places: usize = self.workers.running().map(|(_, worker)| worker.concurrency).sum();
-        let has_free_place = self.workers.running().any(|(_, worker)| worker.has_free_place(beat, now));
-        let is_slow = finished < if has_free_place { FAST } else { SLOW.0.min(SLOW.1 * places as u64) };
-        let is_hindered = |gate: &Gate| gate.hindrance(now).is_some_and(|why| why != Hindrance::Conflicts);
-        let has_reason = self.is_fair || !self.paused_types.is_empty() || self.gates.values().any(is_hindered);
-        let cannot_read = std::mem::take(&mut self.lookahead.could_not_read) || self.lookahead.holds_back;
-        let could_start = places > 0 && self.unavailable_in_a_row < UNAVAILABLE;
+    pub(super) fn watch_progress<M>(&mut self, flow: &Flow<M>, progress: Progress, workers: &Workers, clock: Clock) {
+        let finished = progress.succeeded - replace(&mut self.succeeded, progress.succeeded);
+        let capacity: usize = workers.running().map(Worker::concurrency).sum();
+        let has_free_capacity = workers.running().any(|worker| worker.free_capacity(clock) > 0);
+        let is_slow = finished < if has_free_capacity { FAST } else { SLOW.0.min(SLOW.1 * capacity as u64) };
+        let cannot_read = take(&mut self.could_not_read) || self.holds_back;
+        let could_start = capacity > 0 && progress.unavailable_in_a_row < UNAVAILABLE;
+        let is_stalled = cannot_read && could_start && (is_slow || progress.is_fair);
+        let has_reason = progress.is_fair || progress.is_held_back_by_gates;
 
-        let lookahead = &mut self.lookahead;
-        let is_stalled = cannot_read && could_start && (is_slow || self.is_fair);
-        lookahead.stalled_for = if is_stalled { lookahead.stalled_for + 1 } else { 0 };
-        lookahead.is_needed = lookahead.stalled_for >= if has_reason { 1 } else { PATIENCE };
-        lookahead.holds_back &= lookahead.is_needed;
-        if lookahead.is_needed {
-            lookahead.scouts_until = beat + LINGER;
+        self.stalled_for = if is_stalled { self.stalled_for + 1 } else { 0 };
+        self.is_needed = self.stalled_for >= if has_reason { 1 } else { STALLED_FOR };
+        self.holds_back &= self.is_needed;
+        if self.is_needed {
+            self.scouts_until = clock.beat + LINGER;
         }
-        lookahead.notes.retain(|_, notes| notes.has_unread(flow));
+        self.notes.retain(|_, notes| notes.has_unread(flow));
     }
 
-    /// Finds out whether a noted event is held back. `busy` are the handlers that have events waiting.
-    pub(super) fn look_ahead(&mut self, flow: &Flow<M>, busy: &[GateId]) {
-        let notes = std::mem::take(&mut self.lookahead.notes);
-        self.lookahead.holds_back = self.lookahead.is_needed
-            && notes.iter().any(|((kind, tenant), notes)| {
-                notes.could_start(flow) && self.has_nothing_before(flow, kind, tenant, busy)
-            });
-        self.lookahead.notes = notes;
-    }
-
-    /// Returns whether an event of this type and tenant would start soon, if it was in memory.
-    fn has_nothing_before(&mut self, flow: &Flow<M>, kind: &Arc<str>, tenant: &Tenant, busy: &[GateId]) -> bool {
-        let route = self.route(kind);
-        let Some(gate) = route.and_then(|route| self.gates.get(&route.gate)) else { return false };
-        if gate.outage.is_down() {
-            // A trial takes the newest event, so that bad events do not hide a good one.
-            return gate.outage.is_lasting() || !busy.contains(&gate.id);
-        }
-        let is_first = if self.is_fair || gate.quota.is_per_tenant {
-            !flow.is_waiting(&Queue { kind: kind.clone(), is_retry: false }, tenant)
-        } else {
-            !busy.contains(&gate.id)
-        };
-        is_first && gate.opens_at(gate.counter_of(tenant), self.now) <= self.now + SOON
+    /// Finds out whether a noted event is held back. `would_start_soon` says whether an event of a type and tenant
+    /// would, if it was in memory.
+    pub(super) fn look<M>(&mut self, flow: &Flow<M>, mut would_start_soon: impl FnMut(&Arc<str>, &Tenant) -> bool) {
+        self.holds_back = self.is_needed
+            && self
+                .notes
+                .iter()
+                .any(|((kind, tenant), notes)| notes.could_start(flow) && would_start_soon(kind, tenant));
     }
 }

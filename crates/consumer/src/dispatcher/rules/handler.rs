@@ -1,0 +1,62 @@
+//! A handler as its worker describes it: its types, its options and its limits.
+
+use std::time::Duration;
+
+use waljet_event::Rate;
+
+/// Names a handler in all workers and dispatchers: the hash of its name.
+pub(crate) type GateId = u64;
+
+/// Names a gate and one of its counters. It is part of a task's id, so that the next dispatcher can count the task.
+pub(crate) type Label = u64;
+
+/// A handler of a worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Handler {
+    pub(crate) types: Vec<String>,
+    pub(crate) timeout: Duration,
+    /// The most events of a task.
+    pub(crate) batch: usize,
+    /// Whether they are a group: the handler is called for each of them, and not once for all.
+    pub(crate) has_groups: bool,
+    /// Handlers with the same name have the same gate, and so share their limits.
+    pub(crate) gate: GateId,
+    pub(crate) quota: Quota,
+}
+
+impl Handler {
+    /// Returns a handler without limits, which is known by its types.
+    pub(crate) fn new(types: Vec<String>, timeout: Duration, batch: usize) -> Self {
+        Self { gate: stable_hash(&types.join(", ")), types, timeout, batch, has_groups: false, quota: Quota::default() }
+    }
+}
+
+/// The limits of a handler. Its [gate](super::gates) enforces them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Quota {
+    pub(crate) rate: Option<Rate>,
+    pub(crate) max_running: Option<usize>,
+    pub(crate) is_per_tenant: bool,
+}
+
+impl Quota {
+    pub(crate) fn is_limited(self) -> bool {
+        self.rate.is_some() || self.max_running.is_some()
+    }
+
+    /// Returns the limits that keep those of all workers.
+    pub(super) fn strictest(all: &[Self]) -> Self {
+        // A limit for all tenants together is stricter than the same limit for each.
+        let has_common_limit = all.iter().any(|quota| quota.is_limited() && !quota.is_per_tenant);
+        Self {
+            rate: all.iter().filter_map(|quota| quota.rate).max_by_key(|rate| rate.interval()),
+            max_running: all.iter().filter_map(|quota| quota.max_running).min(),
+            is_per_tenant: !has_common_limit && all.iter().any(|quota| quota.is_per_tenant),
+        }
+    }
+}
+
+/// Returns a hash that is the same in all processes and versions: FNV-1a.
+pub(crate) fn stable_hash(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}
