@@ -4,5 +4,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|lines: &[u8]| {
-    waljet_consumer::dispatcher::properties::check(lines);
+    waljet_dispatch::check_requests(lines);
 });

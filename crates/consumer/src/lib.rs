@@ -194,29 +194,13 @@
 #[cfg(not(any(feature = "sqlx", feature = "tokio-postgres", feature = "reader")))]
 compile_error!("waljet-consumer needs the feature of a database driver: `sqlx` or `tokio-postgres`");
 
-// The folders of this crate:
+// `library` has the settings, the handlers, and the two database drivers. The crate `waljet-engine` reads the stream,
+// decides which event may start, and keeps the position in the database. It runs in one of two places:
 //
-// - `library` is what a service calls: the settings, the handlers, and the two database drivers.
-// - `owner` is the engine. The one process that owns a consumer reads the stream, decides which event may start, and
-//   keeps the position in the database. It knows neither of the other two folders.
-// - `dispatcher` is the server in `waljet dispatch`. It runs the engine, and sends the events to workers over NATS.
-//
-// So the engine runs in one of two places:
-//
-//     with `subject`:      stream ──► [ owner ──► library ──► handler ]
-//     with `worker_for`:   stream ──► [ owner ──► dispatcher ] ── protocol ──► [ library ──► handler ]
-//
-// The files beside the folders are shared. `simulation` tests the rules of engine and dispatcher together.
-#[doc(hidden)]
-pub mod dispatcher;
+//     with `subject`:      stream ──► [ engine ──► library ──► handler ]
+//     with `worker_for`:   stream ──► [ engine ──► waljet dispatch ] ── protocol ──► [ library ──► handler ]
 pub mod error;
 mod library;
-mod owner;
-mod protocol;
-#[cfg(test)]
-mod simulation;
-mod sql;
-mod ticks;
 
 pub use error::Error;
 pub use library::consumer::{Consumer, connect};
@@ -226,8 +210,8 @@ pub use library::driver::tokio_postgres::pool::Database;
 pub use library::events::Events;
 pub use library::failure::{Rejected, RetryLater};
 pub use library::nats::Nats;
-pub use owner::database::SCHEMA;
-pub use sql::{Pool, Transaction};
+pub use waljet_engine::database::SCHEMA;
+pub use waljet_engine::sql::{Pool, Transaction};
 pub use waljet_stream::Event;
 
 /// Other names for parts of `waljet-stream`. Use that crate instead.

@@ -1,7 +1,7 @@
 //! The library: what a Rust service calls, and all that runs its handlers.
 //!
 //! A service sets up a [`consumer`], which gets its events in one of two ways. With [`local`], this process runs the
-//! [engine](crate::owner) and reads the stream itself. As a [`worker`], it asks a [dispatcher](crate::dispatcher) for
+//! [engine](waljet_engine) and reads the stream itself. As a [`worker`], it asks a dispatcher for
 //! each [`task`]. Either way, an event arrives in [`events`] as a [`delivery`]. The [`driver`] of the database opens a
 //! transaction for it, with a [`claim`] and a [`guard`]. [`process`] runs its [`body`] with a time limit, and
 //! [`failure`] says whose fault an error is.

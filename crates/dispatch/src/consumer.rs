@@ -5,11 +5,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use waljet_consumer::dispatcher::{Census, DeclaredConsumer, Role};
+use waljet_engine::database::Census;
 use waljet_fault::Fault;
 use waljet_jetstream::error::SILENCE_HINT;
 
 use crate::database::Listed;
+use crate::dispatcher::{DeclaredConsumer, Role};
 use crate::error::STALLED;
 use crate::status::{ConsumerState, ConsumerStatus, Problem};
 use crate::streams::{ORIGINAL_STREAM_HINT, Service, Source};

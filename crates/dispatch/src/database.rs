@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
-use waljet_consumer::Pool;
-use waljet_consumer::dispatcher::{Connection, DeclaredConsumer, SqlError, Types};
+use waljet_engine::sql::{Connection, Pool, SqlError};
 use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, shell_operand};
 use waljet_postgres::installation::{COPIED_AT, ORIGINAL_STREAMS};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
+use crate::dispatcher::{DeclaredConsumer, Types};
 use crate::error::{POOLER, RESTORING, TABLES};
 use crate::memory::Memory;
 
@@ -132,7 +132,7 @@ impl<'a> Declarations<'a> {
             Some(session) => session,
             None => {
                 let session = SqlSession::connect(self.options).await.map_err(|fault| self.explain(fault))?;
-                session.check_consumer_tables().await?;
+                session.consumer_tables_version().await?;
                 session
             }
         };

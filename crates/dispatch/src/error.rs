@@ -1,6 +1,6 @@
-//! The error codes of the dispatcher. Those of a single consumer are the ones of `waljet-consumer`.
+//! The error codes of the dispatcher. Those of a single consumer are the ones of `waljet-engine`.
 
-pub use waljet_consumer::error::CODES as OF_CONSUMERS;
+pub use waljet_engine::error::CODES as OF_CONSUMERS;
 use waljet_fault::Code;
 
 /// The database has no functions for workers.

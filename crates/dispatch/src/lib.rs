@@ -1,18 +1,31 @@
 //! `waljet dispatch`: gives the events of streams to the workers of all declared consumers.
 //!
-//! Workers declare their consumers in their databases. This crate finds them there, and runs the engine of
-//! `waljet-consumer` for each, so that one that has to stop holds back no other. A [`Monitor`] shows them all.
+//! Workers declare their consumers in their databases. The supervisor finds them there, and runs a dispatcher for each,
+//! so that one that has to stop holds back no other. A [`Monitor`] shows them all.
 //!
-//! This crate must not have a rule about order, retries or gaps: the engine has them, where they are simulated.
+//! | module | what it contains |
+//! | --- | --- |
+//! | `supervisor` and the files beside it | which consumers this process serves |
+//! | `dispatcher` | serves one consumer: it runs `waljet-engine`, and gives the events to workers |
+//! | `dispatcher::rules` | which worker gets an event, and what its answer means. It has no I/O |
+//! | `simulation` | runs those rules and the engine's with crashes at each step |
+//! | [`store`] | what the commands of operators read and change in the tables of consumers |
+//!
+//! This crate must not see `waljet-consumer`, the library for services. `docs/contributing/dispatcher.md` follows an
+//! event through it.
 
 #![forbid(unsafe_code)]
 
 mod consumer;
 mod database;
+mod dispatcher;
 pub mod error;
 mod memory;
 mod nats;
+#[cfg(test)]
+mod simulation;
 mod status;
+pub mod store;
 mod streams;
 mod supervisor;
 
@@ -20,12 +33,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
-pub use waljet_consumer::dispatcher::{Failures, HandlerReport, Hindrance, Report, UNSURE_TYPE_GAP};
+pub use waljet_engine::database::{Failures, HandlerReport, Hindrance, Report};
 use waljet_fault::Fault;
 use waljet_jetstream::NatsOptions;
 use waljet_job::{Job, Shutdown};
 use waljet_postgres::ConnectOptions;
 
+pub use self::dispatcher::UNSURE_TYPE_GAP;
+#[cfg(feature = "fuzzing")]
+pub use self::dispatcher::properties::check as check_requests;
 use self::nats::Nats;
 pub use self::status::{ConsumerState, ConsumerStatus, Monitor, Problem, Status};
 pub use self::streams::{ORIGINAL_STREAM_HINT, not_served, not_served_hint};

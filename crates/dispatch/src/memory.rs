@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use waljet_consumer::dispatcher::{DeclaredConsumer, Types};
+use crate::dispatcher::{DeclaredConsumer, Types};
 
 /// The types of each consumer, with the incarnation of the database that had them.
 ///

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use async_nats::Client;
 use async_nats::connection::State;
 use serde::Serialize;
-use waljet_consumer::dispatcher::{Failures, Report};
+use waljet_engine::database::{Failures, Report};
 use waljet_fault::Fault;
 
 use crate::error::STALLED;

@@ -1,6 +1,6 @@
 //! Which stream a consumer reads, and whether this dispatcher serves it. These rules read nothing.
 
-use waljet_consumer::error::SETTINGS;
+use waljet_engine::error::SETTINGS;
 use waljet_fault::{Fault, shell_operand, shell_option};
 
 use crate::Options;

@@ -15,13 +15,13 @@ mod workers;
 use futures_util::future::join_all;
 use serde::Serialize;
 use waljet_config::Config;
+use waljet_dispatch::store::{Backlog, TypesAtRewind};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::plain_text;
 use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::{Backlog, TypesAtRewind};
 use waljet_postgres::error::PRIVILEGE;
 
 pub use self::causes::Cause;

@@ -1,237 +1,67 @@
-//! What an operator reads and changes in the tables of the crate `waljet-consumer`, which creates them in a service's
-//! database.
+//! An event that a consumer or a target of webhooks has not finished, as operators see it.
+//!
+//! The dispatcher and the deliverer each read their own tables. Both answer with these types, so that `waljet trace` and
+//! `waljet dead-letters` treat them alike.
 
-mod backlog;
-mod declarations;
-mod progress;
-mod settings;
-mod waiting;
-
-use std::time::Duration;
-
-use tokio::sync::Mutex;
-use tokio::time::timeout;
-use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, shell_option};
-use waljet_schema::{CONSUMER_LEASE, LOCK};
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::HistoryEntry;
 
-pub use self::backlog::Backlog;
-pub use self::declarations::{Crew, DeclarationRow, Pauses, Settings};
-pub use self::progress::{DeclaredType, EventProgress, OpenRow};
-pub use self::settings::{NewPosition, TypesAtRewind};
-pub use self::waiting::WaitingEvent;
-use crate::connect::control::Control;
-use crate::connect::options::ConnectOptions;
-use crate::connect::server_error::ServerError;
-use crate::error::{PRIVILEGE, timed_out};
-use crate::setup::install::usable;
-
-/// How long to wait for an answer. Longer than the server's own limit.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The SQLSTATE of a lock that was not granted in time.
-const LOCK_NOT_AVAILABLE: &str = "55P03";
-
-/// A process is the owner while its connection exists and its lease ($1, in seconds) has not ended.
-const IS_OWNED: &str = "p.seen_at >= now() - $1::float8 * interval '1 s'
-    AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)";
-
-/// The version of the tables that has the columns for limits and pauses.
-const WITH_LIMITS: usize = 6;
-/// The version that has those for named streams, bound roles and restores.
-const WITH_STREAMS: usize = 7;
-
-/// A consumer as its database knows it.
+/// An event that a consumer has not processed, without its payload.
 #[derive(Clone, Debug)]
-pub struct ConsumerRow {
-    id: i32,
-    /// The version of its tables.
-    version: usize,
-    /// Its name.
-    pub name: String,
-    /// The stream that it reads.
-    pub stream: String,
-    /// When that stream was created.
-    pub stream_created: Timestamp,
-    /// The subjects that it reads.
-    pub subjects: Vec<String>,
-    /// All messages up to this sequence are processed, or wait in the database.
-    pub position: u64,
-    /// When the stream stored the message with that sequence, if this is known.
-    pub stored_at: Option<Timestamp>,
-    /// Host and process id of the process that works now.
-    pub owner: Option<String>,
-    /// Its events in the database.
-    pub backlog: Backlog,
+pub struct WaitingEvent {
+    /// The number of its row.
+    pub number: u64,
+    /// Never `Stored`: a processed event has no row.
+    pub state: DeadLetterState,
+    /// Its sequence in the stream.
+    pub sequence: Option<u64>,
+    /// Id, subject and headers, as JSON.
+    pub head: Vec<u8>,
+    /// The size of its payload, unless it was discarded.
+    pub payload_bytes: Option<u64>,
+    /// How often the handler has failed.
+    pub attempts: u32,
+    /// The handler's last error.
+    pub error: Option<String>,
+    /// When it was stored in the database.
+    pub stored_at: Timestamp,
+    /// When it was last changed.
+    pub changed_at: Timestamp,
+    /// What operators did.
+    pub history: Vec<HistoryEntry>,
 }
 
-/// A session in the database of consumers. Closed when dropped.
-#[derive(Debug)]
-pub struct ConsumerTables(Mutex<Control>, Option<Duration>);
-
-impl ConsumerTables {
-    /// Connects.
-    pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
-        Ok(Self(Mutex::new(Box::pin(Control::connect(options)).await?), None))
-    }
-
-    /// Sets how long the events stay that this session discards.
-    #[must_use]
-    pub fn keeping(self, keep: Duration) -> Self {
-        Self(self.0, Some(keep))
-    }
-
-    /// Reads all consumers. There are none if the tables do not exist, or if the role may not read them and they are
-    /// empty.
-    pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
-        let context = "read the consumers";
-        let version = usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version;
-        if version == 0 {
-            return Ok(Vec::new());
-        }
-        let backlog = backlog::query(&self.readable_columns("consumer_event").await?);
-        let sql = format!(
-            "SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, backlog.*,
-                CASE WHEN {IS_OWNED} THEN c.owner END AS owner
-            FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id, LATERAL ({backlog}) backlog
-            ORDER BY c.name"
-        );
-        match self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| consumer(row, version)).await {
-            Err(fault) if fault.code == PRIVILEGE && !self.0.lock().await.has_had_rows("consumer").await? => {
-                Ok(Vec::new())
-            }
-            found => found,
-        }
-    }
-
-    /// Lets a consumer process all messages after a sequence again. Its position never moves forward.
-    ///
-    /// The new epoch ends the ownership of a running process, as a takeover does. It then starts again at the new
-    /// position. Waiting events after the sequence are removed, since they are read again.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statements. Nothing is changed then.
-    pub async fn rewind(
-        self,
-        consumer: &ConsumerRow,
-        sequence: u64,
-        stored_at: Option<Timestamp>,
-        types: TypesAtRewind,
-    ) -> Result<(), Fault> {
-        let (id, stored_at) = (consumer.id, stored_at.map_or(0, |time| time.0));
-        let types = types.statements(consumer, sequence.min(consumer.position));
-        let statements = format!(
-            "{types}
-            UPDATE waljet.consumer SET epoch = epoch + 1 WHERE id = {id};
-            UPDATE waljet.consumer_position SET backend = NULL WHERE consumer = {id};
-            UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at} WHERE consumer = {id} AND done_to > {sequence};
-            DELETE FROM waljet.consumer_done WHERE consumer = {id} AND sequence > {sequence};
-            DELETE FROM waljet.consumer_event WHERE consumer = {id} AND sequence > {sequence}"
-        );
-        self.exclusively("rewind", consumer, &statements).await
-    }
-
-    /// Removes a consumer with its waiting events, and with its declaration if workers have made one.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statements. Nothing is changed then.
-    pub async fn remove(self, consumer: &ConsumerRow, is_declared: bool) -> Result<(), Fault> {
-        let id = consumer.id;
-        let mut statements = format!("DELETE FROM waljet.consumer_done WHERE consumer = {id};");
-        if is_declared {
-            let name = format!("SELECT name FROM waljet.consumer WHERE id = {id}");
-            statements += &format!("DELETE FROM waljet.consumer_declaration WHERE name = ({name});");
-        }
-        statements += &format!("DELETE FROM waljet.consumer WHERE id = {id}");
-        self.exclusively("remove", consumer, &statements).await
-    }
-
-    /// Runs statements while no transaction of the owner is open. Its heartbeat waits meanwhile, so the wait is shorter
-    /// than its lease.
-    async fn exclusively(self, verb: &str, consumer: &ConsumerRow, statements: &str) -> Result<(), Fault> {
-        let id = consumer.id;
-        let sql = format!(
-            "BEGIN; SET LOCAL lock_timeout = '5s'; SELECT pg_advisory_xact_lock({LOCK}, {id}); {statements}; COMMIT"
-        );
-        let control = self.0.into_inner();
-        let done = control.rows(&format!("{verb} consumer {:?}", consumer.name), &sql).await;
-        done.map(drop).map_err(|fault| with_hint(fault, &control.role))
-    }
-
-    /// Finds out what a table has in this version, and what of it the role may read. The manual of each release has
-    /// named other grants for monitoring.
-    async fn readable_columns(&self, table: &str) -> Result<Columns, Fault> {
-        let sql = "
-            SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
-            WHERE relname = $1 AND relnamespace = to_regnamespace('waljet') AND attnum > 0
-                AND has_column_privilege(attrelid, attnum, 'SELECT')";
-        self.query("read the privileges for consumers", sql, &[&table], |row| row.try_get(0)).await.map(Columns)
-    }
-
-    async fn query<T>(
-        &self,
-        context: &str,
-        sql: &str,
-        parameters: &[&(dyn ToSql + Sync)],
-        read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
-    ) -> Result<Vec<T>, Fault> {
-        let mut control = self.0.lock().await;
-        let query = async {
-            let transaction = control.transaction().await?;
-            // With many rows, the server would compile a query, which takes longer than running it.
-            transaction.batch_execute("SET LOCAL jit = off").await?;
-            let found = transaction.query(sql, parameters).await?.iter().map(read).collect();
-            transaction.commit().await.and(found)
-        };
-        let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
-        found.map_err(|error| with_hint(control.failed(context, error), &control.role))
-    }
+/// What the tables of a consumer say about an event.
+#[derive(Clone, Debug)]
+pub enum EventProgress {
+    /// The consumer has not finished it, and has stored nothing about it.
+    Ahead,
+    /// It waits in the database, or was discarded there.
+    Open(OpenRow),
+    /// It has had its effect.
+    Done,
 }
 
-/// The names of some columns of a table.
-struct Columns(Vec<String>);
-
-impl Columns {
-    fn has(&self, names: &[&str]) -> bool {
-        names.iter().all(|name| self.0.iter().any(|column| column == name))
-    }
-}
-
-fn consumer(row: &Row, version: usize) -> Result<ConsumerRow, tokio_postgres::Error> {
-    Ok(ConsumerRow {
-        id: row.try_get("id")?,
-        version,
-        name: row.try_get("name")?,
-        stream: row.try_get("stream")?,
-        stream_created: Timestamp(row.try_get("stream_created")?),
-        subjects: String::from_utf8_lossy(row.try_get("subjects")?).split(' ').map(str::to_owned).collect(),
-        position: row.try_get::<_, i64>("done_to")?.cast_unsigned(),
-        stored_at: Some(Timestamp(row.try_get("stored_at")?)).filter(|time| time.0 != 0),
-        owner: row.try_get("owner")?,
-        backlog: Backlog::read(row)?,
-    })
-}
-
-fn with_hint(fault: Fault, role: &str) -> Fault {
-    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
-        with_grant(fault, role)
-    } else if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) {
-        fault.hint(
-            "a transaction of the consumer is still open, so nothing was changed: try again, or stop the service first",
-        )
-    } else {
-        fault
-    }
-}
-
-/// Says how a role gets the privileges for all commands about consumers.
-fn with_grant(fault: Fault, role: &str) -> Fault {
-    fault.hint(format!(
-        "connect with the role of the dispatcher, or with the one that owns table waljet.consumer; or let that owner \
-         give role {role:?} the dispatcher's privileges: waljet init --consumer {}",
-        shell_option("--dispatcher", role)
-    ))
+/// The row of an event that has not had its effect.
+#[derive(Clone, Debug)]
+pub struct OpenRow {
+    /// Its number, for `waljet dead-letters`.
+    pub number: u64,
+    /// Whether it is not tried any more.
+    pub is_dead: bool,
+    /// Whether an operator has discarded it.
+    pub is_discarded: bool,
+    /// Whether the handler has chosen the time of its next try.
+    pub is_postponed: bool,
+    /// Whether a request with it is in flight. Only the row of a target says so.
+    pub is_being_sent: bool,
+    /// How often it has failed.
+    pub attempts: u32,
+    /// Why it failed the last time.
+    pub error: Option<String>,
+    /// When it is tried again.
+    pub due: Option<Timestamp>,
+    /// The id of the earlier event of its aggregate for which it waits.
+    pub behind: Option<String>,
 }

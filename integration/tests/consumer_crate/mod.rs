@@ -1,4 +1,4 @@
-//! The crate `waljet-consumer` on real servers. What can be tested without them is in its simulation.
+//! The crate `waljet-consumer` on real servers. What can be tested without them is in the simulation of `crates/dispatch`.
 
 mod cleanup;
 mod commands;

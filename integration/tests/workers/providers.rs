@@ -1,4 +1,4 @@
-//! What the rules for limits and retries need from real servers. The simulation in `crates/consumer` tests the rules.
+//! What the rules for limits and retries need from real servers. The simulation in `crates/dispatch` tests the rules.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;

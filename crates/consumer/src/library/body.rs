@@ -5,12 +5,12 @@
 
 use std::error::Error as StdError;
 
+use waljet_engine::sql::{Pool, Transaction};
 use waljet_stream::Event;
 
 use super::delivery::Delivery;
 use super::failure::Failed;
 use super::process::{End, Handlers};
-use crate::sql::{Pool, Transaction};
 
 /// The work in a transaction of the type `Tx`. It does not run if all events were processed before.
 pub(super) trait Body<Tx> {

@@ -5,9 +5,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use waljet_engine::rules::Failure;
 
 use super::failure::Failed;
-use crate::owner::rules::Failure;
 
 /// The time for getting a connection and claiming, whatever a handler may take. Also the time for the declaration.
 pub(super) const LIMIT: Duration = Duration::from_secs(10);

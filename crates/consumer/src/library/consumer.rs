@@ -12,6 +12,12 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use waljet_engine::database::Abandoned;
+use waljet_engine::keeper::Keeper;
+use waljet_engine::protocol::Handler;
+use waljet_engine::rules::{Limits, Retries};
+use waljet_engine::service::{Service, Start, stopped};
+use waljet_engine::sql::Pool;
 use waljet_fault::Fault;
 use waljet_stream::{Broker, Requests};
 
@@ -26,12 +32,6 @@ use super::worker::team::{Member, Team};
 use super::worker::{Options, Worker};
 use super::{hints, local};
 use crate::error::{Error, SETTINGS};
-use crate::owner::database::Abandoned;
-use crate::owner::keeper::Keeper;
-use crate::owner::rules::{Limits, Retries};
-use crate::owner::service::{Service, Start, stopped};
-use crate::protocol::Handler;
-use crate::sql::Pool;
 
 /// How many events are processed at the same time unless the service says otherwise.
 const DEFAULT_LANES: usize = 16;

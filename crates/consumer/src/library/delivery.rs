@@ -22,6 +22,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use waljet_engine::database::{Claim, begin, begin_statement};
+use waljet_engine::ownership::Ownership;
+use waljet_engine::protocol::{self, Answer};
+use waljet_engine::rules::{Failure, Place, Work};
+use waljet_engine::sql::{SqlError, Transaction, error_text};
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
@@ -30,11 +35,6 @@ use super::failure::Failed;
 use super::guard::{Guard, REFUSE_COMMIT};
 use super::task::Task;
 use crate::error::{DATABASE, Error, TAKEN_OVER};
-use crate::owner::database::{Claim, begin, begin_statement};
-use crate::owner::ownership::Ownership;
-use crate::owner::rules::{Failure, Place, Work};
-use crate::protocol::{self, Answer};
-use crate::sql::{SqlError, Transaction, error_text};
 
 /// The longest reason that a worker sends, in characters.
 const LONGEST_REASON: usize = 1000;

@@ -6,9 +6,9 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use crate::owner::rules::Failure;
-use crate::protocol::LONGEST_RETRY_AFTER;
-use crate::sql::{causes, error_text, first_state, is_conflict_state, is_temporary};
+use waljet_engine::protocol::LONGEST_RETRY_AFTER;
+use waljet_engine::rules::Failure;
+use waljet_engine::sql::{causes, error_text, first_state, is_conflict_state, is_temporary};
 
 /// Says that an event can never be processed: it becomes a dead letter at once.
 ///

@@ -7,7 +7,7 @@
 //! 2. The session's later transactions are read-only until this one ends. The drivers do not notice that a transaction
 //!    has ended, so without this part the handler's next statement would commit by itself.
 
-use crate::sql::{Connection, SqlError};
+use waljet_engine::sql::{Connection, SqlError};
 
 /// The cursor for a consumer without a dispatcher, whose database may lack the functions for workers. `COMMIT` reads
 /// it, and fails with an error that quotes the text. A worker gets its cursor from `waljet.claim`.

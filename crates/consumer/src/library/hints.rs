@@ -1,6 +1,6 @@
 //! Advice for the developer of a service that reads the stream itself.
 
-use crate::owner::hints::Situation;
+use waljet_engine::hints::Situation;
 
 /// The hint if the consumer's tables cannot be created.
 pub(super) const PREPARE: &str =

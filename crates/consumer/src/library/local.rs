@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
+use waljet_engine::keeper::Job;
+use waljet_engine::outlet::{End, Outlet};
+use waljet_engine::ownership::Ownership;
+use waljet_engine::rules::{Failure, Flow, Setback};
+use waljet_engine::service::{Service, stopped};
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
 use super::delivery::{Delivery, Outcome};
-use crate::owner::keeper::Job;
-use crate::owner::outlet::{End, Outlet};
-use crate::owner::ownership::Ownership;
-use crate::owner::rules::{Failure, Flow, Setback};
-use crate::owner::service::{Service, stopped};
 
 /// Gives events to the handlers of this process until the service stops, or the consumer cannot continue.
 pub(crate) async fn run(mut service: Service, deliveries: mpsc::Sender<Delivery>) -> Result<(), Fault> {

@@ -9,6 +9,8 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
+use waljet_engine::rules::Failure;
+use waljet_engine::sql::{Connection, Pool, Transaction};
 use waljet_stream::Event;
 
 use super::claim::{ClaimLog, Tries};
@@ -17,8 +19,6 @@ use super::events::Events;
 use super::failure::Failed;
 use super::guard::Guard;
 use crate::error::Error;
-use crate::owner::rules::Failure;
-use crate::sql::{Connection, Pool, Transaction};
 
 /// The server's limit is this much longer than the handler's, so that the handler's is the one that is reported.
 const SERVER_MARGIN: Duration = Duration::from_secs(1);

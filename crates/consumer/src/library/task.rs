@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::json;
+use waljet_engine::protocol;
+use waljet_engine::sql::{SqlError, Transaction};
 use waljet_event::{headers, replayed_id};
 use waljet_stream::{Event, PackedHeaders};
-
-use crate::protocol;
-use crate::sql::{SqlError, Transaction};
 
 /// One event, a batch or a group, for one transaction.
 pub(crate) struct Task {

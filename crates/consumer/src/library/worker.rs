@@ -13,6 +13,14 @@ use futures_util::future::{BoxFuture, select_all};
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
+use waljet_engine::protocol::{
+    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE,
+    Reply, Request,
+};
+use waljet_engine::ready;
+use waljet_engine::service::stopped;
+use waljet_engine::sql::SqlError;
+use waljet_engine::ticks;
 use waljet_fault::{Fault, process_name};
 
 use self::declaration::Declarer;
@@ -20,14 +28,6 @@ use self::team::Member;
 use super::delivery::Delivery;
 use super::task::Task;
 use crate::error::{BROKER, SETTINGS};
-use crate::owner::service::stopped;
-use crate::owner::session::ready;
-use crate::protocol::{
-    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE,
-    Reply, Request,
-};
-use crate::sql::SqlError;
-use crate::ticks::ticks;
 
 /// The longest pause between two requests.
 const HEARTBEAT: Duration = Duration::from_secs(2);

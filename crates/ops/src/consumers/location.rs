@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_fault::Fault;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 
 use super::reading::{connect, database_name};
 use crate::error::CONSUMER;

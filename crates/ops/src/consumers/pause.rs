@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
 use waljet_event::{matches_pattern, patterns_overlap};
 use waljet_fault::{Fault, plain_text, shell_option};
 use waljet_job::{Failure, halt};
-use waljet_postgres::consumers::{ConsumerTables, DeclarationRow};
 
 use super::Consumers;
 use super::causes::{ALL_TYPES, resume_command};

@@ -40,7 +40,7 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use waljet_postgres::consumers::{Crew, DeclarationRow};
+    use waljet_dispatch::store::{Crew, DeclarationRow};
 
     use super::*;
     use crate::consumers::{WorkersState, causes};

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, Settings};
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::now;
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, Settings};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_stream::{Broker, Requests, StreamPosition};
 

@@ -1,12 +1,12 @@
 //! Moves a consumer of workers to another stream, and binds it to a role.
 
 use serde::Serialize;
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_jetstream::StreamTimes;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::halt;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
 
 use super::Consumers;
 use crate::error::CONSUMER;

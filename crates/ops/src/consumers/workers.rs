@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_dispatch::UNSURE_TYPE_GAP;
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::headers::commit_time;
 use waljet_event::{Timestamp, matches_pattern};
 use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_job::halt;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 
 use super::Consumers;
 use super::location::{Location, locate};

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use waljet_deliver::error::REFUSED;
 use waljet_deliver::{TargetRow, Targets};
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
 use waljet_fault::{Fault, shell_option};
 use waljet_job::halt;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 use super::waiting::{edited_head, record};

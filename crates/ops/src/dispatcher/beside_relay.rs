@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
+use waljet_dispatch::store::ConsumerTables;
 use waljet_dispatch::{Monitor, Options, UNSURE_TYPE_GAP};
 use waljet_fault::Fault;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::ConsumerTables;
 use waljet_relay::service::OnGap;
 
 use crate::consumers::reading::{connect, database_name};

@@ -29,7 +29,7 @@ use crate::sql::{quote_ident, quote_literal};
 /// The SQLSTATE of a write on a read-only server.
 const READ_ONLY: &str = "25006";
 /// How long to wait for an answer. Longer than the server's own limit, so that the server's error arrives first.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The usual isolation level.
 pub(crate) const READ_COMMITTED: &str = "READ COMMITTED";

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use waljet_engine::protocol::{DEFAULT_SILENCE, LONGEST_RETRY_FOR, LONGEST_SILENCE, MOST};
 use waljet_fault::Fault;
 
 use super::{Consumer, DEFAULT_LANES, MOST_LANES};
 use crate::error::SETTINGS;
-use crate::protocol::{DEFAULT_SILENCE, LONGEST_RETRY_FOR, LONGEST_SILENCE, MOST};
 
 /// The longest time limit of a handler.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(86_400);

@@ -1,10 +1,10 @@
 //! The settings with which a worker respects a provider. The dispatcher does the counting.
 
+use waljet_engine::protocol::{Handler, MOST_RUNNING, Per};
 use waljet_fault::Fault;
 
 use super::Consumer;
 use crate::error::SETTINGS;
-use crate::protocol::{Handler, MOST_RUNNING, Per};
 
 /// The limits of one handler, as the service has written them.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tokio::time::{sleep, timeout};
+use waljet_engine::sql::{Pool, SqlError, error_text};
 use waljet_fault::Fault;
 
 use super::HEARTBEAT;
 use crate::error::DATABASE;
 use crate::library::claim::LIMIT;
-use crate::sql::{Pool, SqlError, error_text};
 
 /// All that `waljet.add_consumer` needs.
 #[derive(Clone)]

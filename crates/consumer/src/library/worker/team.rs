@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use waljet_engine::protocol::{Handler, MOST};
 use waljet_fault::Fault;
 
 use crate::error::SETTINGS;
 use crate::library::delivery::Delivery;
-use crate::protocol::{Handler, MOST};
 
 /// How long the first handler waits for the others to begin.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -1,12 +1,13 @@
 //! How far the consumers are with some events: those that keep their position in a database, and the durable ones.
 
 use waljet_config::Config;
+use waljet_dispatch::store::DeclaredType;
 use waljet_event::filter::covers;
 use waljet_event::{Timestamp, matches_pattern};
 use waljet_fault::{Fault, shell_operand};
 use waljet_jetstream::{DurableConsumer, DurableConsumers};
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::{DeclaredType, EventProgress};
+use waljet_postgres::consumers::EventProgress;
 
 use super::step::{Obstacle, Step, StepState};
 use super::{Verdict, Verdicts, other_stream};

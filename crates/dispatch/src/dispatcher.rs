@@ -1,0 +1,221 @@
+//! The server for one consumer.
+//!
+//! A [`Dispatcher`] runs the engine, and is its outlet: instead of calling handlers, it sends the events to workers in
+//! any language. [`post`] reads the workers' requests from NATS and sends them tasks. [`rules`] decides which worker gets
+//! an event, and what an answer means. [`remote`] connects the two with the clock and the database.
+
+mod hints;
+mod post;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod properties;
+mod remote;
+mod results;
+pub(crate) mod rules;
+mod scout;
+mod size_limit;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use async_nats::Client;
+use futures_util::future::BoxFuture;
+use serde::Deserialize;
+use tokio::sync::watch;
+use waljet_engine::database::{Abandoned, Census};
+use waljet_engine::keeper::{Job, Keeper, Reply};
+use waljet_engine::lifecycle::Halt;
+use waljet_engine::outlet::End;
+use waljet_engine::rules::{Limits, Origin, Retries};
+use waljet_engine::service::{Service, Start, stopped};
+use waljet_engine::sql::Pool;
+use waljet_event::headers::parse_commit_time;
+use waljet_fault::Fault;
+use waljet_stream::Broker;
+
+pub use self::hints::UNSURE_TYPE_GAP;
+use self::remote::RemoteWorkers;
+use self::rules::{Beginning, Dispatch};
+
+/// Event and stream have their times from different clocks, which may be so many microseconds apart.
+const CLOCK_SKEW: i64 = 300_000_000;
+
+/// A consumer that workers have declared.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub(crate) struct DeclaredConsumer {
+    /// Its name.
+    pub(crate) name: String,
+    /// Where its workers ask.
+    pub(crate) subject: String,
+    /// What it gets.
+    pub(crate) types: Types,
+    /// When it was first declared, in microseconds since 2000.
+    pub(crate) declared_at: i64,
+    /// What the checkpoints of its database said then.
+    pub(crate) stream_marks: Vec<StreamMark>,
+    /// The gaps that an operator has accepted.
+    pub(crate) accepted_gaps: Vec<String>,
+    /// The runs of `waljet replay` whose copies it gets.
+    pub(crate) replays: Vec<String>,
+}
+
+impl DeclaredConsumer {
+    fn start(&self) -> Start {
+        let since = self.types.0.values().min().copied().flatten();
+        since.map_or(Start::First, |since| Start::At(since.saturating_sub(CLOCK_SKEW)))
+    }
+
+    fn origin(&self, stream: &str) -> Origin {
+        // After a restore, a type can count from before the declaration that the database knows.
+        if let Some(&time) = self.types.0.values().flatten().min().filter(|since| **since < self.declared_at) {
+            return Origin { time, mark: None };
+        }
+        let marks = self.stream_marks.iter().filter(|mark| mark.stream == stream);
+        let mark = marks.filter_map(|mark| Some((parse_commit_time(&mark.created)?.0, mark.sequence))).max();
+        Origin { time: self.declared_at, mark }
+    }
+}
+
+/// Types and patterns, each with the time from which it counts, in microseconds since 2000, or `None` for all events.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub(crate) struct Types(pub BTreeMap<String, Option<i64>>);
+
+impl Types {
+    /// Returns those of `known` that are missing here, or count only from a later time.
+    #[must_use]
+    pub(crate) fn lacking(&self, known: &Self) -> Self {
+        let lacking = known.0.iter().filter(|(pattern, since)| self.0.get(*pattern).is_none_or(|own| own > *since));
+        Self(lacking.map(|(pattern, since)| (pattern.clone(), *since)).collect())
+    }
+}
+
+/// A sequence that a stream had reached.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub(crate) struct StreamMark {
+    stream: String,
+    /// As the broker writes it.
+    created: String,
+    sequence: u64,
+}
+
+/// What this process does for a consumer. It is renewed each second while the servers answer.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Role {
+    /// It looks at the database or the stream.
+    #[default]
+    Starting,
+    /// Another process is the owner.
+    StandBy,
+    /// It is the owner, and for this reason cannot read the stream or reach the workers.
+    Blocked(String),
+    /// It is the owner.
+    Owner(Census),
+}
+
+/// What is needed to serve a consumer.
+#[derive(Debug)]
+pub(crate) struct Dispatcher {
+    /// The consumer, as it was last read.
+    pub(crate) consumer: watch::Receiver<DeclaredConsumer>,
+    /// The subjects that it had before restarts of its database. Workers that ask there are told to declare again.
+    pub(crate) former_subjects: Vec<String>,
+    /// The connection to the workers.
+    pub(crate) client: Client,
+    /// The largest message that the server takes from this connection.
+    pub(crate) max_payload: watch::Receiver<usize>,
+    /// The stream.
+    pub(crate) broker: Broker,
+    /// The most events that are moved into the database, so that other events can start.
+    pub(crate) max_moved_events: usize,
+    /// Lets open tasks end, and then gives the consumer up.
+    pub(crate) stop: watch::Receiver<bool>,
+    /// Gets each change of the role.
+    pub(crate) role: watch::Sender<Role>,
+}
+
+impl Dispatcher {
+    /// Stands by, and serves the consumer until this process stops or is not its owner any more.
+    ///
+    /// # Errors
+    ///
+    /// The consumer cannot continue. A gap is recorded in the database, so that an operator can accept it.
+    pub(crate) fn run(self, database: impl Pool) -> BoxFuture<'static, Result<(), Fault>> {
+        let keeper = Keeper::new(database, &self.consumer.borrow().name);
+        Box::pin(self.serve(keeper))
+    }
+
+    async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
+        let Self {
+            consumer: last_read,
+            former_subjects,
+            client,
+            max_payload,
+            broker,
+            max_moved_events,
+            mut stop,
+            role,
+        } = self;
+        let consumer = last_read.borrow().clone();
+        let mut service = Service {
+            start: consumer.start(),
+            origin: Some(consumer.origin(&broker.stream)),
+            name: consumer.name,
+            limits: Limits::new(usize::MAX, Retries::default()),
+            abandoned: Abandoned::All,
+            replays: consumer.replays,
+            accepted: consumer.accepted_gaps,
+            hints: hints::for_operator,
+            keeper,
+            broker,
+            stop: stop.clone(),
+        };
+        let (ownership, takeover) = tokio::select! {
+            takeover = service.stand_by(true, || drop(role.send_replace(Role::StandBy))) => takeover?,
+            () = stopped(&mut stop) => return Ok(()),
+        };
+        role.send_replace(Role::Starting);
+        let (owned, keeper) = (takeover.owned, service.keeper.clone());
+        let ended = async {
+            let Some((takeover, mut flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
+            let Reply::Issuer(issuer) = keeper.clone().perform(Job::Issue(owned, takeover.position)).await? else {
+                return Ok(End::TakenOver);
+            };
+            let Reply::Declaration(declaration) = keeper.clone().perform(Job::Declaration(owned)).await? else {
+                return Ok(End::TakenOver);
+            };
+            // The database may have been restored while this process stood by. Its types have to be put back first.
+            let types = Types(declaration.types.iter().map(|one| (one.pattern.clone(), one.since)).collect());
+            if !types.lacking(&last_read.borrow().types).0.is_empty() {
+                return Ok(End::TakenOver);
+            }
+            // Finding the event of an unsure type again would take seconds, in which the consumer would look healthy.
+            let unsure = declaration.types.iter().filter(|declared| declared.is_unsure);
+            let mut halts = unsure.map(|declared| hints::unsure_type(&service.name, declared));
+            if let Some(halt) = halts.find(|halt| halt.gap == declaration.gap) {
+                return Err(halt);
+            }
+            let Reply::Handover(handover) = keeper.clone().perform(Job::ReadHandover(owned)).await? else {
+                return Ok(End::TakenOver);
+            };
+            // One that cannot be read costs only the pauses in it.
+            let handover = handover.and_then(|(json, age)| Some((serde_json::from_str(&json).ok()?, age)));
+            let beginning = Beginning { declaration, handover, max_moved_events, now: ownership.since.elapsed() };
+            let post = post::Post::open(client, (consumer.subject, former_subjects), issuer, max_payload).await?;
+            let workers = RemoteWorkers::new(
+                post,
+                Dispatch::new(&mut flow, beginning),
+                Arc::clone(&ownership),
+                (service.broker.clone(), takeover.created),
+                role,
+                results::ResultLog::new(service.name.clone()),
+            );
+            match service.own(ownership, &takeover, flow, workers).await? {
+                End::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),
+                end => Ok(end),
+            }
+        };
+        let ended: Result<End, Halt> = ended.await;
+        let gap = ended.as_ref().err().and_then(|halt| halt.gap.clone());
+        service.release([Job::Report { owned, census: Census::default(), gap }, Job::Release(owned)]).await;
+        ended.map(drop).map_err(|halt| halt.fault)
+    }
+}

@@ -1,0 +1,295 @@
+//! The owner's messages to and from workers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_nats::{Client, Message, StatusCode, Subscriber};
+use bytes::Bytes;
+use futures_util::stream::SelectAll;
+use futures_util::{FutureExt, StreamExt};
+use serde_json::value::{RawValue, to_raw_value};
+use tokio::sync::watch;
+use waljet_engine::database::Issuer;
+use waljet_engine::error::BROKER;
+use waljet_engine::protocol::{
+    self, EventHead, LONGEST_RETRY_AFTER, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE,
+    Reply, Task,
+};
+use waljet_engine::rules::{Failure, Retries, Work};
+use waljet_engine::sql::{is_conflict_state, is_temporary_state};
+use waljet_event::headers;
+use waljet_fault::Fault;
+use waljet_stream::Event;
+
+use super::rules::{
+    Answer, Answered, Assignment, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions, stable_hash,
+};
+use super::size_limit::SizeLimit;
+
+/// The bytes of a reply around its tasks.
+const ENVELOPE: usize = 64;
+/// The end of the subject at which the owner hears itself.
+const ECHO: &str = "echo";
+/// How a server marks the reply subject of a request that comes from another account. It is good for one reply only,
+/// and each request has another one. So the dispatcher could neither tell the workers apart nor send them tasks.
+const OTHER_ACCOUNT: &str = "_R_.";
+
+/// What has arrived.
+#[derive(Debug)]
+pub(super) enum Mail {
+    /// A request, with the name of its worker.
+    Request {
+        address: WorkerAddress,
+        worker: String,
+        request: Request,
+        /// Whether it was sent to a subject that the consumer had earlier.
+        has_former_subject: bool,
+    },
+    /// A request that cannot be used, and why.
+    Refused(WorkerAddress, String),
+    /// Nobody listens where this task was sent.
+    Undelivered(u64),
+    /// The owner's own message: the broker works.
+    Echo,
+}
+
+/// The subscriptions, which end when this is dropped.
+pub(super) struct Post {
+    client: Client,
+    pub(super) issuer: Issuer,
+    /// The revision of the protocol that the consumer's tables allow.
+    revision: u32,
+    /// Tells this owner's tasks from those of others. The id of a task is `PREFIX-NUMBER`, or `PREFIX-NUMBER-LABEL`.
+    task_prefix: String,
+    subject: String,
+    requests: SelectAll<Subscriber>,
+    /// The beginning of the subjects of `signals`.
+    signal_prefix: String,
+    signals: Subscriber,
+    /// The broker's limit for a message.
+    max_payload: watch::Receiver<usize>,
+    pub(super) size_limit: SizeLimit,
+}
+
+impl Post {
+    pub(super) async fn open(
+        client: Client,
+        (subject, former_subjects): (String, Vec<String>),
+        issuer: Issuer,
+        max_payload: watch::Receiver<usize>,
+    ) -> Result<Self, Fault> {
+        let failed = |cause| Fault::new(BROKER, "could not subscribe to the requests of workers").cause(cause);
+        let signal_prefix = client.new_inbox();
+        let signals = client.subscribe(format!("{signal_prefix}.*")).await.map_err(failed)?;
+        let mut requests = SelectAll::new();
+        for subject in former_subjects.into_iter().chain([subject.clone()]) {
+            requests.push(client.subscribe(subject).await.map_err(failed)?);
+        }
+        let (task_prefix, size_limit) = (format!("{:x}-", issuer.token as u32), SizeLimit::default());
+        let revision = if issuer.owned.has_limits { REVISION_WITH_GROUPS } else { REVISION_WITH_SILENCE };
+        Ok(Self {
+            client,
+            issuer,
+            revision,
+            task_prefix,
+            subject,
+            requests,
+            signal_prefix,
+            signals,
+            max_payload,
+            size_limit,
+        })
+    }
+
+    /// Returns the size of the largest message that can be sent.
+    pub(super) fn max_payload(&self) -> usize {
+        self.client.max_payload().min(*self.max_payload.borrow())
+    }
+
+    /// Waits for the next message. Cancel safe. `None` if the connection is closed for good.
+    pub(super) async fn next(&mut self) -> Option<Mail> {
+        loop {
+            let mail = tokio::select! {
+                message = self.requests.next() => self.request(&message?),
+                message = self.signals.next() => signal(&message?),
+            };
+            if mail.is_some() {
+                return mail;
+            }
+        }
+    }
+
+    fn request(&self, message: &Message) -> Option<Mail> {
+        let address = WorkerAddress::from(message.reply.as_deref()?);
+        if address.starts_with(OTHER_ACCOUNT) {
+            let error = "the worker is in another NATS account than the dispatcher, expected the same account";
+            return Some(Mail::Refused(address, error.to_owned()));
+        }
+        let has_former_subject = *message.subject != self.subject;
+        Some(match read_request(&message.payload, &self.task_prefix, self.revision) {
+            Ok((worker, request)) => Mail::Request { address, worker, request, has_former_subject },
+            Err(error) => Mail::Refused(address, error),
+        })
+    }
+
+    /// Sends a message to the owner itself.
+    pub(super) fn echo(&self) {
+        at_once(self.client.publish(format!("{}.{ECHO}", self.signal_prefix), Bytes::new()));
+    }
+
+    /// Sends a reply without tasks.
+    pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
+        let reply = Reply::<()> { declare, error, ..Reply::new(Vec::new(), self.revision) };
+        at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
+    }
+
+    /// Tells a worker to return the tasks that it has not started.
+    pub(super) fn recall(&self, address: &str) {
+        let reply = Reply::<()> { recall: true, ..Reply::new(Vec::new(), self.revision) };
+        at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
+    }
+
+    /// Sends tasks, in as few messages as possible. Returns those that fit into none, with their sizes.
+    pub(super) fn send(&mut self, assignments: &[Assignment<Event>]) -> Vec<(u64, usize)> {
+        let max_payload = self.max_payload();
+        let packed = self.size_limit.for_packing(max_payload);
+        let (mut letters, mut too_large) = (BTreeMap::<&str, Letter<'_>>::new(), Vec::new());
+        for assignment in assignments {
+            let Ok(task) = to_raw_value(&self.task(assignment)) else { continue };
+            let payloads = assignment.events.iter().map(|work| work.message.payload());
+            let size = task.get().len() + 1 + payloads.clone().map(<[u8]>::len).sum::<usize>();
+            if ENVELOPE + size > max_payload {
+                too_large.push((assignment.task, ENVELOPE + size));
+                continue;
+            }
+            let letter = letters.entry(&assignment.address).or_default();
+            if letter.first.is_some() && ENVELOPE + letter.size + size > packed {
+                self.send_letter(&assignment.address, std::mem::take(letter));
+            }
+            letter.first.get_or_insert(assignment.task);
+            letter.size += size;
+            letter.tasks.push(task);
+            letter.payloads.extend(payloads);
+        }
+        letters.into_iter().for_each(|(address, letter)| self.send_letter(address, letter));
+        too_large
+    }
+
+    fn send_letter(&mut self, address: &str, letter: Letter<'_>) {
+        let body = Reply::new(letter.tasks, self.revision).encode(letter.payloads.into_iter());
+        self.size_limit.sent(letter.first.unwrap_or_default(), body.len());
+        // The server says there if the worker is gone.
+        let reply = format!("{}.{}", self.signal_prefix, letter.first.unwrap_or_default());
+        at_once(self.client.publish_with_reply(address.to_owned(), reply, body));
+    }
+
+    fn task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
+        let places: Vec<_> = assignment.events.iter().map(|work| work.place).collect();
+        let label = assignment.label.map(|label| format!("-{label:x}")).unwrap_or_default();
+        Task {
+            id: format!("{}{}{label}", self.task_prefix, assignment.task),
+            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &places),
+            handler: assignment.handler,
+            events: assignment.events.iter().map(head).collect(),
+        }
+    }
+}
+
+/// The tasks of one message.
+#[derive(Default)]
+struct Letter<'a> {
+    first: Option<u64>,
+    tasks: Vec<Box<RawValue>>,
+    payloads: Vec<&'a [u8]>,
+    size: usize,
+}
+
+/// Publishes, unless the client's buffer is full. The owner must not wait for a broker that is away, and the rules
+/// expect messages to get lost.
+fn at_once<T>(publish: impl Future<Output = T>) {
+    tokio::task::unconstrained(publish).now_or_never();
+}
+
+/// Returns the name of a worker and what it says, or why its request is refused. Answers to the tasks of other owners
+/// are left out.
+pub(super) fn read_request(body: &[u8], task_prefix: &str, revision: u32) -> Result<(String, Request), String> {
+    let mut request: protocol::Request<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    request.check()?;
+    if revision < REVISION_WITH_LIMITS {
+        request.remove_limits();
+    }
+    let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
+    let label = |task: &str| u64::from_str_radix(task.split('-').nth(2)?, 16).ok();
+    let answered =
+        |sent: protocol::Answer| Some(Answered { task: number(&sent.task)?, event: sent.event, answer: answer(sent) });
+    let patience = request
+        .retry_for_ms
+        .map(|ms| Patience { retry_for: Duration::from_millis(ms), attempts: request.attempts.unwrap_or(u32::MAX) });
+    let (max_silence, is_fair) = (request.max_silence(), request.fair);
+    let handlers = request.handlers.into_iter().map(handler).collect();
+    let heard = Request {
+        concurrency: request.concurrency,
+        options: WorkerOptions { handlers, max_silence, is_fair, patience },
+        working: request.working.iter().map(|task| Listed { number: number(task), label: label(task) }).collect(),
+        answers: request.answers.into_iter().filter_map(answered).collect(),
+    };
+    Ok((request.worker.into_owned(), heard))
+}
+
+fn handler(handler: protocol::Handler) -> Handler {
+    let protocol::Handler { types, timeout_ms, batch, group, name, rate, max_running, per } = handler;
+    let timeout = timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis);
+    let plain = Handler::new(types, timeout, group.or(batch).unwrap_or(1));
+    let quota = Quota { rate, max_running, is_per_tenant: per.is_some() };
+    Handler { gate: name.map_or(plain.gate, |name| stable_hash(&name)), quota, has_groups: group.is_some(), ..plain }
+}
+
+fn signal(message: &Message) -> Option<Mail> {
+    match message.subject.rsplit('.').next()? {
+        ECHO => Some(Mail::Echo),
+        task if message.status == Some(StatusCode::NO_RESPONDERS) => task.parse().ok().map(Mail::Undelivered),
+        _ => None,
+    }
+}
+
+fn head(work: &Work<Event>) -> EventHead<'_> {
+    let event = &*work.message;
+    EventHead {
+        id: event.original_id().into(),
+        kind: (&*work.kind).into(),
+        aggregate_type: event.aggregate_type(),
+        aggregate_id: event.aggregate_id(),
+        tenant_id: event.tenant_id(),
+        schema_version: event.header(headers::SCHEMA_VERSION).and_then(|version| version.parse().ok()),
+        committed_at: event.header(headers::COMMIT_TIME),
+        attempt: work.attempt,
+        subject: event.subject().into(),
+        // Of several with one name, the first one counts.
+        headers: event.sent_headers().rev().map(|(name, value)| (name.into(), headers::decoded(value))).collect(),
+        size: event.payload().len(),
+    }
+}
+
+fn answer(answer: protocol::Answer) -> Answer {
+    let failure = match answer.outcome {
+        Outcome::Done => return Answer::Done,
+        Outcome::Returned if answer.reason.is_none() => return Answer::Returned,
+        Outcome::Returned => Failure::Worker,
+        Outcome::Rejected => Failure::Rejected,
+        Outcome::TimedOut => Failure::TimedOut,
+        Outcome::Interrupted => Failure::Server,
+        Outcome::RetryLater => {
+            let after = Duration::from_millis(answer.retry_after_ms.unwrap_or_default()).min(LONGEST_RETRY_AFTER);
+            Failure::RetryLater { after, pause: answer.pause }
+        }
+        Outcome::Failed if answer.sqlstate.as_deref().is_some_and(is_conflict_state) => Failure::Conflict,
+        Outcome::Failed if answer.sqlstate.as_deref().is_some_and(is_temporary_state) => Failure::Server,
+        Outcome::Failed => Failure::Event,
+    };
+    let unsaid = match failure {
+        Failure::TimedOut => "the handler did not finish in time",
+        Failure::RetryLater { .. } => "the handler has asked for a later try",
+        _ => "the handler failed",
+    };
+    Answer::Failed(failure, answer.reason.unwrap_or_else(|| unsaid.to_owned()))
+}

@@ -1,0 +1,110 @@
+//! What holds for any requests of workers. The fuzz target `requests` calls [`check`], too.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
+use waljet_engine::protocol::REVISION_WITH_GROUPS;
+use waljet_engine::rules::{Arrived, Flow, Limits, Opened, Place, Position, Retries, Time};
+use waljet_event::matches_pattern;
+
+use super::post::read_request;
+use super::rules::{Assignment, Beginning, Dispatch, Handler, Request, WorkerAddress};
+
+/// The stream has this many events. Each one's message is its sequence, and the aggregates take turns.
+const EVENTS: u64 = 12;
+const AGGREGATES: u64 = 3;
+
+/// Gives requests to a dispatcher, one for each line. Returns the position up to which all events are done.
+///
+/// The first byte of a line says which of four workers sends the rest of it. From `4` to `7`, that worker commits its
+/// tasks before. An empty line lets a second pass. The ids of the tasks are `t-1`, `t-2`, and so on.
+#[cfg_attr(not(feature = "fuzzing"), allow(unreachable_pub, reason = "only the fuzz target needs it from outside"))]
+pub fn check(lines: &[u8]) -> u64 {
+    let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+    let types = vec![DeclaredType::new("*", None)];
+    let declaration = Declaration { types, attempts: 3, pauses: OperatorPauses::default(), gap: None };
+    let beginning = Beginning { declaration, handover: None, max_moved_events: usize::MAX, now: Time::ZERO };
+    let mut rules = Dispatch::new(&mut flow, beginning);
+    (1..=EVENTS).for_each(|sequence| _ = rules.read(&mut flow, arrived(sequence), 0));
+    let (mut now, mut handlers) = (Time::ZERO, HashMap::new());
+    let (mut sent, mut committed) = (Vec::<Assignment<u64>>::new(), HashSet::new());
+
+    for line in lines.split(|byte| *byte == b'\n') {
+        if let Some((choice, body)) = line.split_first() {
+            let address = WorkerAddress::from((choice % 4).to_string());
+            for task in sent.extract_if(.., |task| choice & 4 != 0 && task.address == address) {
+                // Like `waljet.claim`, this takes all events of a task or none.
+                if task.events.iter().all(|work| !committed.contains(&work.place)) {
+                    committed.extend(task.events.iter().map(|work| work.place));
+                }
+            }
+            let Ok((_, request)) = read_request(body, "t-", REVISION_WITH_GROUPS) else { continue };
+            check_limits(&request);
+            handlers.insert(
+                address.clone(),
+                if request.concurrency > 0 { request.options.handlers.clone() } else { Vec::new() },
+            );
+            rules.hear(&mut flow, &address, request, now);
+        } else {
+            now += Duration::from_secs(1);
+            rules.beat(&mut flow, now);
+        }
+        if let Some(asked) = rules.begin_check(&flow) {
+            rules.finish_check(&mut flow, &asked.into_iter().filter(|event| committed.contains(event)).collect(), now);
+        }
+        let is_committed = |sequence| committed.contains(&Place::Stream(Position { sequence, stored_at: 0 }));
+        assert!((1..=flow.done_to().sequence).all(is_committed), "an answer alone has finished an event");
+        for task in rules.assign(&mut flow, now, usize::MAX) {
+            check_task(&task, &handlers[&task.address], is_committed);
+            sent.push(task);
+        }
+        rules.check_invariants(&flow);
+    }
+    flow.done_to().sequence
+}
+
+fn arrived(sequence: u64) -> Arrived<u64> {
+    Arrived {
+        position: Position { sequence, stored_at: 0 },
+        id: sequence.to_string().into(),
+        key: (sequence % AGGREGATES).to_string().into(),
+        short_key: None,
+        kind: if sequence.is_multiple_of(4) { "user.deleted" } else { "order.paid" }.into(),
+        tenant: Some((sequence % 2).to_string().into()),
+        ignored: false,
+        size: 1,
+        message: Arc::new(sequence),
+    }
+}
+
+/// Checks the limits that `docs/worker-protocol.md` states.
+fn check_limits(request: &Request) {
+    assert!(request.concurrency <= 1000);
+    assert!((6000..=3_600_000).contains(&request.options.max_silence.as_millis()));
+    for Handler { timeout, batch, .. } in &request.options.handlers {
+        assert!(!timeout.is_zero() && *timeout <= Duration::from_secs(24 * 3600) && (1..=1000).contains(batch));
+    }
+}
+
+/// Checks that a task is what its worker has asked for, and that none of its events overtakes another one.
+fn check_task(task: &Assignment<u64>, handlers: &[Handler], is_committed: impl Fn(u64) -> bool) {
+    let Handler { timeout, batch, .. } = handlers[task.handler];
+    assert!(task.timeout == timeout && (1..=batch).contains(&task.events.len()), "{task:?}");
+    for (index, work) in task.events.iter().enumerate() {
+        let takes_it = |handler: &Handler| handler.types.iter().any(|pattern| matches_pattern(pattern, &work.kind));
+        assert_eq!(handlers.iter().position(takes_it), Some(task.handler), "{task:?}");
+        let before = work.message.saturating_sub(AGGREGATES);
+        let is_in_task = task.events[..index].iter().any(|earlier| *earlier.message == before);
+        assert!(before == 0 || is_in_task || is_committed(before), "{task:?}");
+    }
+}
+
+#[test]
+fn the_answer_done_finishes_events_only_if_their_worker_has_committed() {
+    let asks = r#""concurrency": 1, "handlers": [{"types": ["*"], "batch": 100}]"#;
+    let answers = r#""answers": [{"task": "t-1", "outcome": "done"}]"#;
+    let done_to = |choice: u8| check(format!("0{{{asks}}}\n{choice}{{{asks}, {answers}}}").as_bytes());
+    assert_eq!((done_to(0), done_to(4)), (0, EVENTS));
+}

@@ -1,0 +1,273 @@
+//! Connects the rules for workers with messages, the clock and the database.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, sleep_until};
+use waljet_engine::database::{Census, HandlerReport, Hindrance, Report};
+use waljet_engine::error::SETTINGS;
+use waljet_engine::keeper::{Job, Reply};
+use waljet_engine::outlet::{End, Outlet};
+use waljet_engine::ownership::Ownership;
+use waljet_engine::rules::{Arrived, Failure, Flow, Position, Read};
+use waljet_engine::ticks;
+use waljet_fault::Repeats;
+use waljet_stream::{Broker, Event};
+
+use super::Role;
+use super::post::{Mail, Post};
+use super::results::ResultLog;
+use super::rules::{Answer, Answered, Beat, CAUSES_OF_SILENCE, Dispatch};
+use super::scout::Scout;
+
+/// The time between two beats.
+const BEAT: Duration = Duration::from_secs(1);
+/// So many messages are taken at once, so that their answers share a query.
+const MAIL_AT_ONCE: usize = 256;
+
+/// The workers of a consumer, in any processes.
+pub(super) struct RemoteWorkers {
+    rules: Dispatch<Event>,
+    post: Post,
+    ownership: Arc<Ownership>,
+    broker: Broker,
+    scout: Scout,
+    role: watch::Sender<Role>,
+    results: ResultLog,
+    refusals: Repeats,
+    ticks: Interval,
+    last_beat: Instant,
+    /// The beats since the declaration was read.
+    declaration_age: Beat,
+    /// What the database has, and what it is to have.
+    reported: Option<(usize, Vec<String>, Report)>,
+    to_report: Option<Census>,
+    is_sweep_due: bool,
+}
+
+impl RemoteWorkers {
+    pub(super) fn new(
+        post: Post,
+        rules: Dispatch<Event>,
+        ownership: Arc<Ownership>,
+        (broker, created): (Broker, i64),
+        role: watch::Sender<Role>,
+        results: ResultLog,
+    ) -> Self {
+        let (scout, last_beat) = (Scout::new(broker.clone(), created), ownership.since - BEAT);
+        let (reported, to_report) = (None, None);
+        Self {
+            rules,
+            post,
+            ownership,
+            broker,
+            scout,
+            role,
+            results,
+            refusals: Repeats::default(),
+            ticks: ticks(BEAT),
+            last_beat,
+            declaration_age: 0,
+            reported,
+            to_report,
+            is_sweep_due: false,
+        }
+    }
+
+    fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
+        let now = self.ownership.since.elapsed();
+        match mail {
+            Mail::Request { address, worker, mut request, has_former_subject } => {
+                if has_former_subject {
+                    // It may work for a copy of the database. So it gets no tasks, but its running calls count.
+                    request.concurrency = 0;
+                }
+                request
+                    .working
+                    .iter()
+                    .filter_map(|task| task.number)
+                    .for_each(|task| self.post.size_limit.confirmed(task));
+                for Answered { task, answer, .. } in &request.answers {
+                    self.post.size_limit.confirmed(*task);
+                    self.results.answered(*task, answer);
+                    if let Answer::Failed(_, reason) = answer {
+                        tracing::debug!(worker, reason, "a task has failed");
+                    }
+                }
+                // A worker declares again if it hears nothing, though it may only be busy.
+                let needs_reply = self.rules.is_first_in_beat(&address);
+                let declare = needs_reply && (has_former_subject || !self.rules.knows(&request.options.handlers));
+                // Commands rely on the report when they refuse to remove what a worker needs.
+                if self.rules.hear(flow, &address, request, now) {
+                    self.report();
+                }
+                if needs_reply {
+                    self.post.reply(&address, declare, None);
+                }
+            }
+            Mail::Refused(address, error) => {
+                if self.refusals.should_log(SETTINGS, Instant::now().into_std()) {
+                    tracing::warn!(error, "refused the request of a worker");
+                }
+                self.post.reply(&address, false, Some(error));
+            }
+            Mail::Undelivered(task) => {
+                self.post.size_limit.undelivered(task);
+                self.rules.undelivered(task);
+            }
+            // After an outage, the echoes of all its seconds arrive together.
+            Mail::Echo if self.last_beat.elapsed() < BEAT / 2 => {}
+            Mail::Echo => self.beat(flow),
+        }
+    }
+
+    fn beat(&mut self, flow: &mut Flow<Event>) {
+        if std::mem::replace(&mut self.last_beat, Instant::now()).elapsed() > BEAT * 3 / 2 {
+            self.rules.outage_is_over();
+        }
+        let workers = self.rules.beat(flow, self.ownership.since.elapsed());
+        if workers > 0 {
+            tracing::warn!(workers, hint = CAUSES_OF_SILENCE, "workers have become silent; their events go to others");
+        }
+        if let Some(bytes) = self.post.size_limit.beat() {
+            let hint = "if no worker has died, a server between dispatcher and workers has a lower max_payload";
+            tracing::warn!(bytes, hint, "a message with tasks has not arrived; the next ones are smaller");
+        }
+        self.declaration_age += 1;
+        self.is_sweep_due = true;
+        self.report();
+    }
+
+    fn report(&mut self) {
+        let census = self.rules.census();
+        let report = Some((census.workers, census.unserved_types.clone(), census.report.clone()));
+        if self.reported != report {
+            log_outages(self.reported.as_ref().map(|(.., before)| before), &census.report);
+            (self.reported, self.to_report) = (report, Some(census.clone()));
+        }
+        if self.ownership.holds() {
+            self.role.send_replace(self.obstacle().map_or(Role::Owner(census), Role::Blocked));
+        }
+    }
+
+    /// Returns why events do not get from the stream to the workers.
+    fn obstacle(&self) -> Option<String> {
+        let too_large = self.post.size_limit.too_large().map(|bytes| {
+            format!("a task of {bytes} bytes does not reach the workers; raise max_payload on the servers in between")
+        });
+        self.broker.obstacle().map(|why| why.to_string()).or(too_large)
+    }
+}
+
+impl Outlet for RemoteWorkers {
+    async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
+        if self.rules.is_worn_out(flow) {
+            return Err(End::TakenOver);
+        }
+        if let Some(declared) = self.rules.unsure_type() {
+            return Err(End::UnsureType(declared.clone()));
+        }
+        let resumption = self.rules.next_assignment(flow).filter(|_| may_start);
+        self.scout.run_after(self.rules.scout_after(flow), flow.done_to());
+        tokio::select! {
+            mail = self.post.next() => {
+                self.take(flow, mail.ok_or(End::TakenOver)?);
+                for _ in 1..MAIL_AT_ONCE {
+                    let Some(Some(mail)) = self.post.next().now_or_never() else { break };
+                    self.take(flow, mail);
+                }
+            }
+            sightings = self.scout.next() => sightings.for_each(|sighting| self.rules.sight(flow, sighting)),
+            _ = self.ticks.tick() => self.post.echo(),
+            () = sleep_until(self.ownership.since + resumption.unwrap_or_default()), if resumption.is_some() => {}
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, flow: &mut Flow<Event>, may_start: bool) {
+        self.rules.take_recalls().iter().for_each(|address| self.post.recall(address));
+        if !may_start {
+            return self.rules.stop_assigning();
+        }
+        let limit = self.post.max_payload();
+        let batch_bytes = self.post.size_limit.for_packing(limit);
+        let assignments = self.rules.assign(flow, self.ownership.since.elapsed(), batch_bytes);
+        self.results.sent(&assignments);
+        for (task, size) in self.post.send(&assignments) {
+            let reason = format!("with its ticket it has {size} bytes, but the NATS server's max_payload is {limit}");
+            self.rules.end(task, Answer::Failed(Failure::Rejected, reason));
+        }
+    }
+
+    fn wants_message(&self, flow: &Flow<Event>) -> bool {
+        self.rules.wants_message(flow)
+    }
+
+    fn read(&mut self, flow: &mut Flow<Event>, mut arrived: Arrived<Event>) -> Read {
+        // For workers, a replay only fills a gap. It mostly covers more, and those events must not take effect twice.
+        if !arrived.ignored && arrived.message.replay().is_some() {
+            arrived.id = arrived.message.original_id().into();
+        }
+        // Declarations have their time from a database, too, and mostly from the same one.
+        let committed = arrived.message.commit_time().unwrap_or(arrived.position.stored_at);
+        self.rules.read(flow, arrived, committed)
+    }
+
+    fn job(&mut self, flow: &Flow<Event>) -> Option<Job> {
+        let issuer = self.post.issuer;
+        if let Some(handover) = self.rules.take_handover(self.ownership.since.elapsed()) {
+            return Some(Job::HandOver(issuer.owned, serde_json::json!(handover).to_string()));
+        }
+        if let Some(census) = self.to_report.take() {
+            return Some(Job::Report { owned: issuer.owned, census, gap: None });
+        }
+        if std::mem::take(&mut self.is_sweep_due)
+            && let Some(open) = self.rules.open_tasks(flow)
+        {
+            return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
+        }
+        if self.rules.needs_declaration(flow, self.declaration_age) {
+            self.declaration_age = 0;
+            return Some(Job::Declaration(issuer.owned));
+        }
+        self.rules.begin_check(flow).map(|events| Job::Check(issuer.owned, events))
+    }
+
+    fn answered(&mut self, flow: &mut Flow<Event>, reply: Reply) {
+        match reply {
+            Reply::Declaration(declaration) => {
+                for pattern in self.rules.declared(flow, declaration) {
+                    let hint =
+                        "deploy workers before producers; waljet consumers rewind --before-declaration reaches them";
+                    tracing::warn!(pattern, hint, "skipping events that are older than their type's declaration");
+                }
+                // The commands `pause` and `resume` wait for this.
+                self.report();
+            }
+            Reply::Committed(events) => self.rules.finish_check(flow, &events, self.ownership.since.elapsed()),
+            _ => {}
+        }
+    }
+
+    fn rows_to_keep(&mut self, to: Position) -> Vec<u64> {
+        self.rules.rows_to_keep(to.sequence)
+    }
+}
+
+/// Logs the handlers that have gone down or come back between two reports.
+fn log_outages(before: Option<&Report>, now: &Report) {
+    let is_down = |handler: &HandlerReport| handler.hindrance == Some(Hindrance::Down);
+    for handler in &now.handlers {
+        let mut earlier = before.iter().flat_map(|report| &report.handlers);
+        let was_down = earlier.any(|earlier| earlier.types == handler.types && is_down(earlier));
+        let types = handler.types.join(", ");
+        if is_down(handler) && !was_down {
+            let hint = "its workers' log has the error; it gets one event at a time until one succeeds";
+            tracing::warn!(types, hint, "a handler is down: it has failed for ten aggregates in a row");
+        } else if was_down && !is_down(handler) {
+            tracing::info!(types, "a handler that was down works again");
+        }
+    }
+}

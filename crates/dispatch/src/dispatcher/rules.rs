@@ -1,0 +1,446 @@
+//! Which worker gets an event, and what its answer means. These rules have no I/O and read no clock.
+//!
+//! ```text
+//! stream ──► Declared ──► Flow ── Scheduler ──► Tasks ──► worker ── answer, or silence ──► database ── Verdict ──► Flow
+//! ```
+//!
+//! [`Dispatch`] has no rule of its own. It calls its parts in order, and tells each one what another has decided. Every
+//! part owns its state:
+//!
+//! | part | decides |
+//! | --- | --- |
+//! | [`Tasks`] | whether an event is done. **This part keeps each event to one effect** |
+//! | [`Declared`] | which events count for the consumer, and on what terms they are tried |
+//! | [`Gates`] | whether a handler may start an event now: all limits, pauses and outages |
+//! | [`Workers`] | which workers are alive, what they handle, and whether they have room |
+//! | [`Scheduler`] | which of the events that may start goes first, to which worker, and with which others |
+//! | [`Prefetch`] | which events belong in memory |
+//! | [`Blame`] | whether a failure is the fault of the event or of its worker |
+//!
+//! Only [`Tasks`] and [`Declared`] get the [`Flow`] to change, because only they may take an event out of it. The other
+//! parts get at most its [`Schedule`](waljet_engine::rules::Schedule), with which they cannot lose or repeat an event.
+
+mod blame;
+mod clock;
+mod counts;
+mod declared;
+mod gates;
+mod handler;
+mod handover;
+#[cfg(any(test, feature = "fuzzing"))]
+mod invariants;
+mod prefetch;
+mod report;
+mod request;
+mod scheduler;
+mod tasks;
+mod workers;
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
+use waljet_engine::rules::{Arrived, Failure, Flow, Place, Queue, Read, Time};
+
+use self::blame::Blame;
+pub(crate) use self::blame::CAUSES_OF_SILENCE;
+pub(crate) use self::clock::Beat;
+use self::clock::Clock;
+use self::counts::Counts;
+use self::declared::Declared;
+use self::gates::Gates;
+use self::handler::GateId;
+#[cfg(test)]
+pub(crate) use self::handler::Label;
+pub(crate) use self::handler::{Handler, Quota, stable_hash};
+pub(crate) use self::handover::Handover;
+use self::handover::HandoverWriter;
+pub(crate) use self::prefetch::Sighting;
+use self::prefetch::{Prefetch, Progress};
+pub(crate) use self::request::{Answer, Answered, Listed, Patience, Request, WorkerAddress, WorkerOptions};
+use self::scheduler::{Advisers, Scheduler, Start};
+pub(crate) use self::tasks::Assignment;
+use self::tasks::{Circumstances, Tasks, Verdict};
+use self::workers::Workers;
+
+/// What a new owner begins with.
+#[derive(Debug)]
+pub(crate) struct Beginning {
+    pub(crate) declaration: Declaration,
+    /// What the last owner has left, and how old that is.
+    pub(crate) handover: Option<(Handover, Duration)>,
+    /// The most events that are moved into the database, so that others can start.
+    pub(crate) max_moved_events: usize,
+    pub(crate) now: Time,
+}
+
+/// The workers of one owner, and their tasks.
+#[derive(Debug)]
+pub(crate) struct Dispatch<M> {
+    clock: Clock,
+    tasks: Tasks,
+    declared: Declared<M>,
+    gates: Gates,
+    workers: Workers,
+    scheduler: Scheduler,
+    prefetch: Prefetch,
+    blame: Blame,
+    handover: HandoverWriter,
+    counts: Counts,
+}
+
+/// The beginning, and what passes between two owners.
+impl<M> Dispatch<M> {
+    pub(crate) fn new(flow: &mut Flow<M>, beginning: Beginning) -> Self {
+        let Beginning { declaration, handover, max_moved_events, now } = beginning;
+        let (handover, age) = handover.unwrap_or_default();
+        let mut rules = Self {
+            clock: Clock { now, beat: 0 },
+            tasks: Tasks::default(),
+            declared: Declared::new(flow, declaration.types, declaration.attempts),
+            gates: Gates::inherit(handover.gates, handover.resumes, age, now),
+            workers: Workers::default(),
+            scheduler: Scheduler::default(),
+            prefetch: Prefetch::new(max_moved_events),
+            blame: Blame::default(),
+            handover: HandoverWriter::new(handover.workers),
+            counts: Counts::default(),
+        };
+        if handover.is_by_tenant {
+            rules.declared.inherit_turns_by_tenant();
+            flow.schedule().tell_tenants_apart();
+        }
+        rules.follow_operator(flow, declaration.pauses);
+        rules
+    }
+
+    /// Returns what to write for the successor, if that has changed.
+    pub(crate) fn take_handover(&mut self, now: Time) -> Option<Handover> {
+        let clock = Clock { now, ..self.clock };
+        self.handover.take(clock, &self.gates, &self.workers, self.declared.is_by_tenant())
+    }
+
+    /// Returns whether a new owner has to take over, which may be this process.
+    pub(crate) fn is_worn_out(&self, flow: &Flow<M>) -> bool {
+        self.tasks.is_worn_out(flow.running())
+    }
+}
+
+/// Events arrive from the stream.
+impl<M> Dispatch<M> {
+    /// Returns whether [`Dispatch::read`] should get another message.
+    pub(crate) fn wants_message(&self, flow: &Flow<M>) -> bool {
+        !self.declared.is_full() && self.prefetch.wants_message(flow, &self.workers)
+    }
+
+    /// Takes a message from the stream, with the time of its event's commit.
+    pub(crate) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) -> Read {
+        self.declared.read(flow, arrived, committed)
+    }
+
+    /// Returns the sequence after which a scout should begin, if one should run.
+    pub(crate) fn scout_after(&self, flow: &Flow<M>) -> Option<u64> {
+        self.prefetch.scout_after(flow, self.clock.beat)
+    }
+
+    /// Takes what the scout has seen.
+    pub(crate) fn sight(&mut self, flow: &Flow<M>, sighting: Sighting) {
+        self.prefetch.sight(flow, sighting, &self.declared);
+    }
+
+    /// Returns whether the declaration has to be read now. If so, answer with [`Dispatch::declared`].
+    pub(crate) fn needs_declaration(&mut self, flow: &Flow<M>, beats_since: Beat) -> bool {
+        self.declared.begin_reading(flow, beats_since)
+    }
+
+    /// Takes the declaration. Returns the types whose older events are skipped, each only once.
+    pub(crate) fn declared(&mut self, flow: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
+        self.follow_operator(flow, declaration.pauses);
+        self.declared.finish_reading(flow, declaration.types, declaration.attempts)
+    }
+
+    /// Returns a type that may or may not count for an event that was read. The consumer has to stop then.
+    pub(crate) fn unsure_type(&self) -> Option<&DeclaredType> {
+        self.declared.unsure_type()
+    }
+
+    fn follow_operator(&mut self, flow: &mut Flow<M>, pauses: OperatorPauses) {
+        if let Some(resumed) = self.gates.follow_operator(pauses) {
+            flow.schedule().hurry(resumed);
+            self.handover.mark_outdated();
+        }
+    }
+}
+
+/// Workers send requests, or become silent.
+impl<M> Dispatch<M> {
+    /// Returns whether all types of these handlers are declared.
+    pub(crate) fn knows(&self, handlers: &[Handler]) -> bool {
+        self.declared.knows(handlers)
+    }
+
+    /// Returns whether this worker has sent no request since the last beat.
+    pub(crate) fn is_first_in_beat(&self, address: &str) -> bool {
+        self.workers.get(address).is_none_or(|worker| worker.last_request() < self.clock.beat)
+    }
+
+    /// Takes a worker's request. Returns whether the worker is new, is back, or stops.
+    pub(crate) fn hear(&mut self, flow: &mut Flow<M>, address: &WorkerAddress, request: Request, now: Time) -> bool {
+        self.clock.now = now;
+        self.declared.meet_worker(&request.options.handlers);
+        let news = self.workers.hear(address, &request, self.clock.beat);
+        if news.was_blocked {
+            // What was sent to it meanwhile lies in its socket, so this request cannot list it.
+            self.tasks.excuse_worker(address, self.clock.beat);
+        }
+        if news.adds_a_type {
+            flow.schedule().wake();
+        }
+        self.follow_workers(flow);
+        if news.is_new && request.concurrency > 0 {
+            self.welcome(flow, address, &request.options.handlers);
+        }
+
+        let other_tasks = self.tasks.note_listed(&request.working, self.clock.beat);
+        if self.workers.note_listed(address, request.working.len(), &other_tasks) {
+            self.gates.count_inherited_calls(self.workers.inherited_calls());
+        }
+        for answered in request.answers {
+            if self.tasks.accept_answer(address, &answered) {
+                if answered.answer == Answer::Done {
+                    self.workers.note_finished(address, now);
+                }
+                self.end(answered.task, answered.answer);
+            }
+        }
+        news.starts_or_stops
+    }
+
+    /// Gives up on silent workers and lost tasks, and notices that events are held back.
+    ///
+    /// Returns how many workers have become silent with tasks.
+    pub(crate) fn beat(&mut self, flow: &mut Flow<M>, now: Time) -> usize {
+        self.clock = Clock { now, beat: self.clock.beat + 1 };
+        let given_up = self.workers.given_up_with_tasks(self.clock.beat);
+        for (number, answer) in self.tasks.overdue(&self.workers, self.clock.beat) {
+            self.end(number, answer);
+        }
+        self.workers.notice_silence(self.clock.beat);
+        self.follow_workers(flow);
+
+        self.gates.tidy(flow, now);
+        self.gates.count_inherited_calls(self.workers.inherited_calls());
+        self.follow_deployments(flow);
+
+        let progress = Progress {
+            succeeded: self.counts.succeeded(),
+            unavailable_in_a_row: self.counts.unavailable_in_a_row(),
+            is_held_back_by_gates: self.gates.hold_events_back(now),
+            is_fair: self.declared.is_fair(),
+        };
+        self.prefetch.watch_progress(flow, progress, &self.workers, self.clock);
+        given_up
+    }
+
+    /// Messages get through again. Workers need time to connect, too.
+    pub(crate) fn outage_is_over(&mut self) {
+        self.workers.excuse_all(self.clock.beat);
+        self.tasks.excuse_all(self.clock.beat);
+    }
+
+    /// Applies what the running workers ask for, if they have changed.
+    fn follow_workers(&mut self, flow: &mut Flow<M>) {
+        if !self.workers.take_change() {
+            return;
+        }
+        self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
+        self.declared.follow_workers(flow, &self.workers, self.gates.have_limit_per_tenant());
+        if self.declared.is_by_tenant() && !flow.is_by_tenant() {
+            flow.schedule().tell_tenants_apart();
+            self.prefetch.forget_sightings();
+        }
+        self.handover.mark_outdated();
+    }
+
+    /// A worker has sent its first request. If it has just started, it may have corrected handlers.
+    fn welcome(&mut self, flow: &mut Flow<M>, address: &str, handlers: &[Handler]) {
+        if flow.may_have_failed() && !self.handover.is_former_worker(address) {
+            self.gates.note_deployment(handlers);
+            self.follow_deployments(flow);
+        }
+    }
+
+    /// Makes the failed events of the handlers due that have got a new worker.
+    fn follow_deployments(&mut self, flow: &mut Flow<M>) {
+        if let Some(deployed) = self.gates.take_deployments(self.clock.now) {
+            flow.schedule().hurry(deployed);
+        }
+    }
+}
+
+/// Events become tasks.
+impl<M> Dispatch<M> {
+    /// Gives the events that can start to workers. The events of a task have at most so many bytes, or there is one.
+    pub(crate) fn assign(&mut self, flow: &mut Flow<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
+        self.clock.now = now;
+        flow.schedule().resume(now);
+        // Each start makes room for a moment, so a beat could not see these two limits by itself.
+        if flow.is_nearly_full() || !self.wants_message(flow) {
+            self.prefetch.note_blocked_reading();
+        }
+        if self.prefetch.is_move_limit_reached(flow) {
+            self.counts.note_move_limit(self.clock.beat);
+        }
+
+        let mut assignments = self.assign_ready(flow, bytes);
+        // Only now, so that an event which can start is not moved into the database with those that cannot.
+        if self.prefetch.review(&mut flow.schedule(), &mut self.gates, &self.workers, &self.declared, now) {
+            assignments.extend(self.assign_ready(flow, bytes));
+        }
+        self.workers.note_demand(self.clock);
+        assignments
+    }
+
+    /// Returns when [`Dispatch::assign`] has to be called again, if nothing else happens.
+    pub(crate) fn next_assignment(&self, flow: &Flow<M>) -> Option<Time> {
+        [flow.next_resumption(), self.scheduler.next_opening(), self.prefetch.next_review()].into_iter().flatten().min()
+    }
+
+    /// No more tasks are given out, so the answers to the last ones must not wait.
+    pub(crate) fn stop_assigning(&mut self) {
+        self.workers.forget_demand();
+    }
+
+    /// Returns the workers that have to return the tasks in their queues, before they get further ones.
+    pub(crate) fn take_recalls(&mut self) -> BTreeSet<WorkerAddress> {
+        self.workers.take_recalls()
+    }
+
+    fn assign_ready(&mut self, flow: &mut Flow<M>, bytes: usize) -> Vec<Assignment<M>> {
+        let mut queues = flow.schedule().ready_queues();
+        while queues.iter().filter(|queue| self.divert(flow, queue)).count() > 0 {
+            queues = flow.schedule().ready_queues();
+        }
+        let mut round = self.scheduler.begin_round(queues, bytes, &self.workers, &self.gates, self.clock.now);
+        let mut assignments = Vec::new();
+        loop {
+            let Self { clock, workers, gates, blame, scheduler, .. } = self;
+            let mut advisers = Advisers { clock: *clock, workers, gates, blame };
+            let Some(start) = scheduler.start_next(&mut round, &mut flow.schedule(), &mut advisers) else { break };
+            assignments.push(self.open_task(flow, start));
+        }
+        if round.waits_for_storing() {
+            self.prefetch.request_review();
+        }
+        assignments
+    }
+
+    /// Takes out the events of a queue that go to no worker. Returns whether there were any.
+    fn divert(&self, flow: &mut Flow<M>, queue: &Queue) -> bool {
+        self.declared.discard_if_dropped(flow, queue)
+            || (self.workers.leave_unserved(&queue.kind, flow, self.clock.beat)
+                && flow.schedule().wait_for_handler(queue))
+    }
+
+    /// Gives events that have started to a worker.
+    fn open_task(&mut self, flow: &mut Flow<M>, start: Start<M>) -> Assignment<M> {
+        let Start { key, gate, offer, runs } = start;
+        let pass = self.gates.start(&mut flow.schedule(), &key, gate, self.tasks.next_number(), self.clock.now);
+        if self.gates.has_slow_rate(gate) {
+            self.handover.mark_outdated();
+        }
+        let is_suspect = self.blame.is_suspect(&key);
+        self.workers.note_start(&offer.address, is_suspect, self.clock.beat);
+        self.tasks.open(offer, runs, pass, is_suspect, self.clock)
+    }
+}
+
+/// Tasks end, and the database says what they have done.
+impl<M> Dispatch<M> {
+    /// Takes an answer. What it means is decided when the database was asked.
+    pub(crate) fn end(&mut self, number: u64, answer: Answer) {
+        let pause = answer.pause();
+        let Some(task) = self.tasks.end(number, answer, self.clock.now) else { return };
+        let pass = task.pass;
+        self.workers.note_end(&task.address, task.is_suspect);
+        self.gates.end(pass);
+        // The provider has asked for the pause, so it does not wait for the database.
+        if let Some(pause) = pause {
+            self.gates.pause(pass, self.clock.now + pause);
+            self.gate_has_closed(pass.gate);
+        }
+    }
+
+    /// Nobody has received this task, nor the later ones of its worker.
+    pub(crate) fn undelivered(&mut self, first: u64) {
+        let Some((address, lost)) = self.tasks.sent_since(first) else { return };
+        self.workers.note_unreachable(&address);
+        lost.into_iter().for_each(|number| self.end(number, Answer::Lost));
+    }
+
+    /// Returns the events of ended tasks that the database has to be asked about.
+    ///
+    /// Answer with [`Dispatch::finish_check`]. Tasks that end before that wait for the next check.
+    pub(crate) fn begin_check(&mut self, flow: &Flow<M>) -> Option<Vec<Place>> {
+        self.tasks.begin_check(self.clock.beat, |ended| self.scheduler.can_check_later(ended, flow, &self.workers))
+    }
+
+    /// Takes those events of [`Dispatch::begin_check`] that the database has as done, and decides about each task.
+    pub(crate) fn finish_check(&mut self, flow: &mut Flow<M>, committed: &HashSet<Place>, now: Time) {
+        self.clock.now = now;
+        for verdict in self.tasks.finish_check(committed) {
+            self.counts.add_verdict(&verdict, self.clock.beat);
+            self.workers.note_result(&verdict.task().address, verdict.is_done(), verdict.is_failure());
+            self.tell_gate(flow, &verdict);
+
+            let gate = verdict.task().pass.gate;
+            let circumstances = Circumstances { now, is_outage: self.gates.is_down(gate), workers: &self.workers };
+            for failed in verdict.apply(flow, &mut self.blame, circumstances) {
+                self.counts.add_failed_event(&failed);
+                if failed.is_first_failure_of_handler && self.gates.first_attempt_failed(gate, &failed.key, now) {
+                    self.gate_has_closed(gate);
+                }
+            }
+        }
+    }
+
+    /// Returns the sequences whose rows in `waljet.consumer_done` have to stay when the position moves to `to`.
+    pub(crate) fn rows_to_keep(&mut self, to: u64) -> Vec<u64> {
+        self.tasks.rows_to_keep(to)
+    }
+
+    /// Returns the tasks whose transactions may stay open, if any other task can have one.
+    pub(crate) fn open_tasks(&self, flow: &Flow<M>) -> Option<Vec<u64>> {
+        self.tasks.spared_from_ending(flow)
+    }
+
+    /// Returns the number of the newest task.
+    pub(crate) fn last_task(&self) -> u64 {
+        self.tasks.last_number()
+    }
+
+    /// Lets a task's end open or narrow the gate of its handler.
+    fn tell_gate(&mut self, flow: &mut Flow<M>, verdict: &Verdict) {
+        let pass = verdict.task().pass;
+        if pass.is_trial {
+            self.gates.end_trial(pass);
+            self.prefetch.request_review();
+        }
+        if verdict.is_done() {
+            if let Some(recovered) = self.gates.succeeded(pass) {
+                flow.schedule().hurry(recovered);
+                self.handover.mark_outdated();
+                self.prefetch.request_review();
+            }
+        } else if matches!(verdict.answer(), Answer::Failed(Failure::Conflict, _)) {
+            self.gates.conflict(pass, verdict.task().number, self.tasks.last_number());
+        }
+    }
+
+    /// A gate has closed unexpectedly. Its tasks that have not started have to come back, and a successor has to know.
+    fn gate_has_closed(&mut self, gate: GateId) {
+        self.workers.recall(self.tasks.workers_of(gate));
+        self.handover.mark_outdated();
+        self.prefetch.request_review();
+    }
+}

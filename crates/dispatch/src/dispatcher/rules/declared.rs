@@ -1,0 +1,243 @@
+//! Which events count for the consumer, and on what terms they are tried.
+//!
+//! The types and the number of attempts come from the declaration in the database. The other terms come from the
+//! running workers. This is the only part that lets an event leave the flow without an effect.
+
+mod intake;
+
+use std::collections::BTreeSet;
+
+use waljet_engine::database::DeclaredType;
+use waljet_engine::rules::{Arrived, Flow, Queue, Read};
+
+use self::intake::Intake;
+use super::clock::Beat;
+use super::handler::Handler;
+use super::request::Patience;
+use super::workers::Workers;
+
+/// The beats between two readings of the declaration while no event waits or runs.
+const IDLE_BEATS: Beat = 3;
+
+/// What the workers of a consumer have asked for.
+#[derive(Debug)]
+pub(super) struct Declared<M> {
+    intake: Intake<M>,
+    /// The types that were reported as declared after some of their events.
+    late_types: BTreeSet<String>,
+    /// Whether a worker has asked whose types the database has. Until then, no event is passed over.
+    has_met_worker: bool,
+    /// The attempts of the declaration. They count unless a worker has rules of its own.
+    attempts: u32,
+    patience: Option<Patience>,
+    /// Whether a worker has asked for `fair`.
+    is_fair: bool,
+    /// Whether tenants take turns, because of `fair` or of a limit for each tenant.
+    is_by_tenant: bool,
+}
+
+/// Which events count.
+impl<M> Declared<M> {
+    pub(super) fn new(flow: &mut Flow<M>, types: Vec<DeclaredType>, attempts: u32) -> Self {
+        let declared = Self {
+            intake: Intake::new(types),
+            late_types: BTreeSet::new(),
+            has_met_worker: false,
+            attempts,
+            patience: None,
+            is_fair: false,
+            is_by_tenant: false,
+        };
+        declared.set_retries(flow);
+        declared
+    }
+
+    /// Returns the declared types and patterns.
+    pub(super) fn patterns(&self) -> impl Iterator<Item = &String> {
+        self.intake.types().iter().map(|declared| &declared.pattern)
+    }
+
+    /// Returns whether an event of this type counts if it was committed at this time.
+    pub(super) fn wants(&self, kind: &str, committed: i64) -> bool {
+        self.intake.is_wanted(kind, committed)
+    }
+
+    /// Returns whether new events of this type count.
+    pub(super) fn includes(&self, kind: &str) -> bool {
+        self.wants(kind, i64::MAX)
+    }
+
+    /// Returns whether all types of these handlers are declared.
+    pub(super) fn knows(&self, handlers: &[Handler]) -> bool {
+        let is_known = |pattern: &String| self.patterns().any(|declared| declared == pattern);
+        handlers.iter().flat_map(|handler| &handler.types).all(is_known)
+    }
+
+    /// A worker with these handlers has sent a request.
+    pub(super) fn meet_worker(&mut self, handlers: &[Handler]) {
+        self.has_met_worker = self.has_met_worker || self.knows(handlers);
+    }
+
+    /// Returns whether so many events are undecided that no further one should be read.
+    pub(super) fn is_full(&self) -> bool {
+        self.intake.is_full()
+    }
+
+    /// Takes a message from the stream, with the time of its event's commit.
+    pub(super) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) -> Read {
+        self.intake.read(flow, arrived, committed)
+    }
+
+    /// Returns whether the declaration has to be read now. If so, answer with [`Declared::finish_reading`].
+    pub(super) fn begin_reading(&mut self, flow: &Flow<M>, beats_since: Beat) -> bool {
+        // While events wait or run, an operator's pause and its end are noticed within a beat.
+        let is_idle = self.intake.is_empty() && flow.running() + flow.ready_lanes() == 0;
+        let is_urgent = self.has_met_worker && self.intake.is_urgent(flow);
+        let is_needed = is_urgent || beats_since >= if is_idle { IDLE_BEATS } else { 1 };
+        if is_needed && self.has_met_worker {
+            self.intake.ask();
+        }
+        is_needed
+    }
+
+    /// Takes the declaration. Returns the types whose older events are skipped, each only once.
+    pub(super) fn finish_reading(
+        &mut self,
+        flow: &mut Flow<M>,
+        types: Vec<DeclaredType>,
+        attempts: u32,
+    ) -> Vec<String> {
+        self.attempts = attempts;
+        self.set_retries(flow);
+        // Events of a dropped type must not wait for a worker any more.
+        if self.intake.types().iter().any(|known| !types.contains(known)) {
+            flow.schedule().wake();
+        }
+        let late = self.intake.decide(flow, types);
+        late.into_iter().filter(|pattern| self.late_types.insert(pattern.clone())).collect()
+    }
+
+    /// Returns a type that may or may not count for an event that was read.
+    pub(super) fn unsure_type(&self) -> Option<&DeclaredType> {
+        self.intake.unsure_type()
+    }
+
+    /// Gives up the ready events of a queue if an operator has dropped its type. Returns whether there were any.
+    pub(super) fn discard_if_dropped(&self, flow: &mut Flow<M>, queue: &Queue) -> bool {
+        if self.includes(&queue.kind) {
+            return false;
+        }
+        let keys: Vec<_> = flow.schedule().ready_lanes_of(queue, |_| true).cloned().collect();
+        keys.iter().for_each(|key| flow.discard_first(key));
+        !keys.is_empty()
+    }
+
+    /// Panics if the counters of the undecided events are wrong.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(super) fn check_invariants(&self) {
+        self.intake.check_invariants();
+    }
+}
+
+/// On what terms they are tried.
+impl<M> Declared<M> {
+    pub(super) fn is_fair(&self) -> bool {
+        self.is_fair
+    }
+
+    pub(super) fn is_by_tenant(&self) -> bool {
+        self.is_by_tenant
+    }
+
+    /// The last dispatcher has let tenants take turns. That holds until a worker says otherwise.
+    pub(super) fn inherit_turns_by_tenant(&mut self) {
+        self.is_by_tenant = true;
+    }
+
+    /// Takes what the running workers ask for together.
+    pub(super) fn follow_workers(&mut self, flow: &mut Flow<M>, workers: &Workers, has_limit_per_tenant: bool) {
+        // Without a worker, the last terms stay: the event that has ended all workers is judged by them.
+        if workers.running().next().is_none() {
+            return;
+        }
+        self.is_fair = workers.running().any(|worker| worker.options().is_fair);
+        self.is_by_tenant = self.is_fair || has_limit_per_tenant;
+        // During a deployment, an old worker must not make dead letters of events that a new one would still try.
+        self.patience = workers.running().filter_map(|worker| worker.options().patience).max();
+        self.set_retries(flow);
+    }
+
+    fn set_retries(&self, flow: &mut Flow<M>) {
+        let retries = &mut flow.limits.retries;
+        retries.retry_for = self.patience.map(|patience| patience.retry_for);
+        retries.attempts = self.patience.map_or(self.attempts, |patience| patience.attempts);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::super::request::Request;
+    use super::*;
+    use waljet_engine::rules::{Limits, Opened, Position, Retries};
+
+    fn types(patterns: &[&str]) -> Vec<DeclaredType> {
+        patterns.iter().map(|pattern| DeclaredType::new(*pattern, None)).collect()
+    }
+
+    /// Returns a consumer of `order.*` that has read one event of the type `user.created`.
+    fn with_undecided_event() -> (Declared<()>, Flow<()>) {
+        let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+        let mut declared = Declared::new(&mut flow, types(&["order.*"]), 3);
+        let arrived = Arrived {
+            position: Position { sequence: 1, stored_at: 0 },
+            id: "1".into(),
+            key: "user".into(),
+            short_key: None,
+            kind: "user.created".into(),
+            tenant: None,
+            ignored: false,
+            size: 1,
+            message: Arc::new(()),
+        };
+        declared.read(&mut flow, arrived, 0);
+        (declared, flow)
+    }
+
+    #[test]
+    fn an_event_is_passed_over_only_after_a_worker_has_come() {
+        let (mut declared, mut flow) = with_undecided_event();
+        for expected_position in [0, 1] {
+            assert!(declared.begin_reading(&flow, 1));
+            declared.finish_reading(&mut flow, types(&["order.*"]), 3);
+            assert_eq!(flow.done_to().sequence, expected_position);
+            declared.meet_worker(&[]);
+        }
+    }
+
+    #[test]
+    fn an_event_counts_if_its_type_is_declared_while_it_is_undecided() {
+        let (mut declared, mut flow) = with_undecided_event();
+        declared.meet_worker(&[]);
+        assert!(declared.begin_reading(&flow, 1));
+        declared.finish_reading(&mut flow, types(&["order.*", "user.*"]), 3);
+        assert_eq!((flow.done_to().sequence, flow.ready_lanes()), (0, 1));
+    }
+
+    #[test]
+    fn the_worker_that_tries_longest_sets_the_terms_and_they_outlast_it() {
+        let (mut declared, mut flow) = with_undecided_event();
+        let mut workers = Workers::default();
+        for (address, seconds) in [("long", 60), ("short", 1)] {
+            let mut request = Request::idle(1, &[]);
+            request.options.patience = Some(Patience { retry_for: Duration::from_secs(seconds), attempts: 9 });
+            workers.hear(&address.into(), &request, 0);
+        }
+        for workers in [workers, Workers::default()] {
+            declared.follow_workers(&mut flow, &workers, false);
+            assert_eq!(flow.limits.retries.retry_for, Some(Duration::from_secs(60)));
+        }
+    }
+}

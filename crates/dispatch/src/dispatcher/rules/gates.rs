@@ -1,0 +1,409 @@
+//! Whether a handler may start an event now, counted over all workers.
+//!
+//! Each handler has a [`Gate`]. These close it, and a task starts only if none does:
+//!
+//! | what | until |
+//! | --- | --- |
+//! | `rate` | an interval has passed since the last start |
+//! | `max_running` | a call ends |
+//! | `RetryLater` with a pause | the time that the handler has asked for |
+//! | an [outage](outage) | the next trial |
+//! | conflicts between its transactions ([`contention`]) | a call ends |
+//! | a takeover, if the handler has limits | all workers have said what they still run |
+//!
+//! With `per`, the first three count for each tenant. Besides, an operator can pause a type: see [`Gates::is_paused`].
+//!
+//! A new kind of limit belongs into [`gate`]: into `Gate::opens_at` if time ends it, and into `Gate::has_room` if the end
+//! of a call does.
+
+mod contention;
+mod gate;
+mod outage;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use waljet_engine::database::{HandlerReport, Hindrance, OperatorPauses};
+use waljet_engine::rules::{Flow, Hurry, Schedule, Tenant, Time};
+use waljet_event::{matches_pattern, patterns_overlap};
+
+use self::gate::{CounterId, SETTLING};
+pub(super) use self::gate::{Gate, SavedGate};
+pub(super) use self::outage::Trial;
+use super::handler::{GateId, Handler, Label, Quota};
+
+/// The gates of all handlers, and the pauses of operators.
+#[derive(Debug, Default)]
+pub(super) struct Gates {
+    all: BTreeMap<GateId, Gate>,
+    /// How many calls with each label run that are no open tasks of this owner.
+    inherited_calls: HashMap<Label, usize>,
+    /// The patterns of the types that operators have paused.
+    paused_types: Vec<String>,
+    /// How many runs of `waljet consumers resume` were acted on.
+    resumes: i32,
+}
+
+/// How a task has passed its gate. The task keeps this, and shows it again when it ends.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pass {
+    pub(super) gate: GateId,
+    /// Set if a successor of this dispatcher has to count the task.
+    pub(super) label: Option<Label>,
+    /// Whether the task is to show if a handler that is down works again.
+    pub(super) is_trial: bool,
+    counter: CounterId,
+    /// How many calls of its handler ran when it started, with itself.
+    calls_at_start: usize,
+}
+
+/// Whether an event may start.
+impl Gates {
+    /// Returns whether an operator has paused a type.
+    pub(super) fn is_paused(&self, kind: &str) -> bool {
+        self.paused_types.iter().any(|pattern| matches_pattern(pattern, kind))
+    }
+
+    /// Begins to ask a gate which events it lets pass now.
+    pub(super) fn inquire(&mut self, id: GateId, now: Time) -> Option<Inquiry<'_>> {
+        let gate = self.all.get_mut(&id)?;
+        Some(Inquiry { gate, inherited_calls: &self.inherited_calls, now, refusals: 0, next_opening: None })
+    }
+
+    pub(super) fn get(&self, id: GateId) -> Option<&Gate> {
+        self.all.get(&id)
+    }
+
+    /// Returns a gate for questions that it remembers. Only this module can start or end a call at it.
+    pub(super) fn get_mut(&mut self, id: GateId) -> Option<&mut Gate> {
+        self.all.get_mut(&id)
+    }
+
+    /// Returns the gates of the handlers that are down.
+    pub(super) fn down(&mut self) -> impl Iterator<Item = &mut Gate> {
+        self.all.values_mut().filter(|gate| gate.is_down())
+    }
+
+    pub(super) fn is_down(&self, id: GateId) -> bool {
+        self.get(id).is_some_and(Gate::is_down)
+    }
+
+    /// Returns whether a handler is down that has a worker for its trials.
+    pub(super) fn need_trials(&self) -> bool {
+        self.all.values().any(|gate| gate.is_down() && gate.has_workers())
+    }
+
+    /// Returns whether a pause, a limit or an outage may be the reason why events do not start.
+    pub(super) fn hold_events_back(&self, now: Time) -> bool {
+        let is_hindered = |gate: &Gate| gate.hindrance(now).is_some_and(|why| why != Hindrance::Conflicts);
+        !self.paused_types.is_empty() || self.all.values().any(is_hindered)
+    }
+
+    pub(super) fn have_limit_per_tenant(&self) -> bool {
+        self.all.values().any(|gate| gate.quota().is_per_tenant)
+    }
+}
+
+/// What tasks do.
+impl Gates {
+    /// Counts the task with this number, which begins with the first event of a lane.
+    pub(super) fn start<M>(
+        &mut self,
+        schedule: &mut Schedule<'_, M>,
+        key: &str,
+        id: GateId,
+        task: u64,
+        now: Time,
+    ) -> Pass {
+        let (Some(gate), Some(first)) = (self.all.get_mut(&id), schedule.first(key)) else {
+            return Pass { gate: id, ..Pass::default() };
+        };
+        let record = first.tries.record;
+        let counter = gate.counter_of(&first.tenant);
+        let calls_at_start = gate.start(task, counter, record.is_retry(), now);
+        let trial = gate.begin_trial(now);
+        if trial == Some(Trial::Repeated) && record.attempts > 0 {
+            // The event comes before its time, so a failure must not cost it an attempt.
+            schedule.set_early(key, true);
+        }
+        Pass { gate: id, label: gate.label(counter), is_trial: trial.is_some(), counter, calls_at_start }
+    }
+
+    /// A task has ended, so it does not count for `max_running` any more.
+    pub(super) fn end(&mut self, pass: Pass) {
+        self.update(pass.gate, |gate| gate.end(pass.counter));
+    }
+
+    /// The handler of a task wants no event until this time.
+    pub(super) fn pause(&mut self, pass: Pass, until: Time) {
+        self.update(pass.gate, |gate| gate.pause(pass.counter, until));
+    }
+
+    /// A trial has its verdict, so the next one may start.
+    pub(super) fn end_trial(&mut self, pass: Pass) {
+        self.update(pass.gate, Gate::end_trial);
+    }
+
+    /// A task is done. If that ends an outage, it returns which failed events should be tried at once.
+    pub(super) fn succeeded(&mut self, pass: Pass) -> Option<Hurry> {
+        let gate = self.all.get_mut(&pass.gate)?;
+        gate.succeeded().then(|| Hurry { types: gate.types().to_vec(), is_after_outage: true })
+    }
+
+    /// The database has refused the task with this number because of another one. The newest task is `last_task`.
+    pub(super) fn conflict(&mut self, pass: Pass, task: u64, last_task: u64) {
+        self.update(pass.gate, |gate| gate.conflict(task, pass.calls_at_start, last_task));
+    }
+
+    /// A handler has failed at the first attempt of an event. Returns whether an outage begins with that.
+    pub(super) fn first_attempt_failed(&mut self, id: GateId, key: &Arc<str>, now: Time) -> bool {
+        self.all.get_mut(&id).is_some_and(|gate| gate.first_attempt_failed(key, now))
+    }
+
+    /// Counts the limited calls that workers run, but that are no open tasks of this dispatcher.
+    pub(super) fn count_inherited_calls(&mut self, labels: impl Iterator<Item = Label>) {
+        self.inherited_calls.clear();
+        for label in labels {
+            *self.inherited_calls.entry(label).or_default() += 1;
+        }
+    }
+
+    /// Forgets what holds nothing back any more. Call it at each beat.
+    pub(super) fn tidy<M>(&mut self, flow: &Flow<M>, now: Time) {
+        if flow.running() == 0 && flow.ready_lanes() == 0 && flow.next_resumption().is_none() {
+            self.all.values_mut().for_each(Gate::end_contention);
+        }
+        self.all.retain(|_, gate| gate.tidy(now));
+    }
+
+    fn update(&mut self, id: GateId, change: impl FnOnce(&mut Gate)) {
+        if let Some(gate) = self.all.get_mut(&id) {
+            change(gate);
+        }
+    }
+}
+
+/// What workers and operators say.
+impl Gates {
+    /// Takes the handlers of all running workers. Where they disagree about a limit, the strictest one counts.
+    pub(super) fn follow_handlers<'a>(&mut self, handlers: impl Iterator<Item = &'a Handler>, now: Time) {
+        let mut by_gate = BTreeMap::<GateId, (Vec<String>, Vec<Quota>)>::new();
+        for handler in handlers {
+            let (types, quotas) = by_gate.entry(handler.gate).or_default();
+            types.extend_from_slice(&handler.types);
+            quotas.push(handler.quota);
+        }
+        self.all.values_mut().for_each(Gate::lose_workers);
+        for (id, (mut types, quotas)) in by_gate {
+            types.sort_unstable();
+            types.dedup();
+            self.all.entry(id).or_insert_with(|| Gate::new(id)).serve(types, Quota::strictest(&quotas), now);
+        }
+    }
+
+    /// A new worker has brought these handlers, which may be corrected.
+    pub(super) fn note_deployment(&mut self, handlers: &[Handler]) {
+        handlers.iter().for_each(|handler| self.update(handler.gate, Gate::note_deployment));
+    }
+
+    /// Returns which failed events should be tried at once, because their handlers have got a new worker.
+    pub(super) fn take_deployments(&mut self, now: Time) -> Option<Hurry> {
+        let mut types = Vec::new();
+        for gate in self.all.values_mut() {
+            if gate.take_deployment(now) {
+                types.extend_from_slice(gate.types());
+            }
+        }
+        (!types.is_empty()).then_some(Hurry { types, is_after_outage: false })
+    }
+
+    /// Takes the pauses of operators. After a run of `waljet consumers resume`, it returns which failed events should be
+    /// tried at once.
+    pub(super) fn follow_operator(&mut self, pauses: OperatorPauses) -> Option<Hurry> {
+        let OperatorPauses { paused_types, resumes, resumed_type } = pauses;
+        self.paused_types = paused_types;
+        if resumes == self.resumes {
+            return None;
+        }
+        // Only the pattern of the last run is known.
+        let resumed = if resumes == self.resumes.wrapping_add(1) { resumed_type } else { "*".to_owned() };
+        let overlaps = |pattern: &String| patterns_overlap(pattern, &resumed);
+        let is_meant = |gate: &&mut Gate| gate.types().is_empty() || gate.types().iter().any(overlaps);
+        self.all.values_mut().filter(is_meant).for_each(Gate::resume);
+        self.resumes = resumes;
+        Some(Hurry { types: vec![resumed], is_after_outage: false })
+    }
+}
+
+/// What operators and the next dispatcher are told.
+impl Gates {
+    /// Continues with what the last dispatcher has saved so long ago.
+    pub(super) fn inherit(saved: Vec<SavedGate>, resumes: i32, age: Duration, now: Time) -> Self {
+        let gates = saved.into_iter().map(|saved| Gate::inherit(saved, age, now));
+        Self { all: gates.map(|gate| (gate.id(), gate)).collect(), resumes, ..Self::default() }
+    }
+
+    /// Returns the gates that a successor has to know.
+    pub(super) fn save(&self, now: Time) -> Vec<SavedGate> {
+        self.all.values().filter_map(|gate| gate.save(now)).collect()
+    }
+
+    /// Returns whether a handler's rate is so low that a successor has to know of each start.
+    pub(super) fn has_slow_rate(&self, id: GateId) -> bool {
+        self.get(id).and_then(|gate| gate.quota().rate).is_some_and(|rate| rate.interval() > SETTLING)
+    }
+
+    pub(super) fn paused_types(&self) -> &[String] {
+        &self.paused_types
+    }
+
+    pub(super) fn resumes(&self) -> i32 {
+        self.resumes
+    }
+
+    /// Describes the handlers that have workers, with those of their patterns that `is_declared` accepts.
+    pub(super) fn report(&self, is_declared: impl Fn(&str) -> bool, now: Time) -> Vec<HandlerReport> {
+        let served = self.all.values().filter(|gate| gate.has_workers());
+        let mut handlers: Vec<_> = served.map(|gate| gate.report(&is_declared, now)).collect();
+        handlers.sort_unstable_by(|one, other| one.types.cmp(&other.types));
+        handlers
+    }
+}
+
+#[cfg(any(test, feature = "fuzzing"))]
+impl Gates {
+    /// Panics unless the counters fit the tasks that are `open`, and each running trial is a task `without_verdict`.
+    pub(super) fn check_tasks(&self, open: &[Pass], without_verdict: &[Pass]) {
+        assert!(open.iter().all(|pass| self.all.contains_key(&pass.gate)), "the gate of a task is forgotten");
+        for (id, gate) in &self.all {
+            let counters: Vec<_> = open.iter().filter(|pass| pass.gate == *id).map(|pass| pass.counter).collect();
+            let has_trial = without_verdict.iter().any(|pass| pass.gate == *id && pass.is_trial);
+            gate.check_invariants(&counters, has_trial);
+        }
+    }
+
+    /// Panics unless the gates know the handlers and the inherited calls of the workers.
+    pub(super) fn check_workers<'a>(
+        &self,
+        handlers: impl Iterator<Item = &'a Handler>,
+        inherited_calls: impl Iterator<Item = Label>,
+    ) {
+        let expected: std::collections::BTreeSet<_> = handlers.map(|handler| handler.gate).collect();
+        let served = self.all.values().filter(|gate| gate.has_workers()).map(Gate::id);
+        assert!(served.eq(expected), "the gates with workers are not the handlers of the running workers");
+        let mut recounted = Self::default();
+        recounted.count_inherited_calls(inherited_calls);
+        assert_eq!(self.inherited_calls, recounted.inherited_calls, "the inherited calls");
+    }
+}
+
+/// Questions to one gate at one moment. It remembers what the gate has refused.
+pub(super) struct Inquiry<'a> {
+    gate: &'a mut Gate,
+    inherited_calls: &'a HashMap<Label, usize>,
+    now: Time,
+    refusals: u32,
+    next_opening: Option<Time>,
+}
+
+impl Inquiry<'_> {
+    pub(super) fn gate(&self) -> &Gate {
+        self.gate
+    }
+
+    /// Returns whether the limits for all tenants together let a call start.
+    pub(super) fn is_open(&mut self) -> bool {
+        self.ask(gate::ALL_TENANTS)
+    }
+
+    /// Returns whether the limits of one tenant do so, too.
+    pub(super) fn is_open_for(&mut self, tenant: &Tenant) -> bool {
+        !self.gate.quota().is_per_tenant || self.ask(self.gate.counter_of(tenant))
+    }
+
+    /// Returns how often the answer was no.
+    pub(super) fn refusals(&self) -> u32 {
+        self.refusals
+    }
+
+    /// Returns the earliest time at which one of those answers changes by itself.
+    pub(super) fn next_opening(&self) -> Option<Time> {
+        self.next_opening
+    }
+
+    fn ask(&mut self, counter: CounterId) -> bool {
+        let opens_at = self.gate.ask_for_start(counter, self.now);
+        if opens_at > self.now {
+            self.next_opening = Some(self.next_opening.map_or(opens_at, |earliest| earliest.min(opens_at)));
+        }
+        let is_open = opens_at <= self.now && self.gate.ask_for_room(counter, self.inherited_calls, self.now);
+        self.refusals += u32::from(!is_open);
+        is_open
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns the gates for one handler with these limits, and its id.
+    fn gates_with(quota: Quota) -> (Gates, GateId) {
+        let handler = Handler { quota, ..Handler::new(vec!["mail".to_owned()], SECOND, 1) };
+        let mut gates = Gates::default();
+        gates.follow_handlers([&handler].into_iter(), Time::ZERO);
+        (gates, handler.gate)
+    }
+
+    fn start(gates: &mut Gates, id: GateId, tenant: &str, now: Time) -> Pass {
+        let gate = gates.get_mut(id).unwrap();
+        let counter = gate.counter_of(&Some(tenant.into()));
+        gate.start(1, counter, false, now);
+        Pass { gate: id, counter, ..Pass::default() }
+    }
+
+    fn is_open(gates: &mut Gates, id: GateId, tenant: &str, now: Time) -> bool {
+        let mut inquiry = gates.inquire(id, now).unwrap();
+        inquiry.is_open() && inquiry.is_open_for(&Some(tenant.into()))
+    }
+
+    #[test]
+    fn a_rate_for_each_tenant_holds_back_only_that_tenant() {
+        let (mut gates, id) = gates_with(Quota { rate: "1/s".parse().ok(), is_per_tenant: true, ..Quota::default() });
+        start(&mut gates, id, "a", Time::ZERO);
+        assert!(is_open(&mut gates, id, "b", SECOND / 2));
+        assert!(!gates.hold_events_back(SECOND / 2), "no event has had to wait");
+        assert!(!is_open(&mut gates, id, "a", SECOND / 2));
+        assert!(gates.hold_events_back(SECOND / 2));
+        assert!(is_open(&mut gates, id, "a", SECOND));
+    }
+
+    #[test]
+    fn the_calls_of_a_former_dispatcher_count_for_max_running() {
+        let (mut gates, id) = gates_with(Quota { max_running: Some(2), ..Quota::default() });
+        let pass = start(&mut gates, id, "a", Time::ZERO);
+        assert!(is_open(&mut gates, id, "a", Time::ZERO));
+        let label = gates.get(id).unwrap().label(pass.counter);
+        gates.count_inherited_calls(label.into_iter());
+        assert!(!is_open(&mut gates, id, "a", Time::ZERO));
+        gates.end(pass);
+        assert!(is_open(&mut gates, id, "a", Time::ZERO));
+    }
+
+    #[test]
+    fn a_pause_outlasts_a_takeover_until_an_operator_ends_it() {
+        let (mut gates, id) = gates_with(Quota::default());
+        let pass = start(&mut gates, id, "a", Time::ZERO);
+        gates.pause(pass, 60 * SECOND);
+        let mut successor = Gates::inherit(gates.save(10 * SECOND), 0, 20 * SECOND, Time::ZERO);
+        assert!(!is_open(&mut successor, id, "a", 29 * SECOND));
+        assert!(is_open(&mut successor, id, "a", 30 * SECOND));
+
+        let resume = OperatorPauses { resumes: 1, resumed_type: "mail".to_owned(), ..OperatorPauses::default() };
+        assert!(successor.follow_operator(resume.clone()).is_some());
+        assert!(is_open(&mut successor, id, "a", Time::ZERO));
+        assert!(successor.follow_operator(resume).is_none(), "a run of the command counts once");
+    }
+}

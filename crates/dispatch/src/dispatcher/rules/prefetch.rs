@@ -1,0 +1,286 @@
+//! Keeps those events in memory that can start soon, wherever they wait: in the stream or in the database.
+//!
+//! From time to time, a *review* goes through the queues. It loads the events whose turn is near, and chooses the lanes
+//! for the [`trials`] of handlers that are down. If the [`lookahead`] has seen an event in the stream that could start,
+//! the review moves the events in its way into the database.
+//!
+//! All this decides only where an event waits. It gets the flow's [`Schedule`], which cannot finish or discard an event.
+
+mod lookahead;
+mod trials;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use waljet_engine::rules::{Flow, Queue, Schedule, Spot, Tenant, Time};
+
+use self::lookahead::Lookahead;
+pub(crate) use self::lookahead::{Progress, Sighting};
+use super::clock::{Beat, Clock};
+use super::declared::Declared;
+use super::gates::{Gate, Gates};
+use super::handler::GateId;
+use super::workers::{Route, Workers};
+
+/// An event belongs into memory if its gate opens within this time.
+const SOON: Duration = Duration::from_secs(1);
+/// The time between two reviews: the shortest one, and the one while nothing happens.
+const SHORTEST_REST: Duration = Duration::from_millis(5);
+const LONGEST_REST: Duration = Duration::from_millis(200);
+/// A review goes through the tenants. With many of them, it rests so long for each, and so takes little of the time.
+const REST_FOR_EACH_TENANT: Duration = Duration::from_micros(10);
+/// While all workers are busy, one of so many parts of the flow's memory is filled.
+const READ_AHEAD: usize = 8;
+
+/// Decides when the stream is read, and when the events in memory are reviewed.
+#[derive(Debug, Default)]
+pub(super) struct Prefetch {
+    lookahead: Lookahead,
+    /// The most events that are moved into the database, so that others can start.
+    max_moved_events: usize,
+    /// Whether something has happened that needs a review.
+    is_review_wanted: bool,
+    not_before: Time,
+    /// When the next review is made even without that, if anything waits for one.
+    at_the_latest: Option<Time>,
+    /// Up to where the stream was read at the last review.
+    read_to: u64,
+}
+
+/// Reading the stream.
+impl Prefetch {
+    pub(super) fn new(max_moved_events: usize) -> Self {
+        Self { max_moved_events, ..Self::default() }
+    }
+
+    /// Returns whether another message should be read. While all workers are busy, it would only take memory.
+    pub(super) fn wants_message<M>(&self, flow: &Flow<M>, workers: &Workers) -> bool {
+        // A batch does not wait to be filled, so its events have to be there.
+        let has_enough = workers.are_all_busy() && !workers.have_batches() && !self.lookahead.holds_back();
+        let limit = if has_enough { flow.limits.queued / READ_AHEAD } else { usize::MAX };
+        flow.waiting_from_stream() < limit && !self.is_move_limit_reached(flow)
+    }
+
+    /// Returns whether the database holds as many events as it may, and should work them off before it gets more.
+    pub(super) fn is_move_limit_reached<M>(&self, flow: &Flow<M>) -> bool {
+        flow.stored_events() >= self.max_moved_events && flow.has_stored_work()
+    }
+
+    /// A limit keeps the stream from being read.
+    pub(super) fn note_blocked_reading(&mut self) {
+        self.lookahead.note_blocked_reading();
+    }
+
+    /// Decides whether the scout is needed. Call it at each beat.
+    pub(super) fn watch_progress<M>(&mut self, flow: &Flow<M>, progress: Progress, workers: &Workers, clock: Clock) {
+        self.lookahead.watch_progress(flow, progress, workers, clock);
+    }
+
+    /// Returns the sequence after which a scout should begin, if one should run.
+    pub(super) fn scout_after<M>(&self, flow: &Flow<M>, beat: Beat) -> Option<u64> {
+        self.lookahead.scout_after(flow, beat)
+    }
+
+    /// Takes what the scout has seen.
+    pub(super) fn sight<M>(&mut self, flow: &Flow<M>, sighting: Sighting, declared: &Declared<M>) {
+        let is_wanted = declared.wants(&sighting.kind, sighting.committed);
+        self.lookahead.sight(flow, sighting, is_wanted);
+    }
+
+    /// Forgets what the scout has seen, because it has to tell tenants apart from now on.
+    pub(super) fn forget_sightings(&mut self) {
+        self.lookahead.begin_again();
+    }
+}
+
+/// Reviews.
+impl Prefetch {
+    /// Something has happened that changes which events belong in memory.
+    pub(super) fn request_review(&mut self) {
+        self.is_review_wanted = true;
+    }
+
+    pub(super) fn next_review(&self) -> Option<Time> {
+        if self.is_review_wanted { Some(self.not_before) } else { self.at_the_latest }
+    }
+
+    /// Makes a review, if it is time for one. Returns whether it has.
+    pub(super) fn review<M>(
+        &mut self,
+        schedule: &mut Schedule<'_, M>,
+        gates: &mut Gates,
+        workers: &Workers,
+        declared: &Declared<M>,
+        now: Time,
+    ) -> bool {
+        if !self.is_review_due(schedule, gates, now) {
+            return false;
+        }
+        let mut review = Review { gates, workers, declared, now, visited_tenants: self.lookahead.work() };
+        let with_route = |queue: Queue| (review.route(&queue.kind), queue);
+        let queues: Vec<_> = schedule.waiting_queues().into_iter().map(with_route).collect();
+        let served: Vec<_> = queues.iter().filter_map(|(route, queue)| Some((queue, route.as_ref()?.gate))).collect();
+
+        self.lookahead.look(schedule, |kind, tenant| review.would_start_soon(schedule, kind, tenant, &served));
+        if self.lookahead.holds_back() && schedule.is_nearly_full() {
+            schedule.clear_the_way(now, self.max_moved_events);
+        }
+        for gate in review.gates.down() {
+            if opens_soon(gate, None, now) {
+                review.visited_tenants += trials::choose_lane(schedule, gate, &served, now);
+            }
+        }
+        for (route, queue) in &queues {
+            review.load(schedule, queue, route.as_deref(), queues.len());
+        }
+
+        let rest = SHORTEST_REST.max(REST_FOR_EACH_TENANT * review.visited_tenants as u32);
+        self.is_review_wanted = false;
+        self.not_before = now + rest;
+        self.at_the_latest = Some(now + LONGEST_REST.max(rest * 3));
+        self.read_to = schedule.last_read();
+        true
+    }
+
+    /// Notes what has happened since the last review, and returns whether it is time for the next one.
+    fn is_review_due<M>(&mut self, schedule: &mut Schedule<'_, M>, gates: &Gates, now: Time) -> bool {
+        let has_read_until_full = schedule.is_nearly_full() && schedule.last_read() != self.read_to;
+        let has_work =
+            schedule.has_backlog() || schedule.has_loaded_much() || self.lookahead.work() > 0 || gates.need_trials();
+        let has_changed = schedule.take_change();
+        self.is_review_wanted |= (has_changed && has_work) || (self.lookahead.holds_back() && has_read_until_full);
+        self.at_the_latest = has_work.then(|| self.at_the_latest.unwrap_or(now));
+        self.next_review().is_some_and(|at| at <= now)
+    }
+}
+
+/// One review, with the parts that it asks. The gates remember that they were asked.
+struct Review<'a, M> {
+    gates: &'a mut Gates,
+    workers: &'a Workers,
+    declared: &'a Declared<M>,
+    now: Time,
+    /// Measures its work.
+    visited_tenants: usize,
+}
+
+impl<M> Review<'_, M> {
+    /// Returns who processes a type. `None` if nobody does, or if it is paused.
+    fn route(&self, kind: &Arc<str>) -> Option<Arc<Route>> {
+        self.workers.route(kind).filter(|_| !self.gates.is_paused(kind))
+    }
+
+    /// Returns whether an event of this type and tenant would start soon, if it was in memory. `served` has the queues
+    /// with waiting events, and their handlers.
+    fn would_start_soon(
+        &mut self,
+        schedule: &Schedule<'_, M>,
+        kind: &Arc<str>,
+        tenant: &Tenant,
+        served: &[(&Queue, GateId)],
+    ) -> bool {
+        let Some(gate) = self.route(kind).and_then(|route| self.gates.get_mut(route.gate)) else { return false };
+        let id = gate.id();
+        let is_idle = || served.iter().all(|(_, other)| *other != id);
+        if gate.is_down() {
+            // A trial takes the newest event, so that bad events do not hide a good one.
+            return gate.is_down_for_long() || is_idle();
+        }
+        let is_first = if self.declared.is_fair() || gate.quota().is_per_tenant {
+            !schedule.is_waiting(&Queue { kind: kind.clone(), is_retry: false }, tenant)
+        } else {
+            is_idle()
+        };
+        is_first && opens_soon(gate, Some(tenant), self.now)
+    }
+
+    /// Brings those events of a queue into memory that belong there. It shares the memory with `queues` in all.
+    fn load(&mut self, schedule: &mut Schedule<'_, M>, queue: &Queue, route: Option<&Route>, queues: usize) {
+        let gate = route.map(|route| route.gate);
+        if queue.is_retry && gate.and_then(|id| self.gates.get(id)).is_some_and(Gate::is_down_for_long) {
+            // These have failed just before the outage was noticed. Operators see only stored events.
+            schedule.store_queue(queue);
+        }
+        let spots = self.spots_to_load(schedule, queue, gate, queues);
+        schedule.prepare(queue, spots, route.is_some_and(|route| route.must_store));
+    }
+
+    fn spots_to_load(
+        &mut self,
+        schedule: &Schedule<'_, M>,
+        queue: &Queue,
+        gate: Option<GateId>,
+        queues: usize,
+    ) -> Vec<Spot> {
+        let Some(gate) = gate.and_then(|id| self.gates.get_mut(id)) else {
+            let stays_paused = self.gates.is_paused(&queue.kind) && self.declared.includes(&queue.kind);
+            // Otherwise its type was dropped, or has no handler. That is decided for events in memory.
+            return if stays_paused { Vec::new() } else { schedule.next_spots(queue, queues, |_| true) };
+        };
+        if gate.is_down() {
+            let trial = gate.trial_lane().filter(|(chosen, _)| chosen == queue);
+            return trial.map(|(_, spot)| spot.clone()).into_iter().collect();
+        }
+        if !opens_soon(gate, None, self.now) {
+            return Vec::new();
+        }
+        schedule.next_spots(queue, queues, |tenant| {
+            self.visited_tenants += 1;
+            opens_soon(gate, Some(tenant), self.now)
+        })
+    }
+}
+
+/// Returns whether a gate opens soon for a tenant, or with `None` for any.
+fn opens_soon(gate: &mut Gate, tenant: Option<&Tenant>, now: Time) -> bool {
+    gate.earliest_start(tenant, now) <= now + SOON
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::request::Request;
+    use super::*;
+    use waljet_engine::rules::{Limits, Opened, Retries};
+
+    fn flow() -> Flow<()> {
+        Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()))
+    }
+
+    /// Returns after how many beats with a blocked reader the scout starts.
+    fn beats_until_scout(progress: Progress) -> Option<Beat> {
+        let mut workers = Workers::default();
+        let mut prefetch = Prefetch::new(usize::MAX);
+        (1..10).find(|&beat| {
+            workers.hear(&"worker".into(), &Request::idle(1, &[]), beat);
+            prefetch.note_blocked_reading();
+            let progress = Progress { succeeded: progress.succeeded * beat, ..progress };
+            prefetch.watch_progress(&flow(), progress, &workers, Clock { now: Time::ZERO, beat });
+            prefetch.scout_after(&flow(), beat).is_some()
+        })
+    }
+
+    #[test]
+    fn the_scout_starts_only_if_the_flow_is_slow_and_an_event_could_start() {
+        let slow = Progress { succeeded: 0, unavailable_in_a_row: 0, is_held_back_by_gates: false, is_fair: false };
+        assert_eq!(beats_until_scout(slow), Some(3));
+        assert_eq!(beats_until_scout(Progress { is_held_back_by_gates: true, ..slow }), Some(1));
+        assert_eq!(beats_until_scout(Progress { succeeded: 5_000, ..slow }), None, "a plain backlog");
+        assert_eq!(beats_until_scout(Progress { unavailable_in_a_row: 3, ..slow }), None, "the database is away");
+    }
+
+    #[test]
+    fn a_review_is_made_on_request_but_not_twice_in_a_moment() {
+        let mut flow = flow();
+        let declared = Declared::new(&mut flow, Vec::new(), 1);
+        let mut review = |prefetch: &mut Prefetch, now| {
+            prefetch.review(&mut flow.schedule(), &mut Gates::default(), &Workers::default(), &declared, now)
+        };
+        let mut prefetch = Prefetch::new(usize::MAX);
+        assert!(!review(&mut prefetch, Time::ZERO));
+        prefetch.request_review();
+        assert!(review(&mut prefetch, Time::ZERO));
+        prefetch.request_review();
+        assert!(!review(&mut prefetch, SHORTEST_REST / 2));
+        assert!(review(&mut prefetch, SHORTEST_REST));
+    }
+}

@@ -1,0 +1,36 @@
+//! What a dispatcher tells operators. It only reads the parts.
+
+use waljet_engine::database::{Census, Report};
+use waljet_event::matches_pattern;
+
+use super::Dispatch;
+use super::clock::Clock;
+
+impl<M> Dispatch<M> {
+    /// Returns the workers and their results, and why events wait.
+    pub(crate) fn census(&self) -> Census {
+        let Self { clock: Clock { now, beat }, tasks, declared, gates, workers, counts, .. } = self;
+        // A pattern covers another one if it matches its text.
+        let is_served = |declared: &str| workers.patterns().any(|pattern| matches_pattern(pattern, declared));
+        // A declared pattern comes from the database, so it can be stored there again.
+        let is_declared = |pattern: &str| declared.patterns().any(|declared| declared == pattern);
+        Census {
+            workers: workers.running().count(),
+            idle_workers: workers.running().filter(|worker| worker.is_idle()).count(),
+            tasks: tasks.unanswered(),
+            unserved_types: declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect(),
+            succeeded: counts.succeeded(),
+            failed: counts.failed_tasks(),
+            failures: counts.failures().clone(),
+            report: Report {
+                handlers: gates.report(is_declared, *now),
+                fair: declared.is_fair(),
+                paused_types: gates.paused_types().to_vec(),
+                resumes: gates.resumes(),
+                returning: counts.returning(*beat).map(str::to_owned),
+                is_move_limit_reached: counts.has_met_move_limit(*beat),
+                ..Report::default()
+            },
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! What a worker says, in the terms of the rules. `post` translates it from the protocol.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use waljet_engine::protocol::DEFAULT_SILENCE;
+use waljet_engine::rules::Failure;
+
+use super::handler::{Handler, Label};
+
+/// The reply subject of a worker's requests. Tasks are sent there, and it tells one worker from another.
+pub(crate) type WorkerAddress = Arc<str>;
+
+/// The whole state of a worker. So a request that gets lost needs no repair.
+#[derive(Debug)]
+pub(crate) struct Request {
+    /// How many tasks it runs at once. A worker that stops says 0.
+    pub(crate) concurrency: usize,
+    pub(crate) options: WorkerOptions,
+    /// The tasks that it has not answered.
+    pub(crate) working: Vec<Listed>,
+    pub(crate) answers: Vec<Answered>,
+}
+
+/// What a worker asks for in each of its requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WorkerOptions {
+    pub(crate) handlers: Vec<Handler>,
+    /// For how long it keeps its tasks without a request.
+    pub(crate) max_silence: Duration,
+    pub(crate) is_fair: bool,
+    /// Without it, the attempts of the declaration count.
+    pub(crate) patience: Option<Patience>,
+}
+
+impl Default for WorkerOptions {
+    fn default() -> Self {
+        Self { handlers: Vec::new(), max_silence: DEFAULT_SILENCE, is_fair: false, patience: None }
+    }
+}
+
+/// For how long a worker wants failing events to be tried, and at most how often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Patience {
+    pub(crate) retry_for: Duration,
+    pub(crate) attempts: u32,
+}
+
+/// What the id of a task says.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Listed {
+    /// `None` for a task of another owner.
+    pub(crate) number: Option<u64>,
+    pub(crate) label: Option<Label>,
+}
+
+/// What a worker says about one task.
+#[derive(Debug)]
+pub(crate) struct Answered {
+    pub(crate) task: u64,
+    pub(crate) answer: Answer,
+    /// The index of the event at which a group has failed.
+    pub(crate) event: Option<usize>,
+}
+
+/// How a task has ended, as far as the dispatcher can tell without the database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// The worker says that it has committed.
+    Done,
+    /// The task has failed, for this reason.
+    Failed(Failure, String),
+    /// Its worker has taken it out of its queue without starting it. So nobody has its ticket any more.
+    Returned,
+    /// It has not reached its worker, or its answer has got lost. Nothing is wrong with the worker.
+    Lost,
+    /// Its worker does not send requests any more: it has died, or is blocked for longer than it may be.
+    Silence,
+}
+
+impl Answer {
+    pub(super) fn timed_out(timeout: Duration) -> Self {
+        Self::Failed(Failure::TimedOut, format!("the handler did not finish within {timeout:?}"))
+    }
+
+    /// Returns for how long the handler wants no event at all, if it has asked for that.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        match *self {
+            Self::Failed(Failure::RetryLater { after, pause: true }, _) => Some(after),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+impl Request {
+    /// Returns the request of a worker that has no task.
+    pub(super) fn idle(concurrency: usize, handlers: &[Handler]) -> Self {
+        let options = WorkerOptions { handlers: handlers.to_vec(), ..WorkerOptions::default() };
+        Self { concurrency, options, working: Vec::new(), answers: Vec::new() }
+    }
+}

@@ -1,0 +1,115 @@
+//! Which events share a transaction with the one that starts next.
+//!
+//! A *batch* goes to its handler as a list. In a *group*, the handler is called for one event after the other. Neither
+//! waits to be filled. Both take the next events of the same aggregate first, and then those of other aggregates.
+
+use std::sync::Arc;
+
+use waljet_engine::rules::{Item, Queue, Schedule, Tenant, Work};
+
+use super::super::workers::{Offer, Route};
+use super::Advisers;
+
+/// For each event that a group may have, so many lanes are searched for its tenant. With many tenants, a search of all
+/// lanes would cost more than it saves.
+const SEARCHED_FOR_EACH: usize = 32;
+
+/// A task whose worker and handler are chosen, but not yet its events.
+pub(super) struct Batching<'a> {
+    pub(super) route: &'a Route,
+    pub(super) offer: &'a Offer,
+    /// The queues from which events can join.
+    pub(super) queues: &'a [Queue],
+    /// The events have at most so many bytes, or there is only one.
+    pub(super) bytes: usize,
+    pub(super) advisers: &'a Advisers<'a>,
+}
+
+impl Batching<'_> {
+    /// Starts the first event of a lane, and the events that join it. Returns them by their lanes.
+    pub(super) fn start_runs<M>(&self, schedule: &mut Schedule<'_, M>, key: &Arc<str>) -> Vec<Vec<Work<M>>> {
+        let Self { route, offer, advisers: Advisers { workers, gates, .. }, .. } = *self;
+        let gate = gates.get(route.gate).filter(|gate| !gate.is_down());
+        let (Some(gate), Some(worker), Some(first)) = (gate, workers.get(&offer.address), schedule.first(key)) else {
+            return vec![schedule.start_run(key, 1)];
+        };
+        // During a deployment, another worker may have a limit for the handler. A group would count as one call.
+        let is_limited_group = offer.has_groups && gate.quota().is_limited();
+        if offer.batch == 1 || is_limited_group || self.starts_singly(schedule, key) {
+            return vec![schedule.start_run(key, 1)];
+        }
+        // A call counts for one tenant, and the events of a group share the settings of their transaction.
+        let has_one_tenant = gate.quota().is_per_tenant || offer.has_groups;
+        let own_tenant = first.tenant.clone();
+        let has_tenant = |tenant: &Tenant| !has_one_tenant || *tenant == own_tenant;
+        let has_type = |kind: &str| worker.handler(kind) == Some(offer.handler) && !gates.is_paused(kind);
+        let belongs = |item: &Item<M>| has_type(&item.kind) && has_tenant(&item.tenant);
+        let queues: Vec<_> = self.queues.iter().filter(|queue| has_type(&queue.kind)).collect();
+        let most_lanes = if offer.has_groups { self.share_of_lanes(schedule, &queues) } else { usize::MAX };
+        let searched = if offer.has_groups { SEARCHED_FOR_EACH * offer.batch } else { usize::MAX };
+
+        let mut room = Room { events: offer.batch, bytes: self.bytes };
+        let own_events = room.take(schedule.events_of(key), belongs).max(1);
+        let mut runs = vec![schedule.start_run(key, own_events)];
+        for queue in queues {
+            let joining: Vec<_> = schedule
+                .ready_lanes_of(queue, |tenant| !schedule.is_by_tenant() || has_tenant(tenant))
+                .take(searched)
+                .filter(|key| schedule.first(key).is_some_and(|first| has_tenant(&first.tenant)))
+                .filter(|key| !self.starts_singly(schedule, key))
+                .take(most_lanes.saturating_sub(runs.len()))
+                .take_while(|key| !route.must_store || schedule.first(key).is_some_and(Item::is_stored))
+                .map(|key| (key.clone(), room.take(schedule.events_of(key), belongs)))
+                .take_while(|(_, events)| *events > 0)
+                .collect();
+            runs.extend(joining.iter().map(|(key, events)| schedule.start_run(key, *events)));
+        }
+        runs
+    }
+
+    fn starts_singly<M>(&self, schedule: &Schedule<'_, M>, key: &str) -> bool {
+        self.advisers.blame.has_history(key) || schedule.first(key).is_none_or(|first| first.is_single)
+    }
+
+    /// Returns how many lanes of these queues one group may take.
+    ///
+    /// The events of a group wait for each other. So the lanes are spread over the free capacity of the workers, and
+    /// share a transaction only if they would have to wait anyway.
+    fn share_of_lanes<M>(&self, schedule: &Schedule<'_, M>, queues: &[&Queue]) -> usize {
+        let workers = self.route.offers.iter().filter_map(|offer| self.advisers.workers.get(&offer.address));
+        let usable = workers.filter(|worker| !worker.is_ailing());
+        let capacity: usize = usable.map(|worker| worker.free_capacity(self.advisers.clock)).sum();
+        queues.iter().map(|queue| schedule.ready_lanes_in(queue)).sum::<usize>().div_ceil(capacity.max(1))
+    }
+}
+
+/// What still fits into a task.
+struct Room {
+    events: usize,
+    bytes: usize,
+}
+
+impl Room {
+    /// Returns how many of the first events of a lane join the task.
+    fn take<'a, M: 'a>(
+        &mut self,
+        events: impl Iterator<Item = &'a Item<M>>,
+        belongs: impl Fn(&Item<M>) -> bool,
+    ) -> usize {
+        let mut taken = 0;
+        for item in events.take(self.events) {
+            if item.size > self.bytes {
+                // Nothing else fits beside an event that is too large.
+                self.events = 0;
+                return taken;
+            }
+            if item.is_single || !belongs(item) {
+                break;
+            }
+            self.bytes -= item.size;
+            taken += 1;
+        }
+        self.events -= taken;
+        taken
+    }
+}

@@ -1,0 +1,269 @@
+//! Workers that die, freeze, time out, answer falsely, or lack handlers, and a broker that loses their messages.
+
+use std::mem::take;
+use std::time::Duration;
+
+use fastrand::Rng;
+use waljet_engine::rules::Failure;
+
+use super::database::{Claim, Database, Transaction};
+use super::stream::Message;
+use crate::dispatcher::rules::{
+    Answer, Answered, Assignment, Handler, Label, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
+};
+
+const WORKERS: usize = 3;
+
+/// What has to happen in a run of all seeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Incident {
+    Died,
+    FrozeBeforeClaim,
+    FrozeAfterClaim,
+    WokeUpWithUnreadTasks,
+    FalseDone,
+    FalseFailure,
+    CommittedAfterTimeout,
+    CommittedBatch,
+    CommittedGroup,
+    RefusedAsDone,
+    RefusedAsStale,
+    TransactionEnded,
+    AskedForLaterTry,
+    Conflict,
+    Recalled,
+    LostMessage,
+}
+
+impl Incident {
+    pub(super) const COUNT: usize = Self::LostMessage as usize + 1;
+}
+
+#[derive(Debug)]
+struct Task {
+    /// Its owner's epoch, and its number.
+    id: (u64, u64),
+    label: Option<Label>,
+    claims: Vec<Transaction>,
+    events: Vec<(usize, u32)>,
+    is_group: bool,
+    is_claimed: bool,
+    /// It has timed out and was answered, but its thread still runs.
+    is_abandoned: bool,
+}
+
+#[derive(Debug)]
+struct Worker {
+    address: WorkerAddress,
+    concurrency: usize,
+    options: WorkerOptions,
+    tasks: Vec<Task>,
+    /// The tasks that have arrived while it was frozen. It reads them after its next request.
+    unread: Vec<Task>,
+    answers: Vec<((u64, u64), Answer)>,
+    is_frozen: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Crew {
+    workers: Vec<Worker>,
+    started: usize,
+    is_calm: bool,
+    pub(super) incidents: Vec<Incident>,
+}
+
+impl Crew {
+    pub(super) fn new(random: &mut Rng) -> Self {
+        let mut crew = Self { workers: Vec::new(), started: 0, is_calm: false, incidents: Vec::new() };
+        (0..WORKERS).for_each(|_| crew.start_any(random));
+        crew
+    }
+
+    /// The faults end, and each type has a handler.
+    pub(super) fn calm_down(&mut self, database: &Database) {
+        self.is_calm = true;
+        self.workers.iter_mut().for_each(|worker| worker.is_frozen = false);
+        let patterns = database.types.iter().map(|declared| vec![declared.pattern.clone()]);
+        let handlers = patterns.map(|types| Handler::new(types, Duration::from_secs(30), 1)).collect();
+        self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
+    }
+
+    fn start_any(&mut self, random: &mut Rng) {
+        let mut handlers = Vec::new();
+        for pattern in ["order.paid", "order.*", "user.created", "late"] {
+            let timeout = Duration::from_secs(if random.u8(..12) == 0 { 600 } else { 5 });
+            let quota = Quota {
+                rate: (random.u8(..6) == 0).then(|| ["30/m", "20/s"][random.usize(..2)].parse().unwrap()),
+                max_running: (random.u8(..6) == 0).then(|| random.usize(1..3)),
+                is_per_tenant: random.u8(..8) == 0,
+            };
+            let handler = Handler::new(vec![pattern.to_owned()], timeout, random.usize(1..5));
+            let handler = Handler { quota, has_groups: !quota.is_limited() && random.bool(), ..handler };
+            handlers.extend((random.u8(..5) < 3).then_some(handler));
+        }
+        let max_silence = Duration::from_secs([6, 6, 6, 20, 20, 60][random.usize(..6)]);
+        let patience =
+            random.bool().then(|| Patience { retry_for: Duration::from_secs(random.u64(1..20)), attempts: 9 });
+        let options = WorkerOptions { handlers, max_silence, is_fair: random.u8(..8) == 0, patience };
+        self.start(random.usize(1..4), options);
+    }
+
+    fn start(&mut self, concurrency: usize, options: WorkerOptions) {
+        self.started += 1;
+        let (address, tasks, unread, answers) = (self.started.to_string().into(), Vec::new(), Vec::new(), Vec::new());
+        self.workers.push(Worker { address, concurrency, options, tasks, unread, answers, is_frozen: false });
+    }
+
+    /// A worker returns the tasks that it has not started.
+    pub(super) fn recall(&mut self, address: &WorkerAddress) {
+        for worker in self.workers.iter_mut().filter(|worker| worker.address == *address && !worker.is_frozen) {
+            for task in worker.tasks.extract_if(.., |task| !task.is_claimed && !task.is_abandoned) {
+                worker.answers.push((task.id, Answer::Returned));
+                self.incidents.push(Incident::Recalled);
+            }
+        }
+    }
+
+    /// Something happens to a worker.
+    pub(super) fn happen(&mut self, database: &mut Database, random: &mut Rng) {
+        let index = random.usize(..self.workers.len());
+        let worker = &mut self.workers[index];
+        match random.u8(..10) {
+            0 | 1 => {
+                let tasks = self.workers.swap_remove(index).tasks;
+                tasks.iter().flat_map(|task| &task.claims).for_each(|claim| _ = database.roll_back(*claim));
+                self.incidents.push(Incident::Died);
+                self.start_any(random);
+            }
+            2..5 => {
+                worker.is_frozen = true;
+                let incident = |task: &Task| {
+                    if task.is_claimed { Incident::FrozeAfterClaim } else { Incident::FrozeBeforeClaim }
+                };
+                self.incidents.extend(worker.tasks.iter().map(incident));
+            }
+            5 => worker.concurrency = random.usize(..3),
+            _ => worker.is_frozen = false,
+        }
+    }
+
+    /// Returns the requests that reach the owner with this epoch.
+    pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(WorkerAddress, Request)> {
+        let number = |(owner, number): (u64, u64)| (owner == epoch).then_some(number);
+        let listed = |task: &Task| Listed { number: number(task.id), label: task.label };
+        let mut requests = Vec::new();
+        for worker in self.workers.iter_mut().filter(|worker| !worker.is_frozen) {
+            // The event that an answer names may be the wrong one, or none of its task.
+            let answered = |(id, answer)| {
+                Some(Answered { task: number(id)?, answer, event: random.bool().then(|| random.usize(..4)) })
+            };
+            let answers = take(&mut worker.answers).into_iter().filter_map(answered);
+            let request = Request {
+                concurrency: worker.concurrency,
+                options: worker.options.clone(),
+                working: worker.tasks.iter().filter(|task| !task.is_abandoned).map(listed).collect(),
+                answers: answers.collect(),
+            };
+            self.incidents.extend((!worker.unread.is_empty()).then_some(Incident::WokeUpWithUnreadTasks));
+            worker.tasks.append(&mut worker.unread);
+            if self.is_calm || random.u8(..30) > 0 {
+                requests.push((worker.address.clone(), request));
+            }
+        }
+        requests
+    }
+
+    /// Takes a task. Returns false if the broker says that nobody listens.
+    pub(super) fn receive(&mut self, epoch: u64, assignment: &Assignment<Message>, random: &mut Rng) -> bool {
+        let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) else {
+            return random.bool();
+        };
+        let (Assignment { task, events, .. }, handler) = (assignment, &worker.options.handlers[assignment.handler]);
+        assert!(events.len() <= handler.batch);
+        assert!(!handler.has_groups || events.iter().all(|work| work.message.tenant == events[0].message.tenant));
+        assert!(events.iter().all(|work| waljet_event::matches_pattern(&handler.types[0], &work.kind)));
+        if !self.is_calm && random.u8(..40) == 0 {
+            self.incidents.push(Incident::LostMessage);
+            return true;
+        }
+        let tasks = if worker.is_frozen { &mut worker.unread } else { &mut worker.tasks };
+        tasks.push(Task {
+            id: (epoch, *task),
+            label: assignment.label,
+            claims: events.iter().map(|work| Transaction { epoch, task: *task, place: work.place }).collect(),
+            events: events.iter().filter_map(|work| work.message.event).collect(),
+            is_group: handler.has_groups,
+            is_claimed: false,
+            is_abandoned: false,
+        });
+        true
+    }
+
+    /// Takes one task a step further.
+    pub(super) fn step(&mut self, database: &mut Database, random: &mut Rng) {
+        let index = random.usize(..self.workers.len());
+        let worker = &mut self.workers[index];
+        if worker.is_frozen || worker.tasks.is_empty() {
+            return;
+        }
+        let index = random.usize(..worker.tasks.len());
+        let task = &mut worker.tasks[index];
+        let dice = if self.is_calm { u8::MAX } else { random.u8(..30) };
+        if task.is_abandoned && dice > 1 && !self.is_calm {
+            return;
+        }
+        if dice == 2 {
+            task.is_abandoned = true;
+            return worker.answers.push((task.id, Answer::Failed(Failure::TimedOut, String::new())));
+        }
+        let Some(answer) = task.step(database, dice, &mut self.incidents) else { return };
+        let task = worker.tasks.swap_remove(index);
+        worker.answers.extend((!task.is_abandoned).then_some((task.id, answer)));
+    }
+}
+
+impl Task {
+    /// Claims, fails or commits. Returns the answer if it has ended.
+    fn step(&mut self, database: &mut Database, dice: u8, incidents: &mut Vec<Incident>) -> Option<Answer> {
+        let failed = |failure| Some(Answer::Failed(failure, String::new()));
+        if !self.is_claimed {
+            if dice == 3 {
+                return Some(Answer::Returned);
+            }
+            let claim = database.claim(&self.claims);
+            self.is_claimed = claim == Claim::New;
+            incidents.push(match claim {
+                Claim::New | Claim::Waits => return None,
+                Claim::Done => Incident::RefusedAsDone,
+                Claim::TakenOver => Incident::RefusedAsStale,
+            });
+            return failed(Failure::Worker);
+        }
+        // One event in seven cannot be processed until the chaos is over.
+        let is_poison =
+            dice < u8::MAX && self.events.iter().any(|event| (event.0 + event.1 as usize).is_multiple_of(7));
+        if is_poison || (3..7).contains(&dice) || (8..11).contains(&dice) {
+            self.claims.iter().for_each(|claim| _ = database.roll_back(*claim));
+            incidents.extend((dice == 3).then_some(Incident::FalseDone));
+            incidents.extend((dice == 8).then_some(Incident::Conflict));
+            incidents.extend((dice == 9).then_some(Incident::AskedForLaterTry));
+            return match dice {
+                3 => Some(Answer::Done),
+                4 => failed(Failure::Server),
+                5 => failed(Failure::Rejected),
+                8 => failed(Failure::Conflict),
+                9 | 10 => failed(Failure::RetryLater { after: Duration::from_millis(300), pause: dice == 10 }),
+                _ => failed(Failure::Event),
+            };
+        }
+        if !self.claims.iter().zip(&self.events).all(|(claim, event)| database.commit(*claim, *event)) {
+            incidents.push(Incident::TransactionEnded);
+            return failed(Failure::Server);
+        }
+        incidents.extend(self.is_abandoned.then_some(Incident::CommittedAfterTimeout));
+        let kind = if self.is_group { Incident::CommittedGroup } else { Incident::CommittedBatch };
+        incidents.extend((self.events.len() > 1).then_some(kind));
+        incidents.extend((dice == 7).then_some(Incident::FalseFailure));
+        if dice == 7 { failed(Failure::Rejected) } else { Some(Answer::Done) }
+    }
+}

@@ -1,0 +1,337 @@
+//! The database, with the rules that the SQL of the crate has.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
+use waljet_engine::rules::{
+    Command, Flow, Loaded, NO_HANDLER, Opened, Place, Position, Record, StoredEvent, Time, Tried, Waiting,
+};
+
+use super::digest::Digest;
+use super::stream::Message;
+use crate::dispatcher::rules::{Beginning, Handover};
+
+/// After so many events, a load answers for no further key, as it does after so many bytes.
+const LOADED_AT_ONCE: usize = 150;
+/// As in a real session.
+const BETWEEN_INVENTORIES: Time = Time::from_secs(10);
+
+/// A stored event.
+#[derive(Debug)]
+struct Row {
+    key: Arc<str>,
+    message: Arc<Message>,
+    record: Record,
+    due: Option<Time>,
+    dead: bool,
+    reason: Option<String>,
+    /// The epoch of the owner that was told that it is due. A search does not find a row twice.
+    told: u64,
+}
+
+impl Row {
+    fn tried(&mut self, tried: &Tried, now: Time) {
+        (self.record, self.reason, self.dead) = (tried.record, tried.reason.clone(), tried.next.is_none());
+        (self.due, self.told) = (tried.next.map(|pause| now + pause), 0);
+    }
+
+    fn make_due(&mut self, now: Time) {
+        (self.due, self.told) = (Some(now), 0);
+    }
+
+    fn is_blocked(&self, now: Time) -> bool {
+        self.dead || self.due.is_some_and(|due| due > now)
+    }
+}
+
+/// A transaction that has claimed an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Transaction {
+    pub(super) epoch: u64,
+    /// The task of a worker; 0 for a handler of the owner.
+    pub(super) task: u64,
+    pub(super) place: Place,
+}
+
+/// The answer of `waljet.begin_event`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Claim {
+    New,
+    Done,
+    TakenOver,
+    /// Another transaction has claimed the event and is open.
+    Waits,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Database {
+    pub(super) epoch: u64,
+    pub(super) created: i64,
+    pub(super) position: Position,
+    pub(super) types: Vec<DeclaredType>,
+    pub(super) attempts: u32,
+    pub(super) pauses: OperatorPauses,
+    /// A setting of the dispatchers.
+    pub(super) max_moved_events: usize,
+    /// The JSON that the last owner has left, and when.
+    handover: Option<(String, Time)>,
+    done: BTreeSet<Position>,
+    rows: BTreeMap<i64, Row>,
+    /// The keys with the numbers of their rows.
+    index: BTreeSet<(Arc<str>, i64)>,
+    last_row: i64,
+    next_inventory: Time,
+    open: Vec<Transaction>,
+    /// The effects, in the order of their commits.
+    pub(super) effects: Vec<(usize, u32)>,
+    /// What the owners have decided. It is kept here, because the database outlives them.
+    pub(super) digest: Digest,
+}
+
+impl Database {
+    /// A consumer that reads a stream from its beginning.
+    pub(super) fn new(created: i64) -> Self {
+        Self { created, attempts: 5, max_moved_events: usize::MAX, ..Self::default() }
+    }
+
+    pub(super) fn declaration(&self) -> Declaration {
+        Declaration { types: self.types.clone(), attempts: self.attempts, pauses: self.pauses.clone(), gap: None }
+    }
+
+    pub(super) fn beginning(&self, now: Time) -> Beginning {
+        let handover = self.handover.as_ref().map(|(json, at)| (serde_json::from_str(json).unwrap(), now - *at));
+        Beginning { declaration: self.declaration(), handover, max_moved_events: self.max_moved_events, now }
+    }
+
+    pub(super) fn hand_over(&mut self, epoch: u64, handover: &Handover, now: Time) {
+        self.digest.add_handover(handover);
+        if epoch == self.epoch {
+            self.handover = Some((serde_json::to_string(handover).unwrap(), now));
+        }
+    }
+
+    /// An operator runs `waljet consumers resume` for a pattern.
+    pub(super) fn resume(&mut self, pattern: &str) {
+        let resumes = self.pauses.resumes + 1;
+        self.pauses = OperatorPauses { paused_types: Vec::new(), resumes, resumed_type: pattern.to_owned() };
+    }
+
+    pub(super) fn begin(&mut self, transaction: Transaction) -> Claim {
+        let Transaction { epoch, place, .. } = transaction;
+        if epoch != self.epoch {
+            Claim::TakenOver
+        } else if self.is_claimed(place) {
+            Claim::Waits
+        } else if self.is_done(place) {
+            Claim::Done
+        } else {
+            self.open.push(transaction);
+            Claim::New
+        }
+    }
+
+    /// Claims all events of a task or none, as `waljet.claim` does.
+    pub(super) fn claim(&mut self, all: &[Transaction]) -> Claim {
+        let refusal = all.iter().map(|one| self.begin(*one)).find(|claim| *claim != Claim::New);
+        if refusal.is_some() {
+            self.open.retain(|open| !all.contains(open));
+        }
+        refusal.unwrap_or(Claim::New)
+    }
+
+    pub(super) fn is_done(&self, place: Place) -> bool {
+        match place {
+            Place::Stream(position) => self.done.contains(&position),
+            Place::Stored(row) => !self.rows.contains_key(&row),
+        }
+    }
+
+    /// Answers the query of a dispatcher about the events of ended tasks.
+    pub(super) fn committed(&mut self, events: &[Place]) -> HashSet<Place> {
+        self.digest.add(events);
+        events.iter().copied().filter(|event| self.is_done(*event)).collect()
+    }
+
+    fn is_claimed(&self, place: Place) -> bool {
+        self.open.iter().any(|open| open.place == place)
+    }
+
+    /// Ends the transactions of an owner's tasks, except for some.
+    pub(super) fn end_others(&mut self, epoch: u64, tasks: &[u64]) {
+        self.digest.add((epoch, tasks));
+        self.open.retain(|open| open.epoch != epoch || tasks.contains(&open.task));
+    }
+
+    /// Returns whether a command would have to wait for an open transaction.
+    pub(super) fn is_locked(&self, command: &Command<Message>) -> bool {
+        match command {
+            Command::Store(events) => events.iter().any(|event| self.is_claimed(Place::Stream(event.position))),
+            Command::Postpone(row, _) | Command::Delete(row) => self.is_claimed(Place::Stored(*row)),
+            Command::Load { .. } | Command::Wake | Command::Hurry(_) => false,
+        }
+    }
+
+    /// Does a command, unless there is another owner. Returns what it has loaded.
+    pub(super) fn perform(&mut self, epoch: u64, command: &Command<Message>, now: Time) -> Vec<Loaded<Message>> {
+        self.digest.add_command(command);
+        let is_waiting = |row: &&mut Row| row.due.is_some_and(|due| due > now);
+        match command {
+            Command::Load { keys, depth } => {
+                return keys
+                    .iter()
+                    .take((LOADED_AT_ONCE / depth).max(1))
+                    .map(|key| self.load(key, *depth, now))
+                    .collect();
+            }
+            _ if epoch != self.epoch => {}
+            Command::Store(events) => self.store(events, now),
+            Command::Postpone(row, tried) => self.rows.get_mut(row).into_iter().for_each(|row| row.tried(tried, now)),
+            Command::Delete(row) => self.delete(*row),
+            Command::Wake => {
+                let has_no_handler =
+                    |row: &&mut Row| row.reason.as_ref().is_some_and(|why| why.starts_with(NO_HANDLER));
+                self.rows.values_mut().filter(is_waiting).filter(has_no_handler).for_each(|row| row.make_due(now));
+            }
+            Command::Hurry(hurry) => {
+                for row in self.rows.values_mut().filter(is_waiting) {
+                    if hurry.includes(row.message.kind) && row.record.bring_forward(hurry.is_after_outage) {
+                        row.make_due(now);
+                    }
+                }
+            }
+        }
+        Vec::new()
+    }
+
+    /// Does a command, and gives the answer to the flow.
+    pub(super) fn answer(&mut self, epoch: u64, command: &Command<Message>, flow: &mut Flow<Message>, now: Time) {
+        let loaded = self.perform(epoch, command, now);
+        match command {
+            Command::Load { .. } => flow.loaded(loaded),
+            Command::Store(_) => flow.stored(),
+            _ => {}
+        }
+    }
+
+    fn delete(&mut self, number: i64) {
+        if let Some(row) = self.rows.remove(&number) {
+            self.index.remove(&(row.key, number));
+        }
+    }
+
+    /// Commits, unless the transaction was ended before.
+    pub(super) fn commit(&mut self, transaction: Transaction, effect: (usize, u32)) -> bool {
+        let was_open = self.roll_back(transaction);
+        if was_open {
+            match transaction.place {
+                Place::Stream(position) => drop(self.done.insert(position)),
+                Place::Stored(row) => self.delete(row),
+            }
+            self.effects.push(effect);
+        }
+        was_open
+    }
+
+    pub(super) fn roll_back(&mut self, transaction: Transaction) -> bool {
+        let open = self.open.len();
+        self.open.retain(|open| *open != transaction);
+        self.open.len() < open
+    }
+
+    /// Ends all transactions of the last owner, and makes another process the owner.
+    pub(super) fn take_over(&mut self) -> (u64, Opened) {
+        self.open.clear();
+        self.epoch += 1;
+        self.done.retain(|done| done.sequence > self.position.sequence);
+        let held: BTreeSet<_> = self.rows.values().map(|row| row.key.clone()).collect();
+        let done = self.done.iter().copied().collect();
+        (self.epoch, Opened { done_to: self.position, done, held: held.into_iter().collect() })
+    }
+
+    /// Moves the position on, and forgets what it passes, except for some sequences.
+    pub(super) fn heartbeat(&mut self, epoch: u64, position: Position, keep: &[u64]) -> bool {
+        self.digest.add((epoch, position, keep));
+        if epoch == self.epoch {
+            let passed = self.position.sequence + 1..=position.sequence;
+            self.position = position;
+            self.done.retain(|done| !passed.contains(&done.sequence) || keep.contains(&done.sequence));
+        }
+        epoch == self.epoch
+    }
+
+    fn store(&mut self, events: &[Waiting<Message>], now: Time) {
+        for event in events.iter().filter(|event| self.done.insert(event.position)) {
+            self.last_row += 1;
+            let (key, message) = (event.key.clone(), event.message.clone());
+            let mut row =
+                Row { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
+            self.index.insert((event.key.clone(), self.last_row));
+            event.tried.iter().for_each(|tried| row.tried(tried, now));
+            self.rows.insert(self.last_row, row);
+        }
+    }
+
+    fn load(&self, key: &Arc<str>, depth: usize, now: Time) -> Loaded<Message> {
+        let numbers = self.index.range((key.clone(), 0)..(key.clone(), i64::MAX));
+        let mut rows = numbers.map(|(_, number)| (*number, &self.rows[number])).peekable();
+        let event = |(row, Row { record, message, .. }): (i64, &Row)| {
+            let (kind, tenant) = (message.kind.into(), message.tenant());
+            StoredEvent { row, record: *record, kind, tenant, size: 1, message: message.clone() }
+        };
+        match rows.peek() {
+            None => Loaded::Nothing,
+            Some((_, first)) if first.is_blocked(now) => Loaded::Blocked,
+            Some(_) => {
+                Loaded::Events(rows.take_while(|(_, row)| !row.is_blocked(now)).take(depth).map(event).collect())
+            }
+        }
+    }
+
+    /// Returns the keys whose first event has become due since an owner last asked.
+    ///
+    /// An event without a time of its own is named again by each inventory. Its predecessor may have been committed late,
+    /// by a handler that had timed out, and then the owner does not know that it can go on.
+    pub(super) fn due(&mut self, epoch: u64, now: Time) -> Vec<Arc<str>> {
+        if epoch != self.epoch {
+            return Vec::new();
+        }
+        let is_inventory = now >= self.next_inventory;
+        if is_inventory {
+            self.next_inventory = now + BETWEEN_INVENTORIES;
+        }
+        let (mut keys, mut due) = (HashSet::new(), Vec::new());
+        for row in self.rows.values_mut().filter(|row| keys.insert(row.key.clone()) && !row.is_blocked(now)) {
+            let is_news = std::mem::replace(&mut row.told, epoch) != epoch;
+            if is_news || (is_inventory && row.due.is_none()) {
+                due.push(row.key.clone());
+            }
+        }
+        due
+    }
+
+    /// An operator wants all dead letters to be tried again.
+    pub(super) fn retry_dead_letters(&mut self, now: Time) -> u64 {
+        let mut count = 0;
+        for row in self.rows.values_mut().filter(|row| row.dead) {
+            (row.dead, row.record) = (false, Record::default());
+            row.make_due(now);
+            count += 1;
+        }
+        count
+    }
+
+    /// Returns the attempts of the dead letters.
+    pub(super) fn dead_letters(&self) -> Vec<u32> {
+        self.rows.values().filter(|row| row.dead).map(|row| row.record.attempts).collect()
+    }
+
+    pub(super) fn oldest_row(&self) -> Option<&impl Debug> {
+        self.rows.values().next()
+    }
+
+    pub(super) fn stored(&self) -> usize {
+        self.rows.len()
+    }
+}

@@ -1,0 +1,90 @@
+//! Sums up all decisions of one run in a number, so that two runs can be compared.
+//!
+//! A change that must not alter behaviour leaves all digests as they are. `docs/contributing/dispatcher.md` says how to
+//! compare them. Only values count, so renaming a type or a field changes no digest.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use waljet_engine::database::Census;
+use waljet_engine::rules::{Command, Flow, Record, Tried};
+
+use super::stream::Message;
+use crate::dispatcher::rules::{Assignment, Dispatch, Handover};
+
+/// Prints its value when the run ends.
+#[derive(Debug, Default)]
+pub(super) struct Digest {
+    hasher: DefaultHasher,
+    /// Tells the runs of one test apart.
+    pub(super) seed: u64,
+}
+
+impl Digest {
+    pub(super) fn value(&self) -> u64 {
+        self.hasher.finish()
+    }
+
+    pub(super) fn add(&mut self, value: impl Hash) {
+        value.hash(&mut self.hasher);
+    }
+
+    pub(super) fn add_assignments(&mut self, assignments: &[Assignment<Message>]) {
+        for Assignment { address, task, label, handler, timeout, events } in assignments {
+            self.add((address, task, label, handler, timeout));
+            events.iter().for_each(|work| self.add((&work.key, work.place, work.attempt)));
+        }
+    }
+
+    pub(super) fn add_command(&mut self, command: &Command<Message>) {
+        match command {
+            Command::Store(events) => {
+                for event in events {
+                    self.add(("store", event.position, &event.key));
+                    event.tried.iter().for_each(|tried| self.add_tried(tried));
+                }
+            }
+            Command::Postpone(row, tried) => {
+                self.add(("postpone", row));
+                self.add_tried(tried);
+            }
+            Command::Load { keys, depth } => self.add(("load", keys, depth)),
+            Command::Delete(row) => self.add(("delete", row)),
+            Command::Wake => self.add("wake"),
+            Command::Hurry(hurry) => self.add(("early", &hurry.types, hurry.is_after_outage)),
+        }
+    }
+
+    fn add_tried(&mut self, Tried { record, next, reason }: &Tried) {
+        let Record { attempts, retried_for, is_postponed, is_early, was_early_after_outage } = record;
+        self.add((attempts, retried_for, is_postponed, is_early, was_early_after_outage, next, reason));
+    }
+
+    pub(super) fn add_handover(&mut self, handover: &Handover) {
+        let mut json = serde_json::to_value(handover).unwrap();
+        // The waits of a gate come from a hash map, whose order differs from run to run.
+        for gate in json["gates"].as_array_mut().unwrap() {
+            gate["waits"].as_array_mut().unwrap().sort_by_key(|wait| wait[0].as_u64());
+        }
+        self.add(json.to_string());
+    }
+
+    /// Adds what a dispatcher wants to do next.
+    pub(super) fn add_plans(&mut self, rules: &Dispatch<Message>, flow: &Flow<Message>) {
+        self.add((rules.next_assignment(flow), rules.wants_message(flow), rules.scout_after(flow)));
+    }
+
+    /// Adds what a dispatcher tells operators.
+    pub(super) fn add_report(&mut self, rules: &Dispatch<Message>) {
+        let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } =
+            rules.census();
+        self.add((workers, idle_workers, tasks, unserved_types, succeeded, failed));
+        self.add(serde_json::to_string(&(failures, report)).unwrap());
+    }
+}
+
+impl Drop for Digest {
+    fn drop(&mut self) {
+        let test = std::thread::current();
+        println!("digest {} {} {:016x}", test.name().unwrap_or_default(), self.seed, self.value());
+    }
+}

@@ -1,0 +1,423 @@
+//! Cases with workers that chance finds too seldom, or whose result is more than "once and in order".
+
+mod groups;
+mod silence;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use waljet_engine::database::DeclaredType;
+use waljet_engine::protocol::DEFAULT_SILENCE;
+use waljet_engine::rules::{Failure, Flow, Limits, Retries, Setback, Time};
+
+use super::database::{Claim, Database, Transaction};
+use super::stream::{Message, Stream};
+use crate::dispatcher::rules::{Answer, Assignment, Dispatch, Handler, Listed, Request, WorkerOptions};
+
+/// One dispatcher whose servers answer at once.
+struct Scene {
+    stream: Stream,
+    read: u64,
+    database: Database,
+    flow: Flow<Message>,
+    rules: Dispatch<Message>,
+    /// The workers that send requests, each with its concurrency.
+    workers: Vec<(&'static str, usize, Handler)>,
+    /// What these workers ask for.
+    max_silence: Duration,
+    /// The tasks that were given out and that the test has not taken.
+    given: Vec<Assignment<Message>>,
+    unanswered: Vec<(String, u64)>,
+    now: Time,
+    keeps_rows: bool,
+}
+
+fn handler(pattern: &str, batch: usize, seconds: u64) -> Handler {
+    Handler::new(vec![pattern.to_owned()], Duration::from_secs(seconds), batch)
+}
+
+fn failure() -> Answer {
+    Answer::Failed(Failure::Event, "no".to_owned())
+}
+
+impl Scene {
+    fn new(attempts: u32, workers: &[(&'static str, usize, Handler)]) -> Self {
+        let mut database = Database::new(1);
+        let limits = Limits { lanes: usize::MAX, retries: Retries::default(), queued: 100, window: 200 };
+        let mut flow = Flow::new(database.take_over().1, limits);
+        (database.types, database.attempts) = (vec![DeclaredType::new("*", None)], attempts);
+        Self {
+            rules: Dispatch::new(&mut flow, database.beginning(Time::ZERO)),
+            stream: Stream::new(300),
+            read: 0,
+            database,
+            flow,
+            workers: workers.to_vec(),
+            max_silence: DEFAULT_SILENCE,
+            given: Vec::new(),
+            unanswered: Vec::new(),
+            now: Time::ZERO,
+            keeps_rows: true,
+        }
+    }
+
+    fn publish(&mut self, aggregates: impl IntoIterator<Item = usize>) {
+        aggregates.into_iter().for_each(|aggregate| self.stream.publish(aggregate));
+    }
+
+    /// Lets so many seconds pass.
+    fn pass(&mut self, seconds: u32) {
+        for _ in 0..seconds {
+            self.rules.beat(&mut self.flow, self.now);
+            self.database.digest.add_report(&self.rules);
+            self.database.due(1, self.now).iter().for_each(|key| self.flow.due(key));
+            (0..10).for_each(|_| self.turn());
+            let position = self.flow.done_to();
+            let keep = if self.keeps_rows { self.rules.rows_to_keep(position.sequence) } else { Vec::new() };
+            assert!(self.database.heartbeat(1, position, &keep));
+        }
+    }
+
+    fn turn(&mut self) {
+        self.now += Time::from_millis(100);
+        for (address, concurrency, handler) in self.workers.clone() {
+            let working = self.unanswered.iter().filter(|task| task.0 == address);
+            let working = working.map(|task| Listed { number: Some(task.1), label: None }).collect();
+            let options =
+                WorkerOptions { handlers: vec![handler], max_silence: self.max_silence, ..Default::default() };
+            let request = Request { concurrency, options, working, answers: Vec::new() };
+            self.rules.hear(&mut self.flow, &address.into(), request, self.now);
+        }
+        if let Some(places) = self.rules.begin_check(&self.flow) {
+            let committed = self.database.committed(&places);
+            self.rules.finish_check(&mut self.flow, &committed, self.now);
+        }
+        while self.flow.make_room(self.now)
+            && self.rules.wants_message(&self.flow)
+            && let Some(message) = self.stream.next(self.read)
+        {
+            self.read = message.position.sequence;
+            self.rules.read(&mut self.flow, message.arrived(), 0);
+        }
+        while let Some(message) = self.rules.scout_after(&self.flow).and_then(|after| self.stream.next(after)) {
+            self.rules.sight(&self.flow, message.sighting());
+        }
+        while let Some(command) = self.flow.command() {
+            self.database.answer(1, &command, &mut self.flow, self.now);
+        }
+        let given = self.rules.assign(&mut self.flow, self.now, usize::MAX);
+        self.rules.check_invariants(&self.flow);
+        self.database.digest.add_assignments(&given);
+        self.database.digest.add_plans(&self.rules, &self.flow);
+        self.unanswered.extend(given.iter().map(|task| (task.address.to_string(), task.task)));
+        self.given.extend(given);
+    }
+
+    /// Waits for the next task.
+    fn take(&mut self) -> Assignment<Message> {
+        for _ in 0..60 {
+            if !self.given.is_empty() {
+                return self.given.remove(0);
+            }
+            self.pass(1);
+        }
+        panic!("no task came");
+    }
+
+    /// Claims and commits. Returns whether the claim has succeeded.
+    fn commit(&mut self, task: &Assignment<Message>) -> bool {
+        let claim = |place| Transaction { epoch: 1, task: task.task, place };
+        let claims: Vec<_> = task.events.iter().map(|work| claim(work.place)).collect();
+        self.database.claim(&claims) == Claim::New
+            && claims.iter().zip(events(task)).all(|(claim, event)| self.database.commit(*claim, event))
+    }
+
+    fn answer(&mut self, task: &Assignment<Message>, answer: Answer) {
+        self.unanswered.retain(|(_, number)| *number != task.task);
+        self.rules.end(task.task, answer);
+    }
+
+    fn succeed(&mut self, task: &Assignment<Message>) {
+        assert!(self.commit(task));
+        self.answer(task, Answer::Done);
+    }
+
+    /// For so many seconds, the events of some aggregates end their connections, and all others succeed.
+    fn interrupt(&mut self, aggregates: Range<usize>, seconds: u32) {
+        for _ in 0..seconds {
+            self.pass(1);
+            for task in std::mem::take(&mut self.given) {
+                if aggregates.contains(&events(&task)[0].0) {
+                    self.answer(&task, Answer::Failed(Failure::Server, "interrupted".to_owned()));
+                } else {
+                    self.succeed(&task);
+                }
+            }
+        }
+    }
+
+    /// Lets so many events of each aggregate wait in the database for a worker.
+    fn store(&mut self, aggregates: Range<usize>, events: usize) {
+        let stored = self.database.stored() + aggregates.len() * events;
+        self.workers = vec![("old", 1, handler("other", 1, 30))];
+        (0..events).for_each(|_| self.publish(aggregates.clone()));
+        self.pass(10);
+        assert_eq!(self.database.stored(), stored);
+    }
+}
+
+fn events(task: &Assignment<Message>) -> Vec<(usize, u32)> {
+    task.events.iter().filter_map(|work| work.message.event).collect()
+}
+
+#[test]
+fn a_row_is_kept_for_the_ticket_of_a_lost_task_but_not_for_that_of_a_returned_one() {
+    for (answer, is_kept) in [(Answer::Lost, true), (Answer::Returned, false)] {
+        let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
+        scene.publish([0]);
+        let first = scene.take();
+        scene.answer(&first, answer);
+        let second = scene.take();
+        scene.succeed(&second);
+        scene.pass(2);
+        assert_eq!(scene.database.is_done(first.events[0].place), is_kept);
+    }
+}
+
+#[test]
+fn little_is_read_ahead_until_a_worker_has_a_free_place() {
+    let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
+    scene.publish([0]);
+    scene.take();
+    scene.publish([0; 30].into_iter().chain([1]));
+    scene.pass(2);
+    assert_eq!(scene.read, 1 + 12, "the task, and an eighth of the memory");
+    scene.workers.push(("two", 1, handler("*", 1, 30)));
+    assert_eq!(events(&scene.take())[0].0, 1, "it gets the event behind the long lane");
+}
+
+#[test]
+fn answers_share_a_query_only_while_the_workers_have_other_events() {
+    let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
+    scene.publish(0..20);
+    scene.pass(1);
+    let mut queries = Vec::new();
+    while let Some(task) = scene.given.pop() {
+        scene.succeed(&task);
+        scene.given = scene.rules.assign(&mut scene.flow, scene.now, usize::MAX);
+        if let Some(places) = scene.rules.begin_check(&scene.flow) {
+            queries.push(places.len());
+            scene.rules.finish_check(&mut scene.flow, &places.into_iter().collect(), scene.now);
+        }
+    }
+    assert_eq!(queries, [1, 4, 3, 3, 2, 2, 1, 1, 1, 1, 1]);
+}
+
+#[test]
+fn a_worker_that_wakes_up_after_the_position_has_passed_its_event_has_no_effect() {
+    let effects = |keeps_rows| {
+        let mut scene = Scene { keeps_rows, ..Scene::new(3, &[("frozen", 1, handler("*", 1, 30))]) };
+        scene.publish([0]);
+        let old = scene.take();
+        scene.workers = vec![("other", 1, handler("*", 1, 30))];
+        let new = scene.take();
+        scene.succeed(&new);
+        scene.pass(2);
+        assert_eq!(scene.database.position.sequence, 1);
+        scene.commit(&old);
+        scene.database.effects.len()
+    };
+    assert_eq!((effects(true), effects(false)), (1, 2), "with the rows that are kept, and without");
+}
+
+#[test]
+fn the_database_decides_against_the_answer() {
+    let mut scene = Scene::new(3, &[("a", 1, handler("*", 1, 30))]);
+    scene.publish([0, 0]);
+    let first = scene.take();
+    scene.answer(&first, Answer::Done);
+    let again = scene.take();
+    assert_eq!((events(&again), again.events[0].attempt), (vec![(0, 1)], 2));
+    assert!(scene.commit(&again));
+    scene.answer(&again, Answer::Failed(Failure::Rejected, "no".to_owned()));
+    assert_eq!(events(&scene.take()), [(0, 2)]);
+}
+
+#[test]
+fn a_broken_worker_makes_no_dead_letters_and_gets_few_events() {
+    for attempts in [1, 2] {
+        let mut scene = Scene::new(attempts, &[("broken", 1, handler("*", 1, 30)), ("good", 8, handler("*", 1, 30))]);
+        scene.publish((0..90).map(|event| event % 30));
+        let mut failures = 0;
+        while scene.database.effects.len() < 90 {
+            let task = scene.take();
+            if &*task.address == "good" {
+                scene.succeed(&task);
+            } else {
+                failures += 1;
+                scene.answer(&task, failure());
+            }
+        }
+        assert!((1..20).contains(&failures) && scene.database.dead_letters().is_empty(), "{failures}");
+    }
+}
+
+#[test]
+fn the_events_of_a_failed_batch_come_singly_and_only_that_counts() {
+    let mut scene = Scene::new(2, &[("a", 1, handler("*", 100, 30))]);
+    scene.publish([0, 1, 0, 1]);
+    let batch = scene.take();
+    assert_eq!(events(&batch), [(0, 1), (0, 2), (1, 1), (1, 2)]);
+    scene.answer(&batch, failure());
+    let mut attempts = Vec::new();
+    while attempts.len() < 2 || scene.database.effects.len() < 2 {
+        let task = scene.take();
+        assert_eq!(task.events.len(), 1);
+        if events(&task)[0].0 == 0 {
+            attempts.push(task.events[0].attempt);
+            scene.answer(&task, failure());
+        } else {
+            scene.succeed(&task);
+        }
+    }
+    scene.pass(2);
+    assert_eq!((attempts, scene.database.dead_letters()), (vec![1, 2], vec![2]));
+}
+
+#[test]
+fn an_event_that_ends_each_worker_is_a_dead_letter_and_those_beside_it_are_not() {
+    let mut scene = Scene::new(2, &[]);
+    scene.publish(0..5);
+    for address in ["a", "b", "c", "d", "e", "f"] {
+        scene.workers = vec![(address, 8, handler("*", 1, 30))];
+        for _ in 0..20 {
+            scene.pass(1);
+            let tasks = std::mem::take(&mut scene.given);
+            if tasks.iter().any(|task| events(task) == [(0, 1)]) {
+                break;
+            }
+            tasks.iter().for_each(|task| scene.succeed(task));
+        }
+        scene.workers.clear();
+        scene.pass(10);
+        scene.given.clear();
+    }
+    assert_eq!((scene.database.dead_letters().len(), scene.database.effects.len()), (1, 4));
+}
+
+#[test]
+fn a_long_aggregate_does_not_keep_others_from_being_read() {
+    let mut scene = Scene::new(3, &[("a", 2, handler("*", 1, 30))]);
+    scene.publish([0; 500].into_iter().chain([1]));
+    while !scene.database.effects.contains(&(1, 1)) {
+        let task = scene.take();
+        scene.succeed(&task);
+    }
+    assert!(scene.database.effects.len() < 10, "{:?}", scene.database.effects);
+}
+
+#[test]
+fn events_that_always_end_their_connection_do_not_keep_others_from_being_read() {
+    for aggregates in [1, 20] {
+        let mut scene = Scene::new(3, &[("a", 100, handler("*", 1, 30))]);
+        scene.publish((0..500).map(|event| event % aggregates).chain([20]));
+        scene.interrupt(0..20, 60);
+        assert_eq!(scene.database.effects, [(20, 1)], "behind {aggregates} aggregates");
+    }
+}
+
+#[test]
+fn nor_do_they_with_handlers_in_the_same_process() {
+    let mut scene = Scene::new(3, &[]);
+    scene.publish([0; 500].into_iter().chain([1]));
+    let Scene { stream, mut read, mut flow, .. } = scene;
+    for now in (0..60).map(Time::from_secs) {
+        while flow.make_room(now)
+            && let Some(message) = stream.next(read)
+        {
+            read = message.position.sequence;
+            flow.read(message.arrived());
+        }
+        while flow.command().is_some() {
+            flow.stored();
+        }
+        while let Some(work) = flow.start(now) {
+            flow.failed(&work.key, Setback::new(Failure::Server, String::new()), now);
+        }
+    }
+    assert_eq!(read, 501);
+}
+
+#[test]
+fn in_an_outage_of_all_workers_most_events_stay_in_the_stream() {
+    let mut scene = Scene::new(3, &[("a", 100, handler("*", 1, 30))]);
+    scene.publish(0..300);
+    scene.interrupt(0..300, 60);
+    assert!(scene.read < 300 && scene.database.dead_letters().is_empty(), "{}", scene.read);
+}
+
+#[test]
+fn stored_events_are_loaded_only_as_far_as_there_is_room() {
+    let mut scene = Scene::new(3, &[]);
+    scene.store(0..200, 3);
+    scene.workers = vec![("a", 1, handler("*", 1, 30))];
+    scene.take();
+    assert!(scene.flow.ready_lanes() <= 50, "{} are in memory", scene.flow.ready_lanes());
+}
+
+#[test]
+fn stored_events_behind_slow_handlers_leave_the_room_to_other_aggregates() {
+    let mut scene = Scene::new(3, &[]);
+    scene.store(0..200, 3);
+    scene.workers = vec![("a", 200, handler("*", 1, 600))];
+    scene.pass(30);
+    assert_eq!(scene.given.len(), 200);
+}
+
+#[test]
+fn stored_events_that_always_end_their_connection_leave_the_room_to_other_aggregates() {
+    let mut scene = Scene::new(3, &[]);
+    scene.store(0..60, 2);
+    scene.store(60..61, 1);
+    scene.workers = vec![("a", 100, handler("*", 1, 30))];
+    scene.publish([61]);
+    scene.interrupt(0..60, 60);
+    scene.database.effects.sort_unstable();
+    assert_eq!(scene.database.effects, [(60, 1), (61, 1)]);
+}
+
+#[test]
+fn the_position_passes_an_event_whose_handler_may_take_long() {
+    let mut scene = Scene::new(3, &[("a", 2, handler("*", 1, 600))]);
+    scene.publish([0]);
+    let task = scene.take();
+    scene.pass(590);
+    assert_eq!((scene.database.position.sequence, scene.given.len()), (1, 0));
+    scene.succeed(&task);
+}
+
+#[test]
+fn an_event_without_a_handler_waits_in_the_database_and_that_is_no_attempt() {
+    let mut scene = Scene::new(1, &[]);
+    scene.publish([0]);
+    scene.pass(60);
+    assert_eq!(scene.database.stored(), 0, "without any worker, it stays in the stream");
+    scene.workers.push(("old", 1, handler("other", 1, 30)));
+    scene.pass(60);
+    assert_eq!((scene.database.position.sequence, scene.database.stored()), (1, 1));
+    assert_eq!(scene.rules.census().unserved_types, ["*"]);
+    scene.workers.push(("new", 1, handler("*", 1, 30)));
+    let task = scene.take();
+    assert_eq!((&*task.address, task.events[0].attempt), ("new", 1));
+}
+
+#[test]
+fn the_waiting_events_of_a_dropped_type_let_their_aggregate_continue() {
+    let mut scene = Scene::new(1, &[("a", 1, handler("order.paid", 1, 30))]);
+    scene.publish([0, 0]);
+    scene.pass(10);
+    assert_eq!((scene.database.stored(), scene.given.len()), (2, 0));
+    scene.database.types[0].pattern = "order.paid".to_owned();
+    scene.rules.declared(&mut scene.flow, scene.database.declaration());
+    assert_eq!((events(&scene.take()), scene.database.stored()), (vec![(0, 2)], 1));
+}

@@ -1,0 +1,176 @@
+//! The stream: it stores events, some of them twice, and loses its oldest or its newest ones.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use waljet_engine::rules::gap::Seen;
+use waljet_engine::rules::{Arrived, Position, Tenant};
+
+use crate::dispatcher::rules::Sighting;
+
+/// One message.
+#[derive(Clone, Debug)]
+pub(super) struct Message {
+    pub(super) position: Position,
+    pub(super) id: Arc<str>,
+    /// Which aggregate, and which of its events. Messages for others have none.
+    pub(super) event: Option<(usize, u32)>,
+    pub(super) kind: &'static str,
+    pub(super) tenant: Option<usize>,
+    /// A copy by `waljet replay`.
+    pub(super) copy: bool,
+}
+
+/// The types of events. Workers never declare the last one, and the one before it only after a while.
+pub(super) const KINDS: [&str; 5] = ["order.created", "order.paid", "user.created", "late", "foreign"];
+
+/// Returns the type of an event of an aggregate.
+pub(super) fn kind((aggregate, event): (usize, u32)) -> &'static str {
+    KINDS[[0, 0, 1, 1, 0, 2, 3, 1, 4, 2, 2][(3 * aggregate + event as usize) % 11]]
+}
+
+impl Message {
+    pub(super) fn tenant(&self) -> Tenant {
+        self.tenant.map(|tenant| tenant.to_string().into())
+    }
+
+    /// Returns it as the scout passes it on.
+    pub(super) fn sighting(&self) -> Sighting {
+        let Arrived { position, key, kind, tenant, .. } = self.arrived();
+        Sighting { sequence: position.sequence, key, kind, tenant, committed: position.stored_at }
+    }
+
+    /// Returns it as the reader passes it on.
+    pub(super) fn arrived(&self) -> Arrived<Self> {
+        let event = self.event.unwrap_or_default();
+        Arrived {
+            position: self.position,
+            id: self.id.clone(),
+            key: event.0.to_string().into(),
+            short_key: None,
+            kind: self.kind.into(),
+            tenant: self.tenant(),
+            ignored: self.copy,
+            size: 1,
+            message: Arc::new(self.clone()),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Stream {
+    pub(super) created: i64,
+    /// How often it has lost its readers.
+    pub(super) restarts: u32,
+    pub(super) messages: VecDeque<Message>,
+    pub(super) last: Position,
+    pub(super) clock: i64,
+    /// How many events each aggregate has.
+    pub(super) events: Vec<u32>,
+}
+
+impl Stream {
+    pub(super) fn new(aggregates: usize) -> Self {
+        Self {
+            created: 1,
+            restarts: 0,
+            messages: VecDeque::new(),
+            last: Position::default(),
+            clock: 1,
+            events: vec![0; aggregates],
+        }
+    }
+
+    fn store(&mut self, id: Arc<str>, event: Option<(usize, u32)>, copy: bool) {
+        self.clock += 1;
+        self.last = Position { sequence: self.last.sequence + 1, stored_at: self.clock };
+        let (kind, tenant) =
+            (kind(event.unwrap_or_default()), event.map(|event| event.0 % 3).filter(|tenant| *tenant > 0));
+        self.messages.push_back(Message { position: self.last, id, event, kind, tenant, copy });
+    }
+
+    pub(super) fn publish(&mut self, aggregate: usize) {
+        self.events[aggregate] += 1;
+        let event = (aggregate, self.events[aggregate]);
+        self.store(format!("{}-{}", event.0, event.1).into(), Some(event), false);
+    }
+
+    /// Stores an event of any aggregate, with this type and tenant.
+    pub(super) fn publish_as(&mut self, aggregate: usize, kind: &'static str, tenant: Option<usize>) {
+        self.events.resize(self.events.len().max(aggregate + 1), 0);
+        self.publish(aggregate);
+        let message = self.messages.back_mut().unwrap();
+        (message.kind, message.tenant) = (kind, tenant);
+    }
+
+    /// Stores a message that this consumer does not read.
+    pub(super) fn publish_for_others(&mut self) {
+        self.store("other".into(), None, false);
+    }
+
+    /// Stores an event once more: under its own id, or as `waljet replay` does.
+    pub(super) fn publish_again(&mut self, random: &mut fastrand::Rng, loses: bool) {
+        if self.messages.is_empty() {
+            return;
+        }
+        let Message { id, event, copy, .. } = self.messages[random.usize(..self.messages.len())].clone();
+        if event.is_some() && !copy {
+            // The second copy of an event whose first one was lost would come too late.
+            let copy = loses || random.bool();
+            let id = if copy { waljet_event::replayed_id(&id, &self.clock.to_string()).into() } else { id };
+            self.store(id, event, copy);
+        }
+    }
+
+    /// Loses its oldest messages.
+    pub(super) fn expire(&mut self, count: usize) -> Vec<Message> {
+        self.messages.drain(..count.min(self.messages.len())).collect()
+    }
+
+    /// Loses its newest messages, and gives their sequences to others.
+    pub(super) fn go_back(&mut self, count: usize) -> Vec<Message> {
+        self.restarts += 1;
+        let kept = self.messages.len().saturating_sub(count);
+        let lost: Vec<_> = self.messages.drain(kept..).collect();
+        self.last = lost.first().map_or(self.last, |first| Position {
+            sequence: first.position.sequence - 1,
+            stored_at: first.position.stored_at - 1,
+        });
+        lost
+    }
+
+    /// Is deleted and created again.
+    pub(super) fn recreate(&mut self) -> Vec<Message> {
+        self.created += 1;
+        self.restarts += 1;
+        self.last = Position::default();
+        self.messages.drain(..).collect()
+    }
+
+    /// Returns what the broker tells about itself, and about one message.
+    pub(super) fn seen(&self, position: Position) -> Seen {
+        let at = self.messages.iter().find(|message| message.position.sequence == position.sequence);
+        let matching = self.messages.iter().rev().find(|message| message.event.is_some());
+        Seen {
+            created: self.created,
+            first: self.messages.front().map_or(self.last.sequence + 1, |first| first.position.sequence),
+            last: self.last,
+            removed: Vec::new(),
+            unread: matching.map(|message| message.position.sequence),
+            stored_at: at.map(|message| message.position.stored_at),
+        }
+    }
+
+    /// Returns the next message for the consumer.
+    pub(super) fn next(&self, after: u64) -> Option<&Message> {
+        let first = self.messages.partition_point(|message| message.position.sequence <= after);
+        self.messages.range(first..).find(|message| message.event.is_some())
+    }
+
+    /// Returns the last position that was stored no later than this one.
+    pub(super) fn position_at(&self, position: Position) -> Position {
+        let before = self.messages.iter().take_while(|message| message.position.stored_at <= position.stored_at).last();
+        let first = self.messages.front().map_or(self.last.sequence + 1, |first| first.position.sequence);
+        before.map_or(Position { sequence: first - 1, ..position }, |message| message.position)
+    }
+}

@@ -1,0 +1,346 @@
+//! A service with workers that follow the protocol, and a clock that is fine enough for rates.
+//!
+//! The other simulations show that no fault loses or repeats an event. This one shows *when* events start: it records
+//! each call that a provider gets, also across takeovers. The limits of memory are the real ones.
+
+mod fairness;
+mod limits;
+mod outages;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use waljet_engine::database::{Census, DeclaredType};
+use waljet_engine::rules::{Failure, Flow, Limits, Retries, Time};
+
+use super::database::{Claim, Database, Transaction};
+use super::stream::{Message, Stream};
+use crate::dispatcher::rules::{
+    Answer, Answered, Assignment, Dispatch, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
+};
+
+const STEP: Duration = Duration::from_millis(10);
+const STEPS_IN_A_SECOND: u32 = 100;
+/// The time from the death of a dispatcher until another one is the owner.
+const TAKEOVER: Duration = Duration::from_millis(300);
+/// How many messages the scout reads in a step, and how many commands the database does.
+const SCOUTED: usize = 500;
+const COMMANDS: usize = 2;
+const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
+
+/// A call of a handler.
+#[derive(Clone, Debug)]
+struct Call {
+    at: Time,
+    message: Message,
+    attempt: u32,
+    /// How many calls for the same type run at that moment, with this one, and how many of them have its tenant.
+    running: usize,
+    running_for_tenant: usize,
+}
+
+/// Says for a call how long it takes, and how it fails if it does.
+type Provider = Box<dyn FnMut(&Call) -> (Duration, Option<Failure>)>;
+
+struct Task {
+    epoch: u64,
+    assignment: Assignment<Message>,
+    /// Once it has started: when it ends, and how it fails.
+    end: Option<(Time, Option<Failure>)>,
+}
+
+impl Task {
+    fn claims(&self) -> Vec<Transaction> {
+        let claim = |place| Transaction { epoch: self.epoch, task: self.assignment.task, place };
+        self.assignment.events.iter().map(|work| claim(work.place)).collect()
+    }
+
+    fn message(&self) -> &Message {
+        &self.assignment.events[0].message
+    }
+}
+
+struct Worker {
+    address: WorkerAddress,
+    concurrency: usize,
+    options: WorkerOptions,
+    running: Vec<Task>,
+    queue: VecDeque<Task>,
+    answers: Vec<(u64, u64, Answer)>,
+    next_request: Time,
+}
+
+impl Worker {
+    fn return_queue(&mut self) {
+        self.answers.extend(self.queue.drain(..).map(|task| (task.epoch, task.assignment.task, Answer::Returned)));
+    }
+}
+
+struct Owner {
+    epoch: u64,
+    flow: Flow<Message>,
+    rules: Dispatch<Message>,
+    read: u64,
+}
+
+struct Service {
+    now: Time,
+    steps: u32,
+    stream: Stream,
+    database: Database,
+    owner: Option<Owner>,
+    next_owner: Time,
+    workers: Vec<Worker>,
+    started_workers: u32,
+    provider: Provider,
+    calls: Vec<Call>,
+    /// The most events that were in the database at once.
+    most_stored: usize,
+}
+
+fn handler(pattern: &str) -> Handler {
+    Handler::new(vec![pattern.to_owned()], Duration::from_secs(30), 1)
+}
+
+fn limited(pattern: &str, rate: Option<&str>, max_running: Option<usize>, is_per_tenant: bool) -> Handler {
+    Handler {
+        quota: Quota { rate: rate.map(|rate| rate.parse().unwrap()), max_running, is_per_tenant },
+        ..handler(pattern)
+    }
+}
+
+/// Returns the options of a library's worker with these handlers.
+fn options(handlers: &[Handler]) -> WorkerOptions {
+    let patience = Some(Patience { retry_for: THREE_DAYS, attempts: u32::MAX });
+    WorkerOptions { handlers: handlers.to_vec(), patience, ..WorkerOptions::default() }
+}
+
+fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+fn seconds(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+impl Service {
+    /// Returns one with two workers, each of which runs eight tasks at once.
+    fn new(options: &WorkerOptions, provider: impl FnMut(&Call) -> (Duration, Option<Failure>) + 'static) -> Self {
+        let mut database = Database::new(1);
+        database.types = vec![DeclaredType::new("*", None)];
+        database.attempts = 15;
+        let mut service = Self {
+            now: Time::ZERO,
+            steps: 0,
+            stream: Stream::new(0),
+            database,
+            owner: None,
+            next_owner: Time::ZERO,
+            workers: Vec::new(),
+            started_workers: 0,
+            provider: Box::new(provider),
+            calls: Vec::new(),
+            most_stored: 0,
+        };
+        (0..2).for_each(|_| service.start_worker(8, options));
+        service.pass(seconds(3));
+        service
+    }
+
+    fn start_worker(&mut self, concurrency: usize, options: &WorkerOptions) {
+        self.started_workers += 1;
+        self.workers.push(Worker {
+            address: self.started_workers.to_string().into(),
+            concurrency,
+            options: options.clone(),
+            running: Vec::new(),
+            queue: VecDeque::new(),
+            answers: Vec::new(),
+            // The workers do not send their heartbeats at the same moment.
+            next_request: self.now + ms(u64::from(self.started_workers) * 700 % 2000),
+        });
+    }
+
+    fn publish(&mut self, kind: &'static str, tenant: Option<usize>, aggregates: impl IntoIterator<Item = usize>) {
+        aggregates.into_iter().for_each(|aggregate| self.stream.publish_as(aggregate, kind, tenant));
+    }
+
+    fn kill_dispatcher(&mut self) {
+        (self.owner, self.next_owner) = (None, self.now + TAKEOVER);
+    }
+
+    fn census(&self) -> Census {
+        self.owner.as_ref().unwrap().rules.census()
+    }
+
+    fn pass(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.step();
+        }
+    }
+
+    /// Returns how long it takes until a condition holds.
+    fn until(&mut self, holds: impl Fn(&Self) -> bool) -> Duration {
+        let start = self.now;
+        while !holds(self) {
+            assert!(self.now - start < seconds(3600), "it does not happen: {:?}", self.census());
+            self.step();
+        }
+        self.now - start
+    }
+
+    /// Returns how long it takes until an aggregate has had a call.
+    fn until_called(&mut self, aggregate: usize) -> Duration {
+        let is_for_it = |call: &Call| call.message.event.is_some_and(|event| event.0 == aggregate);
+        self.until(|service| service.calls.iter().rev().take_while(|call| call.at == service.now).any(is_for_it))
+    }
+
+    /// Returns how long it takes until all events are done, and checks that each has one effect, in order.
+    fn finish(&mut self) -> Duration {
+        let events = self.stream.messages.len();
+        let took = self.until(|service| service.database.effects.len() >= events);
+        let mut last = vec![0; self.stream.events.len()];
+        for (aggregate, event) in &self.database.effects {
+            last[*aggregate] += 1;
+            assert_eq!(last[*aggregate], *event, "an effect of aggregate {aggregate}");
+        }
+        took
+    }
+
+    /// Returns the most of some calls that have begun within one window.
+    fn most_calls_in(&self, window: Duration, counts: impl Fn(&Call) -> bool) -> usize {
+        let times: Vec<_> = self.calls.iter().filter(|call| counts(call)).map(|call| call.at).collect();
+        let from = |(index, start): (usize, &Time)| times.partition_point(|time| *time < *start + window) - index;
+        times.iter().enumerate().map(from).max().unwrap_or_default()
+    }
+
+    fn step(&mut self) {
+        (self.now, self.steps) = (self.now + STEP, self.steps + 1);
+        self.end_calls();
+        if self.owner.is_none() && self.now >= self.next_owner {
+            let (epoch, opened) = self.database.take_over();
+            let read = opened.done_to.sequence;
+            let mut flow = Flow::new(opened, Limits::new(usize::MAX, Retries::default()));
+            let rules = Dispatch::new(&mut flow, self.database.beginning(self.now));
+            self.owner = Some(Owner { epoch, flow, rules, read });
+        }
+        if let Some(mut owner) = self.owner.take() {
+            self.hear(&mut owner);
+            self.dispatch(&mut owner);
+            self.owner = Some(owner);
+        }
+        self.begin_calls();
+        self.most_stored = self.most_stored.max(self.database.stored());
+    }
+
+    fn end_calls(&mut self) {
+        for worker in &mut self.workers {
+            let has_ended = |task: &mut Task| task.end.is_some_and(|(at, _)| at <= self.now);
+            for task in worker.running.extract_if(.., has_ended).collect::<Vec<_>>() {
+                let events = task.assignment.events.iter().filter_map(|work| work.message.event);
+                let answer = if let Some((_, Some(failure))) = task.end {
+                    task.claims().into_iter().for_each(|claim| _ = self.database.roll_back(claim));
+                    Answer::Failed(failure, "it has failed".to_owned())
+                } else if task.claims().into_iter().zip(events).all(|(claim, event)| self.database.commit(claim, event))
+                {
+                    Answer::Done
+                } else {
+                    Answer::Failed(Failure::Server, "its transaction was ended".to_owned())
+                };
+                worker.answers.push((task.epoch, task.assignment.task, answer));
+            }
+        }
+    }
+
+    fn hear(&mut self, owner: &mut Owner) {
+        for worker in &mut self.workers {
+            if worker.answers.is_empty() && self.now < worker.next_request {
+                continue;
+            }
+            worker.next_request = self.now + seconds(2);
+            let listed = |Task { epoch, assignment, .. }: &Task| Listed {
+                number: (*epoch == owner.epoch).then_some(assignment.task),
+                label: assignment.label,
+            };
+            let answers = worker.answers.drain(..).filter(|(epoch, ..)| *epoch == owner.epoch);
+            let request = Request {
+                concurrency: worker.concurrency,
+                options: worker.options.clone(),
+                working: worker.running.iter().chain(&worker.queue).map(listed).collect(),
+                answers: answers.map(|(_, task, answer)| Answered { task, answer, event: None }).collect(),
+            };
+            owner.rules.hear(&mut owner.flow, &worker.address, request, self.now);
+        }
+    }
+
+    fn dispatch(&mut self, Owner { epoch, flow, rules, read }: &mut Owner) {
+        let (now, database) = (self.now, &mut self.database);
+        if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
+            // With the real limits of memory, a check after each step would take most of the time.
+            rules.check_invariants(flow);
+            rules.beat(flow, now);
+            database.digest.add_report(rules);
+            rules.declared(flow, database.declaration());
+            database.due(*epoch, now).iter().for_each(|key| flow.due(key));
+            flow.counted(database.stored());
+            database.heartbeat(*epoch, flow.done_to(), &rules.rows_to_keep(flow.done_to().sequence));
+        }
+        if let Some(places) = rules.begin_check(flow) {
+            let committed = database.committed(&places);
+            rules.finish_check(flow, &committed, now);
+        }
+        if let Some(handover) = rules.take_handover(now) {
+            database.hand_over(*epoch, &handover, now);
+        }
+        while flow.make_room(now)
+            && rules.wants_message(flow)
+            && let Some(message) = self.stream.next(*read)
+        {
+            *read = message.position.sequence;
+            rules.read(flow, message.arrived(), 0);
+        }
+        for _ in 0..SCOUTED {
+            let Some(message) = rules.scout_after(flow).and_then(|after| self.stream.next(after)) else { break };
+            rules.sight(flow, message.sighting());
+        }
+        for _ in 0..COMMANDS {
+            let Some(command) = flow.command() else { break };
+            database.answer(*epoch, &command, flow, now);
+        }
+        let recalled = rules.take_recalls();
+        self.workers.iter_mut().filter(|worker| recalled.contains(&worker.address)).for_each(Worker::return_queue);
+        let assignments = rules.assign(flow, now, usize::MAX);
+        database.digest.add(&recalled);
+        database.digest.add_assignments(&assignments);
+        database.digest.add_plans(rules, flow);
+        for assignment in assignments {
+            if let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) {
+                worker.queue.push_back(Task { epoch: *epoch, assignment, end: None });
+            }
+        }
+    }
+
+    fn begin_calls(&mut self) {
+        for index in 0..self.workers.len() {
+            while self.workers[index].running.len() < self.workers[index].concurrency
+                && let Some(mut task) = self.workers[index].queue.pop_front()
+            {
+                if self.database.claim(&task.claims()) != Claim::New {
+                    self.workers[index].answers.push((task.epoch, task.assignment.task, Answer::Returned));
+                    continue;
+                }
+                let message = task.message().clone();
+                let all = self.workers.iter().flat_map(|worker| &worker.running).map(Task::message);
+                let of_type: Vec<_> = all.filter(|other| other.kind == message.kind).collect();
+                let running_for_tenant = 1 + of_type.iter().filter(|other| other.tenant == message.tenant).count();
+                let attempt = task.assignment.events[0].attempt;
+                let call = Call { at: self.now, message, attempt, running: 1 + of_type.len(), running_for_tenant };
+                let (takes, failure) = (self.provider)(&call);
+                task.end = Some((self.now + takes, failure));
+                self.calls.push(call);
+                self.workers[index].running.push(task);
+            }
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Everything together: what happens next is chosen by the seed, and at the end the effects are compared with the
+//! events.
+
+use std::collections::BTreeSet;
+
+use waljet_engine::database::DeclaredType;
+use waljet_engine::rules::Time;
+use waljet_engine::rules::gap::can_begin;
+
+use super::counts::Counts;
+use super::crew::Crew;
+use super::database::Database;
+use super::process::{End, Process};
+use super::stream::{KINDS, Message, Stream, kind};
+
+const AGGREGATES: usize = 5;
+/// How many steps have faults. After them, everything has to be finished in a bounded number of steps.
+const STEPS: usize = 600;
+/// They take less than the hour after which an event that waits for a worker is tried without being woken.
+const STEPS_TO_THE_END: usize = 30_000;
+
+pub(super) struct World {
+    random: fastrand::Rng,
+    stream: Stream,
+    database: Database,
+    /// The last one is the owner, unless it has noticed a gap. Earlier ones are frozen, or have not noticed that they
+    /// are none.
+    processes: Vec<Process>,
+    /// Set if the processes are dispatchers.
+    pub(super) crew: Option<Crew>,
+    /// The events whose type was not declared when they were stored.
+    undeclared: BTreeSet<(usize, u32)>,
+    now: Time,
+    /// What the stream has lost from its beginning, and from its end. Nobody can know of the latter but those who had
+    /// read it.
+    lost: BTreeSet<(usize, u32)>,
+    taken_back: BTreeSet<(usize, u32)>,
+    /// Whether this seed's stream loses messages.
+    loses: bool,
+    pub(super) counts: Counts,
+}
+
+impl World {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut database = Database::new(1);
+        database.digest.seed = seed;
+        Self {
+            random: fastrand::Rng::with_seed(seed),
+            stream: Stream::new(AGGREGATES),
+            database,
+            processes: Vec::new(),
+            crew: None,
+            undeclared: BTreeSet::new(),
+            now: Time::ZERO,
+            lost: BTreeSet::new(),
+            taken_back: BTreeSet::new(),
+            loses: seed % 2 == 1,
+            counts: Counts::default(),
+        }
+    }
+
+    /// Lets workers process the events.
+    pub(super) fn with_workers(mut self) -> Self {
+        let declared = |pattern: &str| DeclaredType::new(pattern, None);
+        self.database.types = vec![declared("order.*"), declared("order.paid"), declared("user.created")];
+        self.database.max_moved_events = [3, 20, usize::MAX][self.random.usize(..3)];
+        self.crew = Some(Crew::new(&mut self.random));
+        self
+    }
+
+    pub(super) fn run(&mut self) -> Result<(), String> {
+        for _ in 0..STEPS {
+            self.now += Time::from_millis(self.random.u64(..20));
+            self.happen();
+            // The way of an event through a worker has more steps.
+            (0..if self.crew.is_some() { 3 } else { 1 }).for_each(|_| self.step(true));
+        }
+        self.processes.iter_mut().for_each(|process| process.frozen = false);
+        if self.crew.is_none() || self.random.bool() {
+            self.processes.clear();
+        }
+        if let Some(crew) = &mut self.crew {
+            crew.calm_down(&self.database);
+            self.database.resume("*");
+        }
+        for _ in 0..STEPS_TO_THE_END {
+            self.now += Time::from_millis(100);
+            self.step(false);
+            self.counts.dead_letters += self.database.retry_dead_letters(self.now);
+            // Only where the position has come to the end, too, was everything checked that was read.
+            let is_settled =
+                self.database.position.sequence >= self.stream.last.sequence && self.database.stored() == 0;
+            if is_settled && self.processes.last().is_some_and(|owner| owner.is_idle(&self.stream)) {
+                return self.compare();
+            }
+        }
+        let (row, owner) = (self.database.oldest_row(), self.processes.last());
+        Err(format!("it does not end at {:?}. The oldest stored event: {row:?}. The owner: {owner:?}", self.now))
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        self.database.digest.value()
+    }
+
+    /// Something happens to the stream or to a process.
+    fn happen(&mut self) {
+        match self.random.u16(..1000) {
+            0..400 => self.publish(),
+            400..450 => self.stream.publish_for_others(),
+            450..480 => self.stream.publish_again(&mut self.random, self.loses),
+            480..485 if !self.processes.is_empty() => {
+                let process = self.processes.swap_remove(self.random.usize(..self.processes.len()));
+                process.crash(&mut self.database);
+                self.counts.crashes += 1;
+            }
+            485..500 => {
+                if let Some(owner) = self.processes.last_mut() {
+                    owner.frozen = true;
+                    self.counts.frozen += 1;
+                }
+                self.take_over();
+            }
+            500..520 => self.processes.iter_mut().for_each(|process| process.frozen = false),
+            520..526 if self.loses => {
+                let lost = self.stream.expire(self.random.usize(..20));
+                self.lose(lost);
+            }
+            526..528 if self.loses => {
+                let lost = self.stream.go_back(self.random.usize(..10));
+                self.taken_back.extend(lost.into_iter().filter_map(|message| message.event));
+            }
+            528 if self.loses => {
+                let lost = self.stream.recreate();
+                self.lose(lost);
+            }
+            529..533 if self.database.types.len() == 3 => {
+                let (pattern, since) = (KINDS[3].to_owned(), Some(self.stream.clock + 1));
+                self.database.types.push(DeclaredType::new(pattern, since));
+            }
+            533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
+            600..604 => self.database.pauses.paused_types.push(KINDS[self.random.usize(..3)].to_owned()),
+            604..612 => self.database.resume(KINDS[self.random.usize(..3)]),
+            _ => {}
+        }
+    }
+
+    fn publish(&mut self) {
+        let aggregate = self.random.usize(..AGGREGATES);
+        self.stream.publish(aggregate);
+        let event = (aggregate, self.stream.events[aggregate]);
+        let is_declared = |declared: &DeclaredType| waljet_event::matches_pattern(&declared.pattern, kind(event));
+        if self.crew.is_some() && !self.database.types.iter().any(is_declared) {
+            self.undeclared.insert(event);
+        }
+    }
+
+    fn lose(&mut self, messages: Vec<Message>) {
+        self.lost.extend(messages.into_iter().filter_map(|message| message.event));
+    }
+
+    /// Lets a process do something, or starts one if there is none.
+    fn step(&mut self, chaos: bool) {
+        if self.processes.is_empty() {
+            self.take_over();
+        }
+        let index = self.random.usize(..self.processes.len());
+        let process = &mut self.processes[index];
+        if let Some(crew) = &mut self.crew {
+            crew.step(&mut self.database, &mut self.random);
+        }
+        if process.frozen {
+            return;
+        }
+        if let Some(crew) = &mut self.crew {
+            process.dispatch((&self.stream, &mut self.database, crew), self.now, &mut self.random);
+            process.check_invariants();
+        }
+        let (stream, database) = (&self.stream, &mut self.database);
+        let end = process.step(stream, database, self.now, &mut self.random, chaos, &mut self.counts);
+        process.check_invariants();
+        if let Err(end) = end {
+            let process = self.processes.remove(index);
+            // Only the owner can move the position.
+            let accepts = matches!(end, End::Gap) && process.epoch == self.database.epoch;
+            process.crash(&mut self.database);
+            if accepts {
+                self.accept_gap();
+            }
+        }
+    }
+
+    /// Another process becomes the owner.
+    fn take_over(&mut self) {
+        let (mut epoch, mut opened) = self.database.take_over();
+        if can_begin(self.database.created, opened.done_to, &self.stream.seen(opened.done_to)).is_err() {
+            self.accept_gap();
+            (epoch, opened) = self.database.take_over();
+        }
+        let process = Process::new(epoch, &self.stream, opened);
+        self.processes.push(if self.crew.is_some() { process.dispatching(&self.database, self.now) } else { process });
+        self.counts.taken_over += 1;
+    }
+
+    /// An operator lets the consumer continue after the gap.
+    fn accept_gap(&mut self) {
+        self.counts.gaps += 1;
+        self.database.created = self.stream.created;
+        self.database.position = self.stream.position_at(self.database.position);
+    }
+
+    /// Compares the effects with the events.
+    fn compare(&mut self) -> Result<(), String> {
+        if !self.loses && self.counts.gaps > 0 {
+            return Err("a gap was reported, but nothing was lost".to_owned());
+        }
+        self.counts.effects = self.database.effects.len() as u64;
+        for (aggregate, events) in self.stream.events.iter().enumerate() {
+            let effects = self.database.effects.iter().filter(|effect| effect.0 == aggregate);
+            let effects: Vec<u32> = effects.map(|effect| effect.1).collect();
+            if !effects.is_sorted_by(|a, b| a < b) {
+                return Err(format!("effects of aggregate {aggregate} are duplicated or reordered: {effects:?}"));
+            }
+            let is_declared = |event: &u32| !self.undeclared.contains(&(aggregate, *event));
+            if !effects.iter().all(is_declared) {
+                return Err(format!("an event of aggregate {aggregate} has an effect, but its type was not declared"));
+            }
+            let is_missing = |event: &u32| is_declared(event) && !effects.contains(event);
+            let missing: Vec<u32> = (1..=*events).filter(is_missing).collect();
+            let is_unknown = |event: &u32| !self.taken_back.contains(&(aggregate, *event));
+            let missing: Vec<u32> = missing.into_iter().filter(is_unknown).collect();
+            let was_lost = missing.iter().all(|event| self.lost.contains(&(aggregate, *event)));
+            if !was_lost || (!missing.is_empty() && self.counts.gaps == 0) {
+                return Err(format!("events {missing:?} of aggregate {aggregate} have no effect"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,195 @@
+//! What workers have declared, and what their dispatcher knows about them.
+
+use tokio_postgres::Row;
+use waljet_fault::Fault;
+use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::installation::COPIED_AT;
+use waljet_schema::CONSUMER_LEASE;
+
+use super::{Columns, ConsumerTables, IS_OWNED, with_grant};
+
+const PAUSES: &str = "d.paused_types, d.resumes";
+
+/// An owner of an older version leaves the report of the one before it.
+const REPORT: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
+
+/// A dispatcher with another stream repeats its note every ten seconds.
+const SETTINGS: &str = "d.stream, d.bound_role,
+    CASE WHEN d.stream IS NULL AND s.rival_seen_at > now() - interval '30 s' THEN s.rival_stream END AS rival_stream";
+
+/// A consumer of workers, as its database knows it.
+#[derive(Clone, Debug)]
+pub struct DeclarationRow {
+    /// Its name.
+    pub name: String,
+    /// The types and patterns that it gets.
+    pub types: Vec<String>,
+    /// What its dispatcher sees, if it has one now.
+    pub crew: Option<Crew>,
+    /// Whether a worker has declared it in the last seconds. Workers repeat that while no dispatcher answers.
+    pub is_just_declared: bool,
+    /// Whether `waljet copy` was run in its database.
+    pub is_in_copy: bool,
+    /// The id of the gap at which a dispatcher has stopped, unless it is accepted.
+    pub gap: Option<String>,
+    /// `None` if the tables are too old for pauses.
+    pub pauses: Option<Pauses>,
+    /// `None` if the tables are too old for these.
+    pub settings: Option<Settings>,
+}
+
+/// Which events a consumer gets, and who may process them.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The stream that its workers or an operator have named.
+    pub stream: Option<String>,
+    /// If they have named none: the other stream that a running dispatcher would have given it.
+    pub rival_stream: Option<String>,
+    /// Only this role and its members may work for it.
+    pub bound_role: Option<String>,
+}
+
+/// What operators want the dispatcher to do.
+#[derive(Clone, Debug)]
+pub struct Pauses {
+    /// The types and patterns whose events must not start. `*` is the whole consumer.
+    pub types: Vec<String>,
+    /// How often the consumer was resumed.
+    pub resumes: i32,
+}
+
+/// The workers that a dispatcher sees.
+#[derive(Clone, Debug)]
+pub struct Crew {
+    /// How many there are.
+    pub workers: u32,
+    /// The declared types for which none has a handler.
+    pub unserved_types: Vec<String>,
+    /// What this dispatcher says about their handlers, as JSON. An older version says nothing.
+    pub report: Option<String>,
+}
+
+impl DeclarationRow {
+    /// Returns whether workers ask for events.
+    #[must_use]
+    pub fn has_workers(&self) -> bool {
+        self.crew.as_ref().map_or(self.is_just_declared, |crew| crew.workers > 0)
+    }
+}
+
+impl ConsumerTables {
+    /// Reads all declarations. There are none if the tables do not exist, or the role may not read them.
+    pub async fn declarations(&self) -> Result<Vec<DeclarationRow>, Fault> {
+        let context = "read the declarations of workers";
+        let Some((declared, dispatched)) = self.readable_declarations().await? else { return Ok(Vec::new()) };
+        let has_pauses = declared.has(&["paused_types", "resumes"]);
+        let pauses = if has_pauses { PAUSES } else { "NULL::text[] AS paused_types" };
+        let report = if dispatched.has(&["report"]) { REPORT } else { "NULL::text" };
+        let has_settings =
+            declared.has(&["stream", "bound_role"]) && dispatched.has(&["rival_stream", "rival_seen_at"]);
+        let settings = if has_settings { SETTINGS } else { "NULL" };
+        let sql = format!(
+            "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
+                CASE WHEN {IS_OWNED} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
+                d.declared_at >= now() - $1::float8 * interval '1 s' AS is_just_declared,
+                {COPIED_AT} IS NOT NULL AS is_in_copy,
+                CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
+            FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
+                LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
+                LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
+            ORDER BY d.name"
+        );
+        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| declaration(row, has_settings)).await
+    }
+
+    /// Fails if workers have declared a consumer, and the role may not read that.
+    pub async fn check_declarations_readable(&self) -> Result<(), Fault> {
+        let is_used = self.session.has_had_rows("consumer_declaration").await?;
+        if !is_used || self.readable_declarations().await?.is_some() {
+            return Ok(());
+        }
+        let role = self.session.role();
+        Err(with_grant(Fault::new(PRIVILEGE, format!("role {role:?} may not read which consumers have workers")), role))
+    }
+
+    /// Returns the readable columns of `consumer_declaration` and `consumer_dispatch`, unless a necessary one is missing.
+    async fn readable_declarations(&self) -> Result<Option<(Columns, Columns)>, Fault> {
+        let declared = self.readable_columns("consumer_declaration").await?;
+        let dispatched = self.readable_columns("consumer_dispatch").await?;
+        let is_enough = declared.has(&["name", "declared_at", "accepted_gaps"])
+            && dispatched.has(&["consumer", "workers", "unserved", "gap"])
+            && self.readable_columns("consumer_type").await?.has(&["name", "pattern"]);
+        Ok(is_enough.then_some((declared, dispatched)))
+    }
+
+    /// Lets a consumer continue after a gap, and get the copies of some runs of `waljet replay`.
+    pub async fn accept_gap(&self, name: &str, gap: &str, replays: &[String]) -> Result<(), Fault> {
+        let sql = "UPDATE waljet.consumer_declaration
+            SET accepted_gaps = array_append(accepted_gaps, $2), replays = replays || $3::text[] WHERE name = $1";
+        self.query("accept the gap", sql, &[&name, &gap, &replays], |_| Ok(())).await.map(drop)
+    }
+
+    /// Removes a declared type. The `narrower` ones count from its time on, if that is earlier: their events were
+    /// wanted since then.
+    pub async fn drop_type(&self, name: &str, pattern: &str, narrower: &[&String]) -> Result<(), Fault> {
+        let sql = "
+            WITH dropped AS (DELETE FROM waljet.consumer_type WHERE name = $1 AND pattern = $2 RETURNING since)
+            UPDATE waljet.consumer_type t SET since = d.since FROM dropped d
+            WHERE t.name = $1 AND t.pattern = ANY ($3) AND (d.since IS NULL OR d.since < t.since)";
+        self.query("drop the type", sql, &[&name, &pattern, &narrower], |_| Ok(())).await.map(drop)
+    }
+
+    /// Adds a pause, unless it exists.
+    pub async fn pause(&self, name: &str, pattern: &str) -> Result<(), Fault> {
+        let sql = "UPDATE waljet.consumer_declaration SET paused_types = array_append(paused_types, $2)
+            WHERE name = $1 AND $2 <> ALL (paused_types)";
+        self.query("pause the consumer", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
+    }
+
+    /// Removes the `ended` pauses, and asks the dispatcher to try the events of a pattern now.
+    pub async fn resume(&self, name: &str, pattern: &str, ended: &[&String]) -> Result<(), Fault> {
+        let sql = "
+            UPDATE waljet.consumer_declaration
+            SET paused_types = ARRAY(SELECT paused FROM unnest(paused_types) paused WHERE paused <> ALL ($3)),
+                resumes = resumes + 1, resumed_type = $2
+            WHERE name = $1";
+        self.query("resume the consumer", sql, &[&name, &pattern, &ended], |_| Ok(())).await.map(drop)
+    }
+
+    /// Removes the declaration of a consumer that no dispatcher has served.
+    pub async fn remove_declaration(&self, name: &str) -> Result<(), Fault> {
+        let sql = "DELETE FROM waljet.consumer_declaration WHERE name = $1";
+        self.query("remove the declaration", sql, &[&name], |_| Ok(())).await.map(drop)
+    }
+}
+
+fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_postgres::Error> {
+    let crew = match row.try_get::<_, Option<i32>>("workers")? {
+        Some(workers) => Some(Crew {
+            workers: workers.cast_unsigned(),
+            unserved_types: row.try_get("unserved")?,
+            report: row.try_get("report")?,
+        }),
+        None => None,
+    };
+    let pauses = match row.try_get("paused_types")? {
+        Some(types) => Some(Pauses { types, resumes: row.try_get("resumes")? }),
+        None => None,
+    };
+    let settings = if has_settings {
+        let (stream, rival_stream) = (row.try_get("stream")?, row.try_get("rival_stream")?);
+        Some(Settings { stream, rival_stream, bound_role: row.try_get("bound_role")? })
+    } else {
+        None
+    };
+    Ok(DeclarationRow {
+        settings,
+        name: row.try_get("name")?,
+        types: row.try_get("types")?,
+        crew,
+        is_just_declared: row.try_get("is_just_declared")?,
+        is_in_copy: row.try_get("is_in_copy")?,
+        gap: row.try_get("gap")?,
+        pauses,
+    })
+}

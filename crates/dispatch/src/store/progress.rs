@@ -1,0 +1,99 @@
+//! How far a consumer is with some events. A success leaves no row, so it follows from the position.
+
+use tokio_postgres::Row;
+use waljet_event::{Timestamp, headers};
+use waljet_fault::Fault;
+use waljet_postgres::consumers::{EventProgress, OpenRow};
+
+use super::waiting::IS_HELD_UP;
+use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
+
+/// A type or pattern that the workers of a consumer have declared.
+#[derive(Clone, Debug)]
+pub struct DeclaredType {
+    /// The type or pattern.
+    pub pattern: String,
+    /// It applies to the events that were committed since this time; `None` for all.
+    pub since: Option<Timestamp>,
+}
+
+impl ConsumerTables {
+    /// Reads how far a consumer is with each of these events, which are named by id and sequence. One that the stream
+    /// has lost has no sequence, but may still wait in the database.
+    pub async fn progress(
+        &self,
+        consumer: &ConsumerRow,
+        events: &[(&str, Option<u64>)],
+    ) -> Result<Vec<EventProgress>, Fault> {
+        let is_postponed = if consumer.version >= WITH_LIMITS { "is_postponed" } else { "false" };
+        // One statement, so that an event which moves from one table to another is not missed.
+        let sql = format!(
+            "WITH stored AS MATERIALIZED (
+                SELECT number, sequence, event_id, key, dead, is_discarded, attempts, {is_postponed} AS is_postponed,
+                    CASE WHEN {IS_HELD_UP} THEN reason END AS reason, (extract(epoch FROM due) * 1e6)::bigint AS due
+                FROM (SELECT *, false AS is_discarded FROM waljet.consumer_event
+                    UNION ALL SELECT *, true FROM waljet.consumer_discarded) e
+                WHERE consumer = $1 AND (event_id = ANY ($2::text[]) OR sequence = ANY ($3::bigint[])))
+            SELECT e.*, p.done_to >= wanted.sequence IS TRUE
+                    OR EXISTS (SELECT FROM waljet.consumer_done WHERE consumer = $1 AND sequence = wanted.sequence)
+                    AS passed,
+                (SELECT event_id FROM waljet.consumer_event WHERE consumer = $1 AND key = e.key AND number < e.number
+                    ORDER BY number LIMIT 1) AS behind
+            FROM unnest($2::text[], $3::bigint[]) WITH ORDINALITY wanted (id, sequence, place)
+                LEFT JOIN waljet.consumer_position p ON p.consumer = $1
+                LEFT JOIN LATERAL (
+                    SELECT * FROM stored WHERE event_id = wanted.id OR sequence = wanted.sequence
+                    ORDER BY is_discarded, sequence IS DISTINCT FROM wanted.sequence LIMIT 1) e ON true
+            ORDER BY wanted.place"
+        );
+        let as_stored =
+            |&(id, sequence): &(&str, Option<u64>)| (headers::encoded(id).into_owned(), sequence.map(u64::cast_signed));
+        let (ids, sequences): (Vec<_>, Vec<_>) = events.iter().map(as_stored).unzip();
+        self.query("look for the events", &sql, &[&consumer.id, &ids, &sequences], progress).await
+    }
+
+    /// Finds an event that waits for any consumer, or was discarded. Returns that consumer's stream, and the event's
+    /// id, subject and headers as JSON.
+    pub async fn kept_event(&self, id: &str) -> Result<Option<(String, Vec<u8>)>, Fault> {
+        let sql = "SELECT c.stream, e.head FROM waljet.consumer c JOIN (
+                SELECT consumer, head FROM waljet.consumer_event WHERE event_id = $1
+                UNION ALL SELECT consumer, head FROM waljet.consumer_discarded WHERE event_id = $1
+            ) e ON e.consumer = c.id LIMIT 1";
+        let id = headers::encoded(id).into_owned();
+        Ok(self.query("look for the event", sql, &[&id], |row| Ok((row.try_get(0)?, row.try_get(1)?))).await?.pop())
+    }
+
+    /// Reads the types and patterns of a consumer of workers.
+    pub async fn declared_types(&self, name: &str) -> Result<Vec<DeclaredType>, Fault> {
+        let sql = "SELECT pattern, (extract(epoch FROM since) * 1e6)::bigint FROM waljet.consumer_type
+            WHERE name = $1 ORDER BY 1";
+        let read = |row: &Row| {
+            let since = row.try_get::<_, Option<i64>>(1)?.map(Timestamp::from_unix_micros);
+            Ok(DeclaredType { pattern: row.try_get(0)?, since })
+        };
+        self.query("read the declared types", sql, &[&name], read).await
+    }
+
+    /// Reads the runs of `waljet replay` whose copies a consumer of workers takes.
+    pub async fn accepted_replays(&self, name: &str) -> Result<Vec<String>, Fault> {
+        let sql = "SELECT unnest(replays) FROM waljet.consumer_declaration WHERE name = $1";
+        self.query("read the accepted replays", sql, &[&name], |row| row.try_get(0)).await
+    }
+}
+
+fn progress(row: &Row) -> Result<EventProgress, tokio_postgres::Error> {
+    let Some(number) = row.try_get::<_, Option<i64>>("number")? else {
+        return Ok(if row.try_get("passed")? { EventProgress::Done } else { EventProgress::Ahead });
+    };
+    Ok(EventProgress::Open(OpenRow {
+        number: number.cast_unsigned(),
+        is_dead: row.try_get("dead")?,
+        is_discarded: row.try_get("is_discarded")?,
+        is_postponed: row.try_get("is_postponed")?,
+        is_being_sent: false,
+        attempts: row.try_get::<_, i32>("attempts")?.cast_unsigned(),
+        error: row.try_get("reason")?,
+        due: row.try_get::<_, Option<i64>>("due")?.map(Timestamp::from_unix_micros),
+        behind: row.try_get::<_, Option<&str>>("behind")?.map(|id| headers::decoded(id).into_owned()),
+    }))
+}

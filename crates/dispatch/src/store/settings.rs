@@ -1,0 +1,118 @@
+//! What an operator decides about a consumer of workers: its stream, its role, and from when its types count.
+
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
+
+use super::{ConsumerRow, ConsumerTables, WITH_STREAMS};
+
+/// Where a consumer continues in another stream.
+#[derive(Clone, Copy, Debug)]
+pub struct NewPosition<'a> {
+    /// The stream.
+    pub stream: &'a str,
+    /// When it was created.
+    pub created: Timestamp,
+    /// The consumer reads the messages after this sequence.
+    pub sequence: u64,
+    /// When the stream stored the message with that sequence, if it still has it.
+    pub stored_at: Option<Timestamp>,
+}
+
+impl ConsumerTables {
+    /// Names the stream of a consumer that has no position in another one.
+    pub async fn name_stream(&self, name: &str, stream: &str) -> Result<(), Fault> {
+        let sql = "UPDATE waljet.consumer_declaration SET stream = $2 WHERE name = $1";
+        self.query("name the stream", sql, &[&name, &stream], |_| Ok(())).await.map(drop)
+    }
+
+    /// Lets a consumer of workers read another stream. Its waiting events and dead letters stay.
+    ///
+    /// The new epoch ends the ownership of a running dispatcher, as a takeover does.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection or the statements. Nothing is changed then.
+    pub async fn move_to(self, consumer: &ConsumerRow, to: NewPosition<'_>) -> Result<(), Fault> {
+        let (id, name, stream) = (consumer.id, quote_literal(&consumer.name), quote_literal(to.stream));
+        let (created, sequence, stored_at) = (to.created.0, to.sequence, to.stored_at.map_or(0, |time| time.0));
+        // Sequences, gaps and replays mean nothing in another stream.
+        let statements = format!(
+            "UPDATE waljet.consumer SET epoch = epoch + 1, stream = {stream}, stream_created = {created} WHERE id = {id};
+            UPDATE waljet.consumer_position SET backend = NULL, done_to = {sequence}, stored_at = {stored_at}
+                WHERE consumer = {id};
+            DELETE FROM waljet.consumer_done WHERE consumer = {id};
+            UPDATE waljet.consumer_event SET sequence = NULL WHERE consumer = {id};
+            UPDATE waljet.consumer_discarded SET sequence = NULL WHERE consumer = {id};
+            UPDATE waljet.consumer_dispatch SET gap = NULL WHERE consumer = {id};
+            UPDATE waljet.consumer_type SET counts_after = NULL, unsure_until = NULL WHERE name = {name};
+            UPDATE waljet.consumer_declaration SET stream = {stream}, accepted_gaps = '{{}}', replays = '{{}}'
+                WHERE name = {name}"
+        );
+        self.exclusively("move", consumer, &statements).await
+    }
+
+    /// Lets only a role and its members work for a consumer, or with `None` every role of a worker.
+    pub async fn bind(&self, name: &str, role: Option<&str>) -> Result<(), Fault> {
+        let sql = "UPDATE waljet.consumer_declaration SET bound_role = $2 WHERE name = $1";
+        self.query("bind the consumer", sql, &[&name, &role], |_| Ok(())).await.map(drop)
+    }
+
+    /// Returns whether the server has a role with exactly this name.
+    pub async fn has_role(&self, role: &str) -> Result<bool, Fault> {
+        let sql = "SELECT FROM pg_roles WHERE rolname::text = $1";
+        Ok(!self.query("look for the role", sql, &[&role], |_| Ok(())).await?.is_empty())
+    }
+
+    /// Reads the types and patterns that count only from a later time than this one, each with that time.
+    pub async fn types_after(&self, name: &str, time: Timestamp) -> Result<Vec<(String, Timestamp)>, Fault> {
+        let sql = "SELECT pattern, (extract(epoch FROM since) * 1e6)::bigint FROM waljet.consumer_type
+            WHERE name = $1 AND extract(epoch FROM since) * 1e6 > $2::bigint ORDER BY 1";
+        let read = |row: &tokio_postgres::Row| Ok((row.try_get(0)?, Timestamp::from_unix_micros(row.try_get(1)?)));
+        self.query("read the declared types", sql, &[&name, &time.unix_micros()], read).await
+    }
+
+    /// Decides about the types that may be older than their declaration. If the database `was_restored`, they count
+    /// from the consumer's position. Otherwise they are new.
+    pub async fn decide_unsure_types(&self, name: &str, was_restored: bool) -> Result<(), Fault> {
+        let sql = "
+            UPDATE waljet.consumer_type t SET unsure_until = NULL,
+                counts_after = CASE WHEN $2 THEN p.done_to END,
+                since = CASE WHEN NOT $2 THEN since
+                    ELSE least(since, timestamptz '2000-01-01 00:00+00' + p.stored_at * interval '1 microsecond') END
+            FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
+            WHERE t.name = $1 AND c.name = t.name AND t.unsure_until = t.since";
+        self.query("decide about the new types", sql, &[&name, &was_restored], |_| Ok(())).await.map(drop)
+    }
+}
+
+/// What a rewind does with the declared types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TypesAtRewind {
+    /// The consumer is one of the crate, and has none.
+    Undeclared,
+    /// Each counts from its declaration, as before.
+    Unchanged,
+    /// Those that were declared later than this time count from the new position.
+    From(Timestamp),
+}
+
+impl TypesAtRewind {
+    /// Returns the statements for a rewind to a sequence.
+    pub(super) fn statements(self, consumer: &ConsumerRow, sequence: u64) -> String {
+        let name = quote_literal(&consumer.name);
+        let set = |changes: &str| format!("UPDATE waljet.consumer_type SET {changes} WHERE name = {name}");
+        let mut statements = String::new();
+        if self != Self::Undeclared && consumer.version >= WITH_STREAMS {
+            // The consumer has passed these events once without stopping, so it is too late to ask about them.
+            statements += &format!("{};", set("unsure_until = NULL"));
+        }
+        if let Self::From(time) = self {
+            let time = format!("timestamptz '2000-01-01 00:00+00' + {} * interval '1 microsecond'", time.0);
+            let after = (consumer.version >= WITH_STREAMS).then(|| format!(", counts_after = {sequence}"));
+            statements +=
+                &format!("{} AND since > {time};", set(&format!("since = {time}{}", after.unwrap_or_default())));
+        }
+        statements
+    }
+}

@@ -1,0 +1,200 @@
+//! The dead letters of a consumer, its events that are tried again, and the later ones of their aggregates.
+//!
+//! The table also has events that only wait for their turn. Nothing here lists or changes those.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio_postgres::Row;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
+use waljet_postgres::consumers::WaitingEvent;
+
+use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
+
+/// How many rows are read at once.
+const PAGE: usize = 1000;
+
+/// Whether a row is dead, has failed, was postponed, or waits for a handler. Index `consumer_event_failed` has these.
+///
+/// Older programs gave a reason to a row that they only moved aside. A row that has waited for a handler keeps its
+/// reason, and is due as soon as there is one.
+pub(super) const IS_HELD_UP: &str = "(dead OR attempts > 0 OR reason IS NOT NULL
+    AND reason <> 'it waits here so that it holds back no other aggregate'
+    AND (NOT starts_with(reason, 'no running worker has a handler for') OR coalesce(due > now(), true)))";
+
+/// A handler that has the event holds the lock of its row. So an event is either processed or discarded. The next one
+/// of its aggregate becomes due at the time after that wait, since a dispatcher does not look at earlier times again.
+const DISCARD: &str = "
+    WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),
+    woken AS (
+        UPDATE waljet.consumer_event SET due = clock_timestamp()
+        WHERE coalesce(due < now(), true) AND NOT dead AND number > $2 AND number = (
+            SELECT min(number) FROM waljet.consumer_event WHERE consumer = $1 AND key = (SELECT key FROM gone) AND number <> $2))
+    INSERT INTO waljet.consumer_discarded
+        (number, consumer, sequence, key, event_id, head, payload, attempts, dead, reason, history, stored_at, changed_at)
+    SELECT number, consumer, sequence, key, event_id, head, '', attempts, dead, reason, history || $3, stored_at, now() FROM gone
+    RETURNING 1";
+
+impl ConsumerTables {
+    /// Reads the events of the aggregates that are held up, in the order of their numbers.
+    pub async fn waiting(
+        &self,
+        consumer: &ConsumerRow,
+        scope: &Scope,
+        mut each: impl FnMut(WaitingEvent),
+    ) -> Result<(), Fault> {
+        let sql = format!(
+            "SELECT number, state, sequence, head, bytes, attempts, CASE WHEN {IS_HELD_UP} THEN reason END AS reason,
+                history, (extract(epoch FROM stored_at) * 1e6)::bigint AS stored_at,
+                (extract(epoch FROM changed_at) * 1e6)::bigint AS changed_at
+            FROM (SELECT *, CASE WHEN dead THEN 'dead' WHEN {IS_HELD_UP} THEN 'retry' ELSE 'parked' END AS state,
+                    length(payload)::bigint AS bytes FROM waljet.consumer_event
+                UNION ALL SELECT *, 'discarded', NULL FROM waljet.consumer_discarded) e
+            WHERE number = ANY ($1) ORDER BY number"
+        );
+        for page in self.numbers(consumer, scope).await?.chunks(PAGE) {
+            let events = self.query("read the dead letters", &sql, &[&page], event).await?;
+            // An operator may have discarded one since its number was read.
+            let is_wanted = |event: &WaitingEvent| *scope != Scope::Open || event.state != DeadLetterState::Discarded;
+            events.into_iter().filter(is_wanted).for_each(&mut each);
+        }
+        Ok(())
+    }
+
+    /// Finds the rows of the aggregates that are held up, and the discarded ones if the scope has them.
+    async fn numbers(&self, consumer: &ConsumerRow, scope: &Scope) -> Result<Vec<i64>, Fault> {
+        // The subquery for each key uses the index, even if the statistics are from a time when the table was empty.
+        let sql = format!(
+            "SELECT number FROM (
+                SELECT unnest(ARRAY(SELECT number FROM waljet.consumer_event WHERE consumer = $1 AND key = held.key))
+                FROM (SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = $1 AND {IS_HELD_UP}
+                    AND ($2::bigint[] IS NULL OR key IN (SELECT key FROM waljet.consumer_event WHERE number = ANY ($2)))
+                ) held
+                UNION ALL SELECT number FROM waljet.consumer_discarded WHERE consumer = $1 AND $3
+            ) e (number) WHERE $2 IS NULL OR number = ANY ($2) ORDER BY number"
+        );
+        let named = match scope {
+            Scope::These(numbers) => Some(signed(numbers)),
+            Scope::Open | Scope::All => None,
+        };
+        let with_discarded = *scope != Scope::Open;
+        self.query("find the dead letters", &sql, &[&consumer.id, &named, &with_discarded], |row| row.try_get(0)).await
+    }
+
+    /// Reads how long it is until the next try, for those of the events that have not had their effect yet.
+    pub async fn next_tries(&self, consumer: &ConsumerRow, numbers: &[u64]) -> Result<BTreeMap<u64, Duration>, Fault> {
+        let sql = "SELECT number, greatest(extract(epoch FROM due - now()) * 1e3, 0)::bigint FROM waljet.consumer_event
+            WHERE consumer = $1 AND number = ANY ($2)";
+        let read = |row: &Row| {
+            let number = |column| row.try_get::<usize, i64>(column).map(i64::cast_unsigned);
+            Ok((number(0)?, Duration::from_millis(number(1)?)))
+        };
+        let found = self.query("read the next tries", sql, &[&consumer.id, &signed(numbers)], read).await?;
+        Ok(found.into_iter().collect())
+    }
+
+    /// Reads the payload of an event.
+    pub async fn payload(&self, consumer: &ConsumerRow, number: u64) -> Result<Option<Vec<u8>>, Fault> {
+        let sql = "SELECT payload FROM waljet.consumer_event WHERE consumer = $1 AND number = $2";
+        Ok(self
+            .query("read the payload", sql, &[&consumer.id, &number.cast_signed()], |row| row.try_get(0))
+            .await?
+            .pop())
+    }
+
+    /// Retries or discards an event. `false` if its state does not allow that any more.
+    pub async fn decide(
+        &self,
+        consumer: &ConsumerRow,
+        number: u64,
+        decision: Decision,
+        entry: &HistoryEntry,
+    ) -> Result<bool, Fault> {
+        let sql = &if decision == Decision::Retry { retry(consumer) } else { DISCARD.to_owned() };
+        let context = format!("{} dead letter {number}", decision.name());
+        let changed =
+            self.query(&context, sql, &[&consumer.id, &number.cast_signed(), &line(entry)], |_| Ok(())).await?;
+        if let Some(keep) = self.keep.filter(|_| decision == Decision::Discard && !changed.is_empty()) {
+            self.forget_discarded(keep).await?;
+        }
+        Ok(!changed.is_empty())
+    }
+
+    /// Deletes the events that were discarded more than `keep` ago, and tells the consumers when to delete the others.
+    /// Does nothing for a role that may only watch.
+    pub async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {
+        let end = format!("changed_at + interval '{} s'", keep.as_secs());
+        let sql = format!(
+            "DO $$ BEGIN
+                IF NOT pg_is_in_recovery() AND (
+                    SELECT bool_and(has_table_privilege(c.oid, privilege))
+                    FROM pg_class c, unnest(ARRAY['SELECT', 'UPDATE', 'DELETE']) privilege
+                    WHERE c.relname = 'consumer_discarded' AND c.relnamespace = to_regnamespace('waljet'))
+                THEN
+                    DELETE FROM waljet.consumer_discarded WHERE {end} < now();
+                    UPDATE waljet.consumer_discarded SET due = {end} WHERE due IS DISTINCT FROM {end};
+                END IF;
+            END $$"
+        );
+        self.session.execute("delete old discarded events", &sql).await
+    }
+
+    /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was
+    /// read.
+    pub async fn edit(
+        &self,
+        before: &WaitingEvent,
+        head: &[u8],
+        payload: Option<&[u8]>,
+        entry: &HistoryEntry,
+    ) -> Result<bool, Fault> {
+        let sql = "
+            UPDATE waljet.consumer_event SET head = $3, payload = coalesce($4, payload), changed_at = now(), history = history || $5
+            WHERE number = $1 AND head = $2 AND dead RETURNING 1";
+        let (context, number) = (format!("edit dead letter {}", before.number), before.number.cast_signed());
+        let changed =
+            self.query(&context, sql, &[&number, &before.head, &head, &payload, &line(entry)], |_| Ok(())).await?;
+        Ok(!changed.is_empty())
+    }
+}
+
+/// Writes the statement that makes a dead letter due, or an event that waits for its next try.
+///
+/// The try of a dead letter counts, so it is dead again if it has used up its attempts or its time. The try of another
+/// event is only brought forward. One that is due is left alone, because a handler may hold the lock of its row.
+fn retry(consumer: &ConsumerRow) -> String {
+    let early = if consumer.version >= WITH_LIMITS { "is_early = NOT dead, is_postponed = false," } else { "" };
+    format!(
+        "UPDATE waljet.consumer_event SET {early} dead = false, due = now(), changed_at = now(), history = history || $3
+        WHERE consumer = $1 AND number = $2 AND (dead OR due > now()) RETURNING 1"
+    )
+}
+
+fn signed(numbers: &[u64]) -> Vec<i64> {
+    numbers.iter().map(|number| number.cast_signed()).collect()
+}
+
+/// The history is stored as bytes, since the encoding of the database may lack characters.
+fn line(entry: &HistoryEntry) -> Vec<u8> {
+    format!("{}\n", entry.to_json()).into_bytes()
+}
+
+fn event(row: &Row) -> Result<WaitingEvent, tokio_postgres::Error> {
+    let number = |column| row.try_get(column).map(|number: Option<i64>| number.map(i64::cast_unsigned));
+    let history = String::from_utf8_lossy(row.try_get("history")?).trim_end().replace('\n', ",");
+    Ok(WaitingEvent {
+        number: number("number")?.unwrap_or_default(),
+        state: DeadLetterState::named(row.try_get("state")?).unwrap_or(DeadLetterState::Dead),
+        sequence: number("sequence")?,
+        head: row.try_get("head")?,
+        payload_bytes: number("bytes")?,
+        attempts: row.try_get::<_, i32>("attempts")?.cast_unsigned(),
+        error: row.try_get("reason")?,
+        stored_at: Timestamp::from_unix_micros(row.try_get("stored_at")?),
+        changed_at: Timestamp::from_unix_micros(row.try_get("changed_at")?),
+        history: HistoryEntry::history(&format!("[{history}]")),
+    })
+}

@@ -1,0 +1,29 @@
+//! What the crate keeps in the consumer's database. Each function runs in a transaction that its caller opens and
+//! commits.
+//!
+//! `waljet consumers` and `waljet dead-letters --consumer` use the same tables and the same lock.
+
+mod due;
+mod ownership;
+mod report;
+mod tickets;
+mod waiting;
+pub(crate) mod watchdog;
+mod workers;
+
+pub use self::due::{DueCursor, DuePage, InventoryPage};
+pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
+pub(crate) use self::ownership::{LOCK_NOT_AVAILABLE, STAND_BY, add, look, prepare, take_over};
+pub use self::report::{Failures, HandlerReport, Hindrance, Report};
+pub use self::tickets::Issuer;
+pub use self::workers::{Census, Declaration, DeclaredType, OperatorPauses};
+
+/// Comes before a query that reads a small part of `waljet.consumer_event`. That table can grow to a million rows in a
+/// minute, and with its old statistics the planner would read all of them each time.
+const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off";
+
+/// What the crate creates in the database, as SQL.
+///
+/// It does so by itself at the first start. If its role may not create a schema, run this with another role, and then
+/// the grants that stand in its comments.
+pub const SCHEMA: &str = waljet_schema::CONSUMERS_SCRIPT;

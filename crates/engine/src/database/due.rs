@@ -1,0 +1,89 @@
+//! Finds the stored events whose time has come.
+//!
+//! A row stays due until its event is done, and a million rows can wait for their turn. So each search continues where
+//! the last one has ended, and the flow remembers what was found. An *inventory* goes through all keys, and finds what
+//! the searches cannot: an event whose predecessor is gone, but not by this owner's doing. That follows from a crash,
+//! from an operator's command, or from the late commit of a handler that had timed out.
+
+use std::sync::Arc;
+
+use super::{BY_INDEX, Owned};
+use crate::sql::{Connection, SqlError};
+
+/// How many rows or keys are read at once.
+const PAGE: usize = 2_000;
+/// An operator's change has a time from before its commit. So the next search begins so many microseconds earlier.
+const OVERLAP: i64 = 2_000_000;
+/// Lets a page come in the order of an index. Otherwise, each page would sort all rows after it.
+const IN_ORDER: &str = "SET LOCAL enable_sort = off; SET LOCAL enable_hashagg = off";
+
+/// Where a search continues: after the row with this time, in microseconds since 1970, and this number.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DueCursor {
+    due: i64,
+    number: i64,
+}
+
+/// Some keys whose first event can be tried.
+#[derive(Debug)]
+pub struct DuePage {
+    pub(crate) keys: Vec<Arc<str>>,
+    pub(crate) next: DueCursor,
+    /// Whether more rows may be due already.
+    pub(crate) has_more: bool,
+}
+
+/// A part of an inventory.
+#[derive(Debug, Default)]
+pub struct InventoryPage {
+    /// Those of its keys whose first event can be tried.
+    pub(crate) keys: Vec<Arc<str>>,
+    /// The rows of all its keys.
+    pub(crate) rows: usize,
+    /// Its last key, if more may follow.
+    pub(crate) last: Option<String>,
+}
+
+impl Owned {
+    /// Returns the next keys whose first event can be tried.
+    pub(crate) async fn due(self, tx: &mut dyn Connection, after: DueCursor) -> Result<DuePage, SqlError> {
+        let (consumer, DueCursor { due, number }) = (self.consumer, after);
+        let since = format!("timestamptz 'epoch' + {due} * interval '1 us'");
+        let statements = format!(
+            "{BY_INDEX}; {IN_ORDER};
+            SELECT key, (extract(epoch FROM due) * 1e6)::bigint, number FROM waljet.consumer_event
+            WHERE consumer = {consumer} AND due BETWEEN {since} AND now() AND (due, number) > ({since}, {number})
+            ORDER BY due, number LIMIT {PAGE};
+            SELECT (extract(epoch FROM now()) * 1e6)::bigint"
+        );
+        let mut rows = tx.rows(&statements, &[]).await?;
+        let now: i64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
+        let next = match rows.get(PAGE - 1) {
+            Some(last) => DueCursor { due: last.get(1)?, number: last.get(2)? },
+            None => DueCursor { due: now - OVERLAP, number: 0 },
+        };
+        let keys = rows.iter().map(|row| row.get::<String>(0).map(Arc::from)).collect::<Result<_, _>>()?;
+        Ok(DuePage { keys, next, has_more: rows.len() >= PAGE })
+    }
+
+    /// Looks at the keys that follow this one.
+    pub(crate) async fn inventory(self, tx: &mut dyn Connection, after: &str) -> Result<InventoryPage, SqlError> {
+        tx.rows(&format!("{BY_INDEX}; {IN_ORDER}"), &[]).await?;
+        let statement = format!(
+            "SELECT key, count(*)::text,
+                (min(number) = min(number) FILTER (WHERE NOT dead AND coalesce(due <= now(), true)) IS TRUE)::text
+            FROM waljet.consumer_event WHERE consumer = {} AND key > $1 GROUP BY key ORDER BY key LIMIT {PAGE}",
+            self.consumer
+        );
+        let rows = tx.rows(&statement, &[after.to_owned()]).await?;
+        let last = rows.get(PAGE - 1).map(|row| row.get(0)).transpose()?;
+        let mut page = InventoryPage { last, ..InventoryPage::default() };
+        for row in rows {
+            page.rows += row.get::<usize>(1)?;
+            if row.get(2)? {
+                page.keys.push(row.get::<String>(0)?.into());
+            }
+        }
+        Ok(page)
+    }
+}

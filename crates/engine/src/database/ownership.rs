@@ -1,0 +1,303 @@
+//! The statements that decide which process is the owner of a consumer, and up to where it is.
+//!
+//! [`ownership`](crate::ownership) explains the states, and who writes which column.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use waljet_fault::{Fault, process_name};
+use waljet_schema::{CONSUMERS, LOCK, State};
+
+use super::tickets::{end_former, list};
+use crate::rules::{LEASE, Opened, Place, Position};
+use crate::sql::{Connection, Row, SqlError, Transaction, base64};
+
+/// How long a new owner waits for open transactions of the last one, before it ends the old ones.
+const PATIENCE: &str = "SET LOCAL lock_timeout = '1s'";
+/// The SQLSTATE after this time.
+pub(crate) const LOCK_NOT_AVAILABLE: &str = "55P03";
+/// The last version of the tables that has nothing for workers.
+const WITHOUT_WORKERS: usize = 2;
+
+/// How many keys with stored events a new owner reads at once.
+const KEYS_AT_ONCE: usize = 10_000;
+
+/// Whether the tables have the columns of [`Owned::has_limits`].
+pub(super) const HAS_LIMITS: &str = "EXISTS (SELECT FROM pg_attribute
+    WHERE attrelid = 'waljet.consumer_event'::regclass AND attname = 'retried_for' AND NOT attisdropped)";
+
+/// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease
+/// ($2).
+const FREE: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
+    OR NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend))";
+
+/// Transactions of a process that is frozen, or has lost its network. They need not be idle: it may have sent half of a
+/// statement.
+const END_ABANDONED: &str = "
+    SELECT count(pg_terminate_backend(l.pid))::text FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+    WHERE l.locktype = 'advisory' AND l.classid = $1::oid AND l.objid = $2::oid AND l.objsubid = 2 AND l.granted
+      AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+      AND a.xact_start < clock_timestamp() - interval '5 s'";
+
+/// Which transactions of the last owner a new one ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Abandoned {
+    /// Those that are older than 5 s.
+    Old,
+    /// All: workers can have another role, and then their age is hidden.
+    All,
+}
+
+/// What there is of a consumer.
+#[derive(Clone, Copy, Debug)]
+pub struct Listing {
+    pub(crate) consumer: i32,
+    /// Whether nobody owns it.
+    pub(crate) free: bool,
+}
+
+/// Proves to the database who the owner is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Owned {
+    pub(crate) consumer: i32,
+    pub(crate) epoch: i64,
+    /// Whether the tables have the columns for limits, pauses and `retry_for`, which came with their version 6.
+    pub has_limits: bool,
+}
+
+/// Whether an event is to be processed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Claim {
+    /// It is claimed, and its handler may run.
+    New,
+    /// It has had its effect before.
+    Done,
+    /// Another process is the owner now.
+    TakenOver,
+}
+
+/// Returns the statement that claims an event, at the beginning of the transaction that has its effect.
+pub fn begin_statement(owned: Owned, place: Place, limit: Option<Duration>) -> String {
+    let event = match place {
+        Place::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
+        Place::Stored(number) => format!("{number}, NULL"),
+    };
+    let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
+    // All values are numbers. Without parameters, every driver needs one round trip only.
+    format!("SELECT waljet.begin_event({}, {}, {event}, {limit})", owned.consumer, owned.epoch)
+}
+
+/// Runs statements that end with a [`begin_statement`], and of which no other one returns rows.
+pub async fn begin(tx: &mut dyn Transaction, statements: &str) -> Result<Claim, SqlError> {
+    Ok(match first(tx.rows(statements, &[]).await?)?.get::<i32>(0)? {
+        1 => Claim::New,
+        0 => Claim::Done,
+        _ => Claim::TakenOver,
+    })
+}
+
+/// Creates or upgrades the tables. Returns why this program must not use them.
+pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, SqlError> {
+    // Two processes may start at once.
+    tx.rows(&format!("SELECT pg_advisory_xact_lock({LOCK}, 0)"), &[]).await?;
+    let found: String = first(tx.rows(&CONSUMERS.query(), &[]).await?)?.get(0)?;
+    let state = State::read(CONSUMERS, &found).ok_or_else(SqlError::unexpected)?;
+    if state.version == 0 {
+        // Only the schema's owner may create the functions for workers, and this process does not need them.
+        let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, WITHOUT_WORKERS)));
+        tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
+    } else if state.is_older() && !upgrade(tx, &state).await? {
+        let hint = "as their owner: waljet init --consumer";
+        tracing::info!(target: crate::LOG, hint, "the consumer's tables have an older version, which still works");
+    }
+    Ok(state.refusal())
+}
+
+/// Tries an upgrade. A missing privilege or a busy table must not keep the consumer from starting.
+async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlError> {
+    let Some(script) = state.upgrade() else { return Ok(false) };
+    tx.rows("SAVEPOINT older; SET LOCAL lock_timeout = '300ms'", &[]).await?;
+    let is_done = tx.rows(&script, &[]).await.is_ok();
+    if !is_done {
+        tx.rows("ROLLBACK TO older", &[]).await?;
+    }
+    Ok(is_done)
+}
+
+/// Looks for a consumer.
+pub(crate) async fn look(tx: &mut dyn Connection, name: &str) -> Result<Option<Listing>, SqlError> {
+    let statement = format!(
+        "SELECT c.id::text, {FREE}::text
+        FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = $1"
+    );
+    let row = tx.rows(&statement, &[name.to_owned(), LEASE.as_secs().to_string()]).await?.pop();
+    row.map(|row| Ok(Listing { consumer: row.get(0)?, free: row.get(1)? })).transpose()
+}
+
+/// Adds a consumer that begins after this position, unless it exists.
+pub(crate) async fn add(
+    tx: &mut dyn Connection,
+    name: &str,
+    stream: &str,
+    created: i64,
+    position: Position,
+) -> Result<(), SqlError> {
+    let Position { sequence, stored_at } = position;
+    // While a dump is being restored, the column has no index yet. Naming it makes this fail instead of adding a twin.
+    let statement = format!(
+        "WITH added AS (
+            INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ($1, $2, {created})
+            ON CONFLICT (name) DO NOTHING RETURNING id)
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at)
+        SELECT id, {sequence}, {stored_at}, now() FROM added"
+    );
+    tx.rows(&statement, &[name.to_owned(), stream.to_owned()]).await.map(drop)
+}
+
+/// Becomes the owner, unless another process was faster. Waits until no transaction of the last owner is open.
+pub(crate) async fn take_over(
+    tx: &mut dyn Connection,
+    consumer: i32,
+    subjects: &[String],
+    abandoned: Abandoned,
+) -> Result<Option<Takeover>, SqlError> {
+    let lock = format!("{PATIENCE}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})");
+    if let Err(error) = tx.rows(&lock, &[]).await {
+        if error.state.as_deref() != Some(LOCK_NOT_AVAILABLE) {
+            return Err(error);
+        }
+        tx.rows("ROLLBACK TO unlocked", &[]).await?;
+        if abandoned == Abandoned::All {
+            // Another process may have been faster, and these are its workers.
+            let is_free = format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {FREE}");
+            if !tx.rows(&is_free, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
+                end_former(tx, consumer).await?;
+            }
+            return Ok(None);
+        }
+        let ended: u64 = first(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
+        tracing::info!(target: crate::LOG, ended, "the last owner has open transactions; those that are older than 5 s were ended");
+        return Ok(None);
+    }
+    let statement = format!(
+        "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
+        FROM waljet.consumer_position p
+        WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
+        RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text,
+            {HAS_LIMITS}::text"
+    );
+    let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
+    let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
+    let seen = format!(
+        "UPDATE waljet.consumer_position SET seen_at = clock_timestamp(), backend = pg_backend_pid()
+        WHERE consumer = {consumer}"
+    );
+    tx.rows(&seen, &[]).await?;
+    let position = Position { sequence: row.get(3)?, stored_at: row.get(4)? };
+    let owned = Owned { consumer, epoch: row.get(0)?, has_limits: row.get(5)? };
+    Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position }))
+}
+
+/// What a new owner finds.
+#[derive(Debug)]
+pub struct Takeover {
+    /// Proves that this process is the owner.
+    pub owned: Owned,
+    pub(crate) stream: String,
+    /// When the consumer's stream was created, in microseconds since 2000.
+    pub created: i64,
+    /// Everything up to here is finished.
+    pub position: Position,
+}
+
+impl Owned {
+    /// Returns whether this is the owner. If so, it stays the owner until the transaction ends. The other methods rely
+    /// on this.
+    pub(crate) async fn lock(self, tx: &mut dyn Connection) -> Result<bool, SqlError> {
+        let Self { consumer, epoch, .. } = self;
+        tx.rows(&format!("SELECT pg_advisory_xact_lock_shared({LOCK}, {consumer})"), &[]).await?;
+        // A statement of its own, so that it sees what the last holder of the lock has written.
+        let statement = format!("SELECT 1 FROM waljet.consumer WHERE id = {consumer} AND epoch = {epoch}");
+        Ok(!tx.rows(&statement, &[]).await?.is_empty())
+    }
+
+    /// Reads what is finished after a position, and which keys have stored events.
+    pub(crate) async fn open(self, tx: &mut dyn Connection, position: Position) -> Result<Opened, SqlError> {
+        let consumer = self.consumer;
+        let statement = format!("SELECT sequence, stored_at FROM waljet.consumer_done WHERE consumer = {consumer}");
+        let mut done = HashSet::new();
+        for row in tx.rows(&statement, &[]).await? {
+            done.insert(Position { sequence: row.get(0)?, stored_at: row.get(1)? });
+        }
+        // In one piece, the rows of the result would need several times the memory of the keys.
+        let keys = format!("SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = {consumer}");
+        tx.rows(&format!("DECLARE held NO SCROLL CURSOR FOR {keys}"), &[]).await?;
+        let mut held = Vec::new();
+        loop {
+            let rows = tx.rows(&format!("FETCH {KEYS_AT_ONCE} FROM held"), &[]).await?;
+            let is_last = rows.len() < KEYS_AT_ONCE;
+            held.extend(rows.into_iter().flat_map(|row| row.0).map(Arc::from));
+            if is_last {
+                return Ok(Opened { done_to: position, done, held });
+            }
+        }
+    }
+
+    /// Reports that the owner is alive, advances its position, and deletes discarded events whose time is over.
+    ///
+    /// Of the rows that the position passes, those with the sequences in `keep` stay.
+    pub(crate) async fn heartbeat(
+        self,
+        tx: &mut dyn Connection,
+        (from, to): (Position, Position),
+        keep: &[u64],
+    ) -> Result<(), SqlError> {
+        let keep = list(keep.iter());
+        let (consumer, from, Position { sequence, stored_at }) = (self.consumer, from.sequence, to);
+        // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
+        let statements = format!(
+            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at},
+                seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = {consumer};
+            DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from}
+                AND sequence <= {sequence} AND sequence <> ALL ('{{{keep}}}');
+            DO $$ BEGIN
+                IF has_table_privilege('waljet.consumer_discarded', 'DELETE')
+                    AND has_column_privilege('waljet.consumer_discarded', 'due', 'SELECT')
+                THEN
+                    DELETE FROM waljet.consumer_discarded WHERE consumer = {consumer} AND due < now();
+                END IF;
+            END $$"
+        );
+        tx.rows(&statements, &[]).await.map(drop)
+    }
+
+    /// Continues at another position, or in another stream of the same name.
+    pub(crate) async fn move_to(self, tx: &mut dyn Connection, created: i64, to: Position) -> Result<(), SqlError> {
+        let (consumer, sequence) = (self.consumer, to.sequence);
+        // Other messages have the sequences of these waiting events now. A rewind must not expect to read the events
+        // again.
+        let statements = format!(
+            "UPDATE waljet.consumer_event e SET sequence = NULL FROM waljet.consumer c
+            WHERE c.id = {consumer} AND e.consumer = c.id
+                AND (c.stream_created <> {created} OR e.sequence > {sequence});
+            UPDATE waljet.consumer SET stream_created = {created} WHERE id = {consumer}"
+        );
+        tx.rows(&statements, &[]).await?;
+        self.heartbeat(tx, (Position::default(), to), &[]).await
+    }
+
+    /// Lets another process become the owner at once.
+    pub(crate) async fn release(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
+        let statement =
+            format!("UPDATE waljet.consumer_position SET backend = NULL WHERE consumer = {}", self.consumer);
+        tx.rows(&statement, &[]).await.map(drop)
+    }
+}
+
+fn first(rows: Vec<Row>) -> Result<Row, SqlError> {
+    rows.into_iter().next().ok_or_else(SqlError::unexpected)
+}
+
+/// The pause between two looks of a process that stands by.
+pub(crate) const STAND_BY: Duration = Duration::from_secs(1);

@@ -1,0 +1,134 @@
+//! What the owner needs from the database if it gives its events to workers.
+
+use std::collections::HashSet;
+use std::fmt::Display;
+use std::time::Duration;
+
+use waljet_fault::INSUFFICIENT_PRIVILEGE;
+use waljet_schema::LOCK;
+
+use super::Owned;
+use crate::rules::{Place, Position};
+use crate::sql::{Connection, SqlError};
+
+/// The server's limit for a statement is this much longer than the handler's, so that the handler's is reported.
+const SERVER_MARGIN: Duration = Duration::from_secs(1);
+
+/// An owner whose connection holds a lock on a random number. `waljet.claim` accepts its tickets only while it does.
+#[derive(Clone, Copy, Debug)]
+pub struct Issuer {
+    /// Proves that this process is the owner.
+    pub owned: Owned,
+    /// The random number.
+    pub token: i64,
+}
+
+impl Issuer {
+    /// Takes the lock, and deletes the rows that former owners had to keep.
+    pub(crate) async fn begin(owned: Owned, tx: &mut dyn Connection, position: Position) -> Result<Self, SqlError> {
+        let (consumer, sequence) = (owned.consumer, position.sequence);
+        // The positive numbers of 60 bits: these digits of a UUID are random.
+        let statements = format!(
+            "DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence <= {sequence};
+            WITH random AS MATERIALIZED (
+                SELECT ('x' || right(replace(gen_random_uuid()::text, '-', ''), 15))::bit(60)::bigint AS token)
+            SELECT token FROM random WHERE pg_try_advisory_lock(token)"
+        );
+        let token = tx.rows(&statements, &[]).await?.pop().ok_or_else(SqlError::no_answer)?.get(0)?;
+        Ok(Self { owned, token })
+    }
+
+    /// Returns the argument of `waljet.claim`.
+    pub fn ticket(self, task: u64, timeout: Duration, events: &[Place]) -> String {
+        let (Owned { consumer, epoch, .. }, limit) = (self.owned, (timeout + SERVER_MARGIN).as_millis());
+        let (streamed, stored) = split(events);
+        let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
+        let events = list(sequences.chain(streamed.iter().map(|position| position.stored_at)).chain(stored));
+        format!("{consumer},{epoch},{},{task},{limit},{},{events}", self.token, streamed.len())
+    }
+
+    /// Ends the transactions of the tasks up to `last` that are not `open`.
+    pub(crate) async fn end_others(self, tx: &mut dyn Connection, open: &[u64], last: u64) -> Result<(), SqlError> {
+        let tasks = format!(
+            "classid = {} AND objid <= {last} AND objid <> ALL ('{{{}}}')",
+            self.token >> 32,
+            list(open.iter())
+        );
+        end_transactions(tx, &tasks).await
+    }
+}
+
+/// Ends all transactions of the workers of a former owner.
+pub(super) async fn end_former(tx: &mut dyn Connection, consumer: i32) -> Result<(), SqlError> {
+    end_transactions(tx, &format!("classid = {LOCK} AND objid = {consumer}")).await
+}
+
+/// Ends the sessions that hold such a lock. It does not look at their age, which is hidden if they have another role.
+async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Result<(), SqlError> {
+    let statements = format!(
+        "SAVEPOINT running;
+        SELECT count(pg_terminate_backend(pid)) FROM pg_locks
+        WHERE locktype = 'advisory' AND objsubid = 2 AND mode = 'ShareLock' AND granted AND {locks}
+            AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+    );
+    match tx.rows(&statements, &[]).await {
+        Ok(mut rows) => {
+            let ended: u64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
+            if ended > 0 {
+                tracing::info!(target: crate::LOG, ended, "ended transactions of workers that were given up");
+            }
+            Ok(())
+        }
+        Err(error) if error.state.as_deref() == Some(INSUFFICIENT_PRIVILEGE) => {
+            let hint = "waljet init --consumer --dispatcher ROLE; only a superuser can end a superuser's transaction";
+            tracing::warn!(target: crate::LOG, hint, "may not end a worker's transaction, so its events wait for its time limit");
+            tx.rows("ROLLBACK TO running", &[]).await.map(drop)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+impl Owned {
+    /// Returns those of these events that are done.
+    pub(crate) async fn committed(self, db: &mut dyn Connection, events: &[Place]) -> Result<HashSet<Place>, SqlError> {
+        let (streamed, stored) = split(events);
+        let mut committed = HashSet::new();
+        if !streamed.is_empty() {
+            let statement = format!(
+                "SELECT sequence, stored_at FROM waljet.consumer_done
+                WHERE consumer = {} AND sequence = ANY ('{{{}}}')",
+                self.consumer,
+                list(streamed.iter().map(|position| position.sequence))
+            );
+            for row in db.rows(&statement, &[]).await? {
+                committed.insert(Place::Stream(Position { sequence: row.get(0)?, stored_at: row.get(1)? }));
+            }
+        }
+        if !stored.is_empty() {
+            let numbers = list(stored.iter());
+            committed.extend(stored.into_iter().map(Place::Stored));
+            let statement = format!("SELECT number FROM waljet.consumer_event WHERE number = ANY ('{{{numbers}}}')");
+            for row in db.rows(&statement, &[]).await? {
+                committed.remove(&Place::Stored(row.get(0)?));
+            }
+        }
+        Ok(committed)
+    }
+}
+
+/// Returns the positions of the events of the stream, and the rows of the stored ones.
+fn split(events: &[Place]) -> (Vec<Position>, Vec<i64>) {
+    let (mut streamed, mut stored) = (Vec::new(), Vec::new());
+    for event in events {
+        match *event {
+            Place::Stream(position) => streamed.push(position),
+            Place::Stored(row) => stored.push(row),
+        }
+    }
+    (streamed, stored)
+}
+
+/// Puts commas between numbers.
+pub(super) fn list(numbers: impl Iterator<Item = impl Display>) -> String {
+    numbers.map(|number| number.to_string()).collect::<Vec<_>>().join(",")
+}

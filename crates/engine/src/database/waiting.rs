@@ -1,0 +1,206 @@
+//! Events that wait in the database, and dead letters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use waljet_event::headers;
+use waljet_stream::{Event, StoredHead};
+
+use super::{BY_INDEX, Owned};
+use crate::rules::{Hurry, Loaded, NO_HANDLER, Record, StoredEvent, Tried, Waiting};
+use crate::sql::{Connection, Row, SqlError, base64};
+
+/// After so many bytes, a load reads no further event.
+const LOADED_BYTES: usize = 2 << 20;
+/// The longest reason that is kept, in characters.
+const LONGEST_REASON: usize = 1000;
+
+/// A reason as this database can store it: one that is not in UTF-8 may lack some characters.
+const REASON: &str =
+    "CASE WHEN getdatabaseencoding() = 'UTF8' THEN convert_from(decode(t.utf8, 'base64'), 'UTF8') ELSE t.plain END";
+/// The members of [`tries`].
+const TRIES: &str = "attempts integer, pause float8, dead boolean, utf8 text, plain text,
+    retried_for float8, is_postponed boolean, is_early boolean, was_early_after_outage boolean";
+/// The columns of a [`Record`] that older tables lack, and what stands for them there.
+const RECORD: &str = "retried_for, is_postponed, is_early, was_early_after_outage";
+const NO_RECORD: &str = "0 AS retried_for, false AS is_postponed, false AS is_early, false AS was_early_after_outage";
+
+/// Describes the tries of an event; `None` if it only waits for an earlier one.
+fn tries(tried: Option<&Tried>) -> Value {
+    let Record { attempts, retried_for, is_postponed, is_early, was_early_after_outage } =
+        tried.map(|tried| tried.record).unwrap_or_default();
+    let reason = tried.and_then(|tried| tried.reason.as_ref());
+    let reason = reason.map(|reason| reason.chars().filter(|c| *c != '\0').take(LONGEST_REASON).collect::<String>());
+    json!({
+        "attempts": attempts,
+        "retried_for": retried_for.as_secs_f64(),
+        "is_postponed": is_postponed,
+        "is_early": is_early,
+        "was_early_after_outage": was_early_after_outage,
+        "pause": tried.and_then(|tried| tried.next).map(|pause| pause.as_secs_f64()),
+        "dead": tried.is_some_and(|tried| tried.next.is_none()),
+        "utf8": reason.as_ref().map(base64),
+        "plain": reason.map(|reason| reason.replace(|c: char| !c.is_ascii(), "?")),
+    })
+}
+
+fn row(event: &Waiting<Event>) -> Value {
+    let mut row = tries(event.tried.as_ref());
+    row["sequence"] = json!(event.position.sequence);
+    row["stored_at"] = json!(event.position.stored_at);
+    row["key"] = json!(*event.key);
+    row["event_id"] = json!(headers::encoded(event.message.id()));
+    row["event_type"] = base64(&*event.message.full_type()).into();
+    row["head"] = base64(StoredHead::of(&event.message).to_bytes()).into();
+    row["payload"] = base64(event.message.payload()).into();
+    row
+}
+
+impl Owned {
+    /// Stores events to be tried later, except those that are finished.
+    pub(crate) async fn store(self, tx: &mut dyn Connection, events: &[Waiting<Event>]) -> Result<(), SqlError> {
+        let consumer = self.consumer;
+        let (mut more_columns, mut more_values) = Default::default();
+        if self.has_limits {
+            let published_at = "timestamptz '2000-01-01 00:00+00' + stored_at * interval '1 us'";
+            more_columns = format!(", event_type, published_at, {RECORD}");
+            more_values = format!(", decode(event_type, 'base64'), {published_at}, {RECORD}");
+        }
+        // What is finished has a row already: its effect is committed, or it was stored, and only the answer got lost.
+        let statement = format!(
+            "WITH t AS (
+                SELECT * FROM json_to_recordset($1::json) t(
+                    sequence bigint, stored_at bigint, key text, event_id text, event_type text, head text, payload text,
+                    {TRIES})),
+            fresh AS (
+                INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+                SELECT {consumer}, sequence, stored_at FROM t ORDER BY sequence
+                ON CONFLICT DO NOTHING RETURNING sequence)
+            INSERT INTO waljet.consumer_event
+                (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason {more_columns})
+            SELECT {consumer}, sequence, key, event_id, decode(head, 'base64'), decode(payload, 'base64'), attempts,
+                now() + pause * interval '1 s', dead, {REASON} {more_values}
+            FROM t JOIN fresh USING (sequence) ORDER BY sequence"
+        );
+        let rows = events.iter().map(row).collect::<Value>().to_string();
+        tx.rows(&statement, &[rows]).await.map(drop)
+    }
+
+    /// Records that a stored event failed again.
+    pub(crate) async fn postpone(self, tx: &mut dyn Connection, number: i64, tried: &Tried) -> Result<(), SqlError> {
+        let more = if self.has_limits {
+            format!(", ({RECORD}) = (t.{})", RECORD.replace(", ", ", t."))
+        } else {
+            String::new()
+        };
+        let statement = format!(
+            "UPDATE waljet.consumer_event e
+            SET attempts = t.attempts, due = now() + t.pause * interval '1 s', dead = t.dead,
+                reason = {REASON}, changed_at = now() {more}
+            FROM json_to_record($1::json) t({TRIES}) WHERE e.number = {number}"
+        );
+        tx.rows(&statement, &[tries(Some(tried)).to_string()]).await.map(drop)
+    }
+
+    /// Deletes a stored event.
+    pub(crate) async fn delete(self, tx: &mut dyn Connection, number: i64) -> Result<(), SqlError> {
+        tx.rows(&format!("DELETE FROM waljet.consumer_event WHERE number = {number}"), &[]).await.map(drop)
+    }
+
+    /// Lets the events that wait for a worker be due now.
+    pub(crate) async fn wake_unserved(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
+        let statement = format!(
+            "UPDATE waljet.consumer_event SET due = clock_timestamp()
+            WHERE consumer = {} AND due > now() AND NOT dead AND starts_with(reason, '{NO_HANDLER}')",
+            self.consumer
+        );
+        tx.rows(&statement, &[]).await.map(drop)
+    }
+
+    /// Lets failed events be due now. Older tables could not record that this try is no attempt, so they stay as they
+    /// are.
+    pub(crate) async fn hurry(self, tx: &mut dyn Connection, hurry: &Hurry) -> Result<(), SqlError> {
+        if !self.has_limits {
+            return Ok(());
+        }
+        let (consumer, is_after_outage) = (self.consumer, hurry.is_after_outage);
+        // The type of a row that an older program has stored is not known.
+        let statement = format!(
+            "UPDATE waljet.consumer_event
+            SET due = clock_timestamp(), is_early = true,
+                was_early_after_outage = was_early_after_outage OR {is_after_outage}
+            WHERE consumer = {consumer} AND due > now() AND attempts > 0 AND NOT is_postponed
+                AND NOT (was_early_after_outage AND {is_after_outage})
+                AND (event_type IS NULL OR event_type LIKE ANY (
+                    ARRAY(SELECT decode(pattern, 'base64') FROM json_array_elements_text($1::json) pattern)))"
+        );
+        let patterns: Value = hurry.types.iter().map(|pattern| base64(like(pattern))).collect();
+        tx.rows(&statement, &[patterns.to_string()]).await.map(drop)
+    }
+
+    /// Reads up to `depth` of the first stored events of each key. It answers for as many of the first keys as fit.
+    pub(crate) async fn load(
+        self,
+        tx: &mut dyn Connection,
+        keys: &[Arc<str>],
+        depth: usize,
+    ) -> Result<Vec<Loaded<Event>>, SqlError> {
+        let (consumer, record) = (self.consumer, if self.has_limits { RECORD } else { NO_RECORD });
+        let keys = base64(keys.iter().map(|key| &**key).collect::<Value>().to_string());
+        // With "=" instead of BETWEEN, the planner may search the rows in the order of their numbers, through all keys.
+        // Each key has at least one row in the result.
+        let statements = format!(
+            "{BY_INDEX};
+            SELECT key_index, coalesce(number, 0), is_blocked::text, attempts, retried_for, is_postponed::text,
+                is_early::text, was_early_after_outage::text, encode(head, 'base64'), encode(payload, 'base64')
+            FROM (
+                SELECT *, sum(length(head) + length(payload))
+                    OVER (ORDER BY key_index, number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before
+                FROM json_array_elements_text(convert_from(decode('{keys}', 'base64'), 'UTF8')::json)
+                    WITH ORDINALITY AS wanted (wanted_key, key_index)
+                LEFT JOIN LATERAL (
+                    SELECT number, dead OR coalesce(due > now(), false) AS is_blocked, attempts, {record}, head, payload
+                    FROM waljet.consumer_event
+                    WHERE consumer = {consumer} AND key BETWEEN wanted_key AND wanted_key
+                    ORDER BY key, number LIMIT {depth}) first ON true
+            ) e WHERE coalesce(before, 0) < {LOADED_BYTES} ORDER BY e.key_index, e.number"
+        );
+        let rows = tx.rows(&statements, &[]).await?;
+        rows.chunk_by(|one, next| one.0.first() == next.0.first()).map(loaded).collect()
+    }
+}
+
+/// Reads the rows of one key.
+fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
+    let mut events = Vec::new();
+    for row in rows {
+        let number: i64 = row.get(1)?;
+        if number == 0 {
+            return Ok(Loaded::Nothing);
+        } else if row.get(2)? {
+            break;
+        }
+        // What cannot be read was changed by somebody. It stays where it is, and holds its key.
+        let Ok(head) = StoredHead::parse(&row.bytes(8)?) else {
+            tracing::error!(target: crate::LOG, code = %crate::error::DATABASE, number, "this row of waljet.consumer_event cannot be read");
+            break;
+        };
+        let record = Record {
+            attempts: row.get(3)?,
+            retried_for: Duration::try_from_secs_f64(row.get(4)?).unwrap_or_default(),
+            is_postponed: row.get(5)?,
+            is_early: row.get(6)?,
+            was_early_after_outage: row.get(7)?,
+        };
+        let event = head.with_payload(row.bytes(9)?);
+        let (kind, tenant, size) = (event.full_type().into(), event.tenant_id().map(Arc::from), event.size());
+        events.push(StoredEvent { row: number, record, kind, tenant, size, message: Arc::new(event) });
+    }
+    Ok(if events.is_empty() { Loaded::Blocked } else { Loaded::Events(events) })
+}
+
+/// Translates a pattern of types for `LIKE`.
+fn like(pattern: &str) -> String {
+    pattern.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_").replace('*', "%")
+}

@@ -1,0 +1,167 @@
+//! What the database knows about the workers of a consumer: what they have declared, and how many there are.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::json;
+
+use super::ownership::HAS_LIMITS;
+use super::{Failures, Owned, Report};
+use crate::sql::{Connection, SqlError};
+
+/// What workers have declared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Declaration {
+    /// The types and patterns that the consumer gets.
+    pub types: Vec<DeclaredType>,
+    /// After so many attempts an event is a dead letter, unless a worker asks for other rules.
+    pub attempts: u32,
+    /// What operators have paused.
+    pub pauses: OperatorPauses,
+    /// The id of the gap at which the last owner has stopped.
+    pub gap: Option<String>,
+}
+
+/// What `waljet consumers pause` and `resume` have written.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct OperatorPauses {
+    /// The patterns of the types whose events do not start.
+    pub paused_types: Vec<String>,
+    /// How often `resume` was run.
+    pub resumes: i32,
+    /// The pattern of the last run of `resume`.
+    pub resumed_type: String,
+}
+
+/// A type, or a pattern for types, that a worker has declared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeclaredType {
+    /// Such as `order.created` or `order.*`.
+    pub pattern: String,
+    /// It counts for events that were committed from then on, in microseconds since 2000; `None` for all.
+    pub since: Option<i64>,
+    /// Whether it may count from an earlier time, because the database may have been restored.
+    pub is_unsure: bool,
+}
+
+impl DeclaredType {
+    /// Returns a type that counts from a certain time.
+    pub fn new(pattern: impl Into<String>, since: Option<i64>) -> Self {
+        Self { pattern: pattern.into(), since, is_unsure: false }
+    }
+}
+
+/// The workers of a consumer, for operators.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Census {
+    /// The workers that ask for events.
+    pub workers: usize,
+    /// Those of them that have no task.
+    pub idle_workers: usize,
+    /// The tasks that are not answered.
+    pub tasks: usize,
+    /// The declared types for which no worker has a handler.
+    pub unserved_types: Vec<String>,
+    /// The events that have had their effect since this process became the owner.
+    pub succeeded: u64,
+    /// The tasks that have failed since then.
+    pub failed: u64,
+    /// What has gone wrong since then, by the type of the event. Of more than 200 types, the others count as `other`.
+    pub failures: BTreeMap<String, Failures>,
+    /// The limits of the handlers, and why events wait.
+    pub report: Report,
+}
+
+impl Owned {
+    /// Reads what workers have declared. `None` if the consumer was removed, or its tables were upgraded: the owner has
+    /// to begin again then.
+    pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
+        let Self { consumer, has_limits, .. } = self;
+        let pauses = if has_limits {
+            "json_build_object('paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)"
+        } else {
+            "''"
+        };
+        let is_same_version = if has_limits { "true".to_owned() } else { format!("NOT {HAS_LIMITS}") };
+        // `to_jsonb` reads the columns that version 6 of the tables lacks.
+        let statement = format!(
+            "SELECT d.attempts, coalesce(t.pattern, ''),
+                CASE WHEN (to_jsonb(t) ->> 'counts_after')::bigint <= p.done_to THEN ''
+                    ELSE coalesce((extract(epoch FROM t.since - '2000-01-01 00:00+00') * 1e6)::bigint::text, '') END,
+                {pauses}::text, coalesce((to_jsonb(t) ->> 'unsure_until')::timestamptz = t.since, false)::text,
+                coalesce((SELECT gap FROM waljet.consumer_dispatch s WHERE s.consumer = c.id), '')
+            FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
+                JOIN waljet.consumer_position p ON p.consumer = c.id LEFT JOIN waljet.consumer_type t USING (name)
+            WHERE c.id = {consumer} AND {is_same_version} ORDER BY t.pattern"
+        );
+        let rows = db.rows(&statement, &[]).await?;
+        let Some(first) = rows.first() else { return Ok(None) };
+        let mut types = Vec::new();
+        for row in &rows {
+            let declared = DeclaredType::new(row.get::<String>(1)?, row.get(2).ok());
+            types.push(DeclaredType { is_unsure: row.get(4)?, ..declared });
+        }
+        types.retain(|declared| !declared.pattern.is_empty());
+        let pauses = serde_json::from_str(&first.get::<String>(3)?).unwrap_or_default();
+        let gap = Some(first.get::<String>(5)?).filter(|gap| !gap.is_empty());
+        Ok(Some(Declaration { types, attempts: first.get(0)?, pauses, gap }))
+    }
+
+    /// Reads the JSON that the last owner has left for its successor, and how old it is.
+    pub(crate) async fn handover(self, db: &mut dyn Connection) -> Result<Option<(String, Duration)>, SqlError> {
+        if !self.has_limits {
+            return Ok(None);
+        }
+        let statement = format!(
+            "SELECT handover, extract(epoch FROM now() - handover_at) FROM waljet.consumer_dispatch
+            WHERE consumer = {} AND (handover, handover_at) IS NOT NULL",
+            self.consumer
+        );
+        let Some(row) = db.rows(&statement, &[]).await?.pop() else { return Ok(None) };
+        Ok(Some((row.get(0)?, Duration::try_from_secs_f64(row.get(1)?).unwrap_or_default())))
+    }
+
+    /// Leaves JSON for the next owner.
+    pub(crate) async fn hand_over(self, tx: &mut dyn Connection, handover: &str) -> Result<(), SqlError> {
+        if !self.has_limits {
+            return Ok(());
+        }
+        let statement = format!(
+            "INSERT INTO waljet.consumer_dispatch (consumer, handover, handover_at) VALUES ({}, $1::jsonb, now())
+            ON CONFLICT (consumer) DO UPDATE SET handover = excluded.handover, handover_at = excluded.handover_at",
+            self.consumer
+        );
+        tx.rows(&statement, &[handover.to_owned()]).await.map(drop)
+    }
+
+    /// Records what `waljet consumers` shows, and ties the declaration to the consumer, so that both are removed
+    /// together.
+    pub(crate) async fn report(
+        self,
+        tx: &mut dyn Connection,
+        census: &Census,
+        gap: Option<&str>,
+    ) -> Result<(), SqlError> {
+        let consumer = self.consumer;
+        // A worker that is declaring has locked the row. The next report follows its first request.
+        let statement = format!(
+            "WITH tied AS (
+                UPDATE waljet.consumer_declaration SET consumer = {consumer} WHERE name IN (
+                    SELECT d.name FROM waljet.consumer_declaration d JOIN waljet.consumer c USING (name)
+                    WHERE c.id = {consumer} AND d.consumer IS NULL FOR UPDATE OF d SKIP LOCKED))
+            INSERT INTO waljet.consumer_dispatch (consumer, workers, unserved, gap)
+            SELECT {consumer}, * FROM json_to_record($1::json) t(workers integer, unserved text[], gap text)
+            ON CONFLICT (consumer)
+            DO UPDATE SET workers = excluded.workers, unserved = excluded.unserved, gap = excluded.gap"
+        );
+        let row = json!({ "workers": census.workers, "unserved": census.unserved_types, "gap": gap });
+        tx.rows(&statement, &[row.to_string()]).await?;
+        if self.has_limits {
+            let statement =
+                format!("UPDATE waljet.consumer_dispatch SET report = $1::jsonb WHERE consumer = {consumer}");
+            tx.rows(&statement, &[json!(Report { epoch: self.epoch, ..census.report.clone() }).to_string()]).await?;
+        }
+        Ok(())
+    }
+}

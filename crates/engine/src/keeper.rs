@@ -1,0 +1,385 @@
+//! Does what the owner needs from the database, one thing after the other, however long the database is unavailable.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use waljet_fault::{Fault, Repeats, shell_option};
+use waljet_stream::Event;
+
+use crate::database::{
+    Abandoned, Census, Declaration, DueCursor, DuePage, InventoryPage, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned,
+    Takeover, add, look, prepare, take_over,
+};
+use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
+use crate::rules::{Command, Loaded, Opened, Place, Position};
+use crate::sql::{Connection, Pool, SqlError, error_text};
+
+/// How long one thing may take. A server that needs longer does not answer.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The pauses between two tries.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+
+/// Each statement has to see what was committed before it, whatever the database's default is. If the connection is
+/// lost and the server does not notice, the locks of the transaction must not stay.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'";
+/// A handler's transaction may have locked the row of an event. Waiting for it would hold back the heartbeat.
+const IMPATIENT: &str = "SET LOCAL lock_timeout = '100ms'; SAVEPOINT unchanged";
+/// The SQLSTATE of a statement that an administrator or a time limit has cancelled.
+const CANCELLED: &str = "57014";
+
+/// What the database has to do. Each can be done twice without harm.
+#[derive(Debug)]
+pub enum Job {
+    /// Create or upgrade the tables.
+    Prepare,
+    /// Find the consumer with this name.
+    Look(String),
+    /// Add a consumer, unless it exists.
+    Add {
+        /// Its name.
+        name: String,
+        /// The stream that it reads.
+        stream: String,
+        /// When that stream was created.
+        created: i64,
+        /// It begins after this position.
+        position: Position,
+    },
+    /// Become the owner, unless another process is faster.
+    TakeOver {
+        /// The consumer's id.
+        consumer: i32,
+        /// The subjects that this process reads.
+        subjects: Vec<String>,
+        /// Which open transactions of the last owner are ended.
+        abandoned: Abandoned,
+    },
+    /// Read what is finished after this position, and which keys have stored events.
+    Open(Owned, Position),
+    /// Continue at this position, in the stream that was created at this time.
+    MoveTo(Owned, i64, Position),
+    /// Renew the lease, and move the position on.
+    Heartbeat {
+        /// Proves that this process is the owner.
+        owned: Owned,
+        /// The position of the last heartbeat.
+        from: Position,
+        /// The new position.
+        to: Position,
+        /// The sequences between the two whose rows in `waljet.consumer_done` stay.
+        keep: Vec<u64>,
+    },
+    /// Do what the flow asks for.
+    Command(Owned, Command<Event>),
+    /// Look for stored events whose time has come.
+    Due(Owned, DueCursor),
+    /// Count the stored events of the keys after this one, and find those that can be tried.
+    Inventory(Owned, String),
+    /// Let another process become the owner at once.
+    Release(Owned),
+    /// Become able to issue tickets, beginning at this position.
+    Issue(Owned, Position),
+    /// Read what workers have declared.
+    Declaration(Owned),
+    /// Read what the last owner has left for its successor.
+    ReadHandover(Owned),
+    /// Leave this JSON for the next owner.
+    HandOver(Owned, String),
+    /// Find out which of these events are done.
+    Check(Owned, Vec<Place>),
+    /// End the transactions of the tasks up to `last` that are not `open`.
+    EndOthers {
+        /// Who has issued their tickets.
+        issuer: Issuer,
+        /// The tasks whose transactions stay.
+        open: Vec<u64>,
+        /// The newest task.
+        last: u64,
+    },
+    /// Record what `waljet consumers` shows.
+    Report {
+        /// Proves that this process is the owner.
+        owned: Owned,
+        /// The workers and their handlers.
+        census: Census,
+        /// The id of the gap at which the consumer has stopped.
+        gap: Option<String>,
+    },
+}
+
+/// What came of it.
+#[derive(Debug)]
+pub enum Reply {
+    /// The consumer, if it exists.
+    Listing(Option<Listing>),
+    /// What the new owner finds. `None` if this process has not become the owner.
+    Takeover(Option<Takeover>),
+    /// What is finished, and what is stored.
+    Opened(Opened),
+    /// The position that the database has now.
+    Heartbeat(Position),
+    /// The events are in the database.
+    Stored,
+    /// The first stored events of each key.
+    Loaded(Vec<Loaded<Event>>),
+    /// The keys whose time has come.
+    Due(DuePage),
+    /// A part of the inventory.
+    Inventory(InventoryPage),
+    /// Its JSON, and its age.
+    Handover(Option<(String, Duration)>),
+    /// This owner can issue tickets now.
+    Issuer(Issuer),
+    /// What workers have declared.
+    Declaration(Declaration),
+    /// Those of the events that are done.
+    Committed(HashSet<Place>),
+    /// A row is locked, so nothing was changed. The job has to be done again.
+    Locked(Option<Box<Job>>),
+    /// The job is done, and has no result.
+    Done,
+    /// The tables need a newer program.
+    Refused(Box<Fault>),
+    /// Another process is the owner, or the connection was lost.
+    NotOwner,
+}
+
+/// Does jobs on a connection of its own. So busy handlers cannot hold back the heartbeat, and the end of this
+/// connection shows other processes that the owner is gone.
+#[derive(Clone)]
+pub struct Keeper {
+    pool: Arc<dyn Pool>,
+    /// The name of the consumer, for the log.
+    consumer: Arc<str>,
+    connection: Arc<Mutex<Option<Box<dyn Connection>>>>,
+    outages: Arc<Mutex<Repeats>>,
+}
+
+impl Keeper {
+    /// Makes a keeper, which connects at its first job.
+    pub fn new(pool: impl Pool, consumer: &str) -> Self {
+        Self { pool: Arc::new(pool), consumer: consumer.into(), connection: Arc::default(), outages: Arc::default() }
+    }
+
+    /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
+    pub async fn prepare(&self, hint: &str) -> Result<(), Fault> {
+        let reply = self.perform_once(&Job::Prepare).await.map_err(|cause| {
+            Fault::new(DATABASE, "could not prepare the consumer's database").hint(hint).cause(cause)
+        })?;
+        if let Reply::Refused(fault) = reply { Err(*fault) } else { Ok(()) }
+    }
+
+    /// Lets the server end this owner's transactions if the process freezes. Never ends.
+    pub fn guard(&self, owned: Owned) -> impl Future<Output = ()> + use<> {
+        crate::database::watchdog::guard(self.pool.clone(), owned)
+    }
+
+    /// Does a job, and tries again for as long as the database is unavailable.
+    pub async fn perform(self, job: Job) -> Result<Reply, Fault> {
+        let mut pause = PAUSES.0;
+        loop {
+            match self.perform_once(&job).await {
+                Ok(Reply::Locked(_)) => return Ok(Reply::Locked(Some(Box::new(job)))),
+                Ok(Reply::NotOwner) => return Ok(Reply::NotOwner),
+                Ok(reply) => {
+                    if self.outages.lock().await.is_over() {
+                        tracing::info!(target: crate::LOG, "the consumer's database is available again");
+                    }
+                    job.log_dead_letters(&self.consumer);
+                    return Ok(reply);
+                }
+                Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
+                    let (code, error) = (DATABASE_UNAVAILABLE, error_text(&error));
+                    if self.outages.lock().await.should_log(code, Instant::now()) {
+                        tracing::warn!(target: crate::LOG, %code, error, "the consumer's database is unavailable; retrying");
+                    }
+                }
+                Err(cause) => {
+                    return Err(Fault::new(DATABASE, "the database refused a statement of the consumer").cause(cause));
+                }
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(PAUSES.1);
+        }
+    }
+
+    async fn perform_once(&self, job: &Job) -> Result<Reply, SqlError> {
+        let performed = async {
+            // After a failure, or if this future is dropped, the connection is closed. That ends its transaction.
+            let open = self.connection.lock().await.take();
+            let mut connection = match open {
+                Some(connection) => connection,
+                // After a crash or a failover, the database may lack effects that this process counts as committed.
+                // Only the stored position is right then, and a new owner begins there.
+                None if job.owned().is_some() && !matches!(job, Job::Release(_)) => return Ok(Reply::NotOwner),
+                None => self.pool.dedicated().await?,
+            };
+            let reply = if job.only_reads() {
+                perform(&mut *connection, job).await?
+            } else {
+                in_transaction(&mut *connection, job).await?
+            };
+            *self.connection.lock().await = Some(connection);
+            Ok(reply)
+        };
+        timeout(TIMEOUT, performed).await.map_err(|_| SqlError::no_answer())?
+    }
+}
+
+impl fmt::Debug for Keeper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keeper").finish_non_exhaustive()
+    }
+}
+
+impl Job {
+    /// The reason is left out: a handler's error may contain values of the event.
+    fn log_dead_letters(&self, consumer: &str) {
+        let tried: Vec<_> = match self {
+            Self::Command(_, Command::Store(events)) => {
+                events.iter().filter_map(|event| event.tried.as_ref()).collect()
+            }
+            Self::Command(_, Command::Postpone(_, tried)) => vec![tried],
+            _ => return,
+        };
+        for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
+            let hint = format!("waljet dead-letters list {}", shell_option("--consumer", consumer));
+            let code = "consumer-handler";
+            tracing::error!(target: crate::LOG, code, attempts = dead.record.attempts, hint, "an event is a dead letter of a consumer");
+        }
+    }
+
+    /// Returns the owner, if only the owner may do this.
+    fn owned(&self) -> Option<Owned> {
+        match self {
+            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } => None,
+            Self::Open(owned, _)
+            | Self::MoveTo(owned, ..)
+            | Self::Heartbeat { owned, .. }
+            | Self::Command(owned, _)
+            | Self::Due(owned, _)
+            | Self::Inventory(owned, _)
+            | Self::ReadHandover(owned)
+            | Self::HandOver(owned, _)
+            | Self::Release(owned)
+            | Self::Issue(owned, _)
+            | Self::Declaration(owned)
+            | Self::Check(owned, _)
+            | Self::EndOthers { issuer: Issuer { owned, .. }, .. }
+            | Self::Report { owned, .. } => Some(*owned),
+        }
+    }
+
+    /// Returns whether it needs no transaction. What a former owner reads does no harm: none of its claims succeeds.
+    fn only_reads(&self) -> bool {
+        let is_load = matches!(self, Self::Command(_, Command::Load { .. }));
+        is_load || matches!(self, Self::Look(_) | Self::Declaration(_) | Self::Check(..))
+    }
+}
+
+async fn in_transaction(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> {
+    tx.rows(BEGIN, &[]).await?;
+    let is_owner = match job.owned() {
+        Some(owned) => owned.lock(tx).await?,
+        None => true,
+    };
+    let reply = if !is_owner {
+        Reply::NotOwner
+    } else if matches!(job, Job::Command(..)) {
+        tx.rows(IMPATIENT, &[]).await?;
+        match perform(tx, job).await {
+            Err(error) if error.state.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
+                tx.rows("ROLLBACK TO unchanged", &[]).await.map(|_| Reply::Locked(None))?
+            }
+            reply => reply?,
+        }
+    } else {
+        perform(tx, job).await?
+    };
+    tx.rows("COMMIT", &[]).await.map(|_| reply)
+}
+
+async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> {
+    let done = |()| Reply::Done;
+    match job {
+        Job::Prepare => Ok(prepare(tx).await?.map_or(Reply::Done, |fault| Reply::Refused(Box::new(fault)))),
+        Job::Look(name) => look(tx, name).await.map(Reply::Listing),
+        Job::Add { name, stream, created, position } => add(tx, name, stream, *created, *position).await.map(done),
+        Job::TakeOver { consumer, subjects, abandoned } => {
+            take_over(tx, *consumer, subjects, *abandoned).await.map(Reply::Takeover)
+        }
+        Job::Open(owned, position) => owned.open(tx, *position).await.map(Reply::Opened),
+        Job::MoveTo(owned, created, position) => owned.move_to(tx, *created, *position).await.map(done),
+        Job::Heartbeat { owned, from, to, keep } => {
+            owned.heartbeat(tx, (*from, *to), keep).await.map(|()| Reply::Heartbeat(*to))
+        }
+        Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
+        Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
+        Job::Command(owned, Command::Load { keys, depth }) => owned.load(tx, keys, *depth).await.map(Reply::Loaded),
+        Job::Command(owned, Command::Hurry(hurry)) => owned.hurry(tx, hurry).await.map(done),
+        Job::Command(owned, Command::Delete(number)) => owned.delete(tx, *number).await.map(done),
+        Job::Command(owned, Command::Wake) => owned.wake_unserved(tx).await.map(done),
+        Job::Due(owned, after) => owned.due(tx, *after).await.map(Reply::Due),
+        Job::Inventory(owned, after) => owned.inventory(tx, after).await.map(Reply::Inventory),
+        Job::ReadHandover(owned) => owned.handover(tx).await.map(Reply::Handover),
+        Job::HandOver(owned, handover) => owned.hand_over(tx, handover).await.map(done),
+        Job::Release(owned) => owned.release(tx).await.map(done),
+        Job::Issue(owned, position) => Issuer::begin(*owned, tx, *position).await.map(Reply::Issuer),
+        Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),
+        Job::Check(owned, events) => owned.committed(tx, events).await.map(Reply::Committed),
+        Job::EndOthers { issuer, open, last } => issuer.end_others(tx, open, *last).await.map(done),
+        Job::Report { owned, census, gap } => owned.report(tx, census, gap.as_deref()).await.map(done),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    use futures_util::future::BoxFuture;
+    use tracing::instrument::WithSubscriber;
+    use tracing::{Metadata, span};
+
+    use super::*;
+
+    /// Does not answer three times, and then refuses.
+    struct Unavailable(AtomicU32);
+
+    impl Pool for Unavailable {
+        fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>> {
+            let error = if self.0.fetch_add(1, Relaxed) < 3 { SqlError::no_answer() } else { SqlError::unexpected() };
+            Box::pin(async { Err(error) })
+        }
+    }
+
+    struct Log(std::sync::mpsc::SyncSender<String>);
+
+    impl tracing::Subscriber for Log {
+        fn event(&self, event: &tracing::Event<'_>) {
+            self.0.send(format!("{event:?}")).unwrap();
+        }
+        fn enabled(&self, _: &Metadata<'_>) -> bool {
+            true
+        }
+        fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+            span::Id::from_u64(1)
+        }
+        fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+        fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+        fn enter(&self, _: &span::Id) {}
+        fn exit(&self, _: &span::Id) {}
+    }
+
+    #[tokio::test]
+    async fn an_outage_is_logged_once_with_its_code() {
+        let (log, lines) = std::sync::mpsc::sync_channel(1000);
+        let looked = Keeper::new(Unavailable(AtomicU32::new(0)), "billing").perform(Job::Look("billing".to_owned()));
+        assert!(looked.with_subscriber(Log(log)).await.is_err());
+        let lines: Vec<_> = lines.try_iter().collect();
+        assert!(matches!(&lines[..], [line] if line.contains("consumer-database-unavailable")), "{lines:?}");
+    }
+}

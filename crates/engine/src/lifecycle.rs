@@ -1,0 +1,246 @@
+//! Stands by until it is the owner, then connects stream, rules and handlers.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::{Instant, sleep, timeout};
+use waljet_event::Timestamp;
+use waljet_fault::{Fault, Repeats};
+use waljet_stream::{Event, Refused};
+
+use crate::database::{STAND_BY, Takeover};
+use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
+use crate::hints::Situation;
+use crate::keeper::{Job, Reply};
+use crate::outlet::{End, Outlet};
+use crate::ownership::Ownership;
+use crate::rules::gap::{Gap, Seen, can_begin};
+use crate::rules::{Flow, Origin, Position};
+use crate::service::{Service, Start};
+use crate::session::Session;
+
+/// The pause after the broker gave no answer.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// Why an owner cannot continue.
+#[derive(Debug)]
+pub struct Halt {
+    /// What has happened, and what to do.
+    pub fault: Fault,
+    /// The id with which the gap can be accepted.
+    pub gap: Option<String>,
+}
+
+impl From<Fault> for Halt {
+    fn from(fault: Fault) -> Self {
+        Self { fault, gap: None }
+    }
+}
+
+impl Service {
+    /// Does the last jobs of an owner. If one fails, the next owner only waits a little longer.
+    pub async fn release(&self, jobs: impl IntoIterator<Item = Job>) {
+        for job in jobs {
+            let _ = timeout(AGAIN, self.perform(job)).await;
+        }
+    }
+
+    async fn perform(&self, job: Job) -> Result<Reply, Fault> {
+        self.keeper.clone().perform(job).await
+    }
+
+    /// Waits until nobody owns the consumer, and takes it.
+    pub async fn stand_by(
+        &self,
+        mut may_add: bool,
+        on_other_owner: impl Fn(),
+    ) -> Result<(Arc<Ownership>, Takeover), Fault> {
+        let mut is_logged = false;
+        loop {
+            let since = Instant::now();
+            match self.perform(Job::Look(self.name.clone())).await? {
+                Reply::Listing(Some(listing)) if listing.free => {
+                    let (subjects, abandoned) = (self.broker.subjects.clone(), self.abandoned);
+                    let job = Job::TakeOver { consumer: listing.consumer, subjects, abandoned };
+                    if let Reply::Takeover(Some(takeover)) = self.perform(job).await? {
+                        let (stream, after) = (&self.broker.stream, takeover.position.sequence);
+                        tracing::info!(target: crate::LOG, consumer = self.name, stream, after, "owner of the consumer");
+                        return Ok((Arc::new(Ownership::new(takeover.owned, since)), takeover));
+                    }
+                }
+                Reply::Listing(None) if may_add => {
+                    self.add().await?;
+                    may_add = false;
+                    continue;
+                }
+                Reply::Listing(None) => {
+                    let what = format!("consumer {:?} was removed from the database", self.name);
+                    return Err(Fault::new(REMOVED, what).hint(self.hint(Situation::Removed)));
+                }
+                _ => {
+                    on_other_owner();
+                    if !std::mem::replace(&mut is_logged, true) {
+                        tracing::info!(target: crate::LOG, consumer = self.name, "another process is the owner, standing by");
+                    }
+                }
+            }
+            // It exists. If it is removed now, adding it again would repeat all effects.
+            may_add = false;
+            sleep(STAND_BY).await;
+        }
+    }
+
+    async fn add(&self) -> Result<(), Fault> {
+        let seen = self.look(Position::default()).await?;
+        let beginning = Position { sequence: seen.first - 1, stored_at: 0 };
+        let position = match self.start {
+            Start::First => beginning,
+            Start::New => seen.last,
+            Start::At(time) => self.last_before(time).await?.unwrap_or(beginning),
+        };
+        let loss = match self.origin {
+            Some(origin) => origin.loss(&seen, self.is_complete_since(origin).await?),
+            None => None,
+        };
+        // At a position before the loss, each owner finds the gap.
+        let (created, position) = loss.unwrap_or((seen.created, position));
+        let (name, stream) = (self.name.clone(), self.broker.stream.clone());
+        self.perform(Job::Add { name, stream, created, position }).await.map(drop)
+    }
+
+    /// Returns whether the stream shows that it has lost nothing that it stored since a declaration.
+    async fn is_complete_since(&self, Origin { time, mark }: Origin) -> Result<bool, Fault> {
+        if self.last_before(time).await?.is_some() {
+            return Ok(true);
+        }
+        // The stream's `max_age` cannot rule out a purge. A checkpoint can, so it decides if there is one.
+        if mark.is_some() {
+            return Ok(false);
+        }
+        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = Timestamp::from_unix_micros(since_1970.as_micros() as i64).0;
+        self.until_answered(|| self.broker.has_lost_only_older(time, now)).await
+    }
+
+    /// Returns the last message that was stored before a time, if the stream still has one.
+    async fn last_before(&self, time: i64) -> Result<Option<Position>, Fault> {
+        let time = Position { sequence: 0, stored_at: time };
+        let found = self.until_answered(|| self.broker.position_at(time)).await?;
+        Ok((found.stored_at < time.stored_at).then_some(found))
+    }
+
+    async fn look(&self, position: Position) -> Result<Seen, Fault> {
+        self.until_answered(|| self.broker.inspect(position)).await
+    }
+
+    /// Asks the stream until it answers.
+    async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(&self, ask: impl Fn() -> F) -> Result<T, Fault> {
+        let stream = &self.broker.stream;
+        let mut failures = Repeats::default();
+        loop {
+            match ask().await {
+                Ok(answer) => return Ok(answer),
+                Err(Refused::NotFound) => {
+                    let hint = self.hint(Situation::StreamIsMissing);
+                    return Err(Fault::new(STREAM, format!("there is no stream {stream:?} any more")).hint(hint));
+                }
+                Err(refused) => {
+                    let fault = refused.fault("look at the stream");
+                    if failures.should_log(fault.code, Instant::now().into_std()) {
+                        tracing::warn!(target: crate::LOG, code = %fault.code, error = fault.summary(), stream, "trying again");
+                    }
+                    sleep(AGAIN).await;
+                }
+            }
+        }
+    }
+
+    /// Checks that the stream continues at the position, and reads what is finished. `None` if there is another owner.
+    pub async fn open(&self, mut takeover: Takeover) -> Result<Option<(Takeover, Flow<Event>)>, Halt> {
+        if takeover.stream != self.broker.stream {
+            let (name, stream) = (&self.name, &takeover.stream);
+            let what =
+                format!("consumer {name:?} reads stream {stream:?}, but the settings name {:?}", self.broker.stream);
+            return Err(Fault::new(SETTINGS, what).hint(self.hint(Situation::StreamIsAnother)).into());
+        }
+        let seen = self.look(takeover.position).await?;
+        if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
+            let id = gap_id(gap, takeover.position, seen.created);
+            if !self.accepted.contains(&id) {
+                return Err(self.halt(gap, Some(id)));
+            }
+            let position = self.until_answered(|| self.broker.position_at(takeover.position)).await?;
+            tracing::warn!(target: crate::LOG,
+                consumer = self.name,
+                gap = id,
+                after = position.sequence,
+                "the gap was accepted, continuing after it"
+            );
+            (takeover.created, takeover.position) = (seen.created, position);
+            if let Reply::NotOwner = self.perform(Job::MoveTo(takeover.owned, takeover.created, position)).await? {
+                return Ok(None);
+            }
+        }
+        let Reply::Opened(opened) = self.perform(Job::Open(takeover.owned, takeover.position)).await? else {
+            return Ok(None);
+        };
+        Ok(Some((takeover, Flow::new(opened, self.limits))))
+    }
+
+    /// Gives the events to an outlet, for as long as this process is the owner.
+    pub async fn own(
+        &mut self,
+        ownership: Arc<Ownership>,
+        takeover: &Takeover,
+        flow: Flow<Event>,
+        outlet: impl Outlet,
+    ) -> Result<End, Halt> {
+        let session = Session::new(self, ownership, takeover, (flow, outlet));
+        match Box::pin(session.run(self)).await? {
+            End::Gap(gap) => Err(self.halt(gap, None)),
+            End::Removed { from, to } => {
+                Err(self.halt(Gap::Expired { from, to }, Some(removed_id(takeover.created, to))))
+            }
+            end => Ok(end),
+        }
+    }
+
+    /// Returns whether the loss of removed messages up to this sequence was accepted.
+    pub(crate) fn accepts_removed(&self, created: i64, sequence: u64) -> bool {
+        let end = |id: &String| id.rsplit('-').next()?.parse().ok().filter(|end| *id == removed_id(created, *end));
+        self.accepted.iter().filter_map(end).any(|end: u64| end >= sequence)
+    }
+
+    /// Reports a gap. It has an id only if the consumer's position is known to be affected.
+    fn halt(&self, gap: Gap, id: Option<String>) -> Halt {
+        let stream = &self.broker.stream;
+        let (code, what) = match gap {
+            Gap::Recreated => (STREAM_RECREATED, format!("stream {stream:?} was deleted and created again")),
+            Gap::WentBack => (STREAM_WENT_BACK, format!("stream {stream:?} has lost its newest messages")),
+            Gap::Expired { from, to } => (
+                EVENTS_EXPIRED,
+                format!(
+                    "stream {stream:?} has lost messages {from} to {to}, which consumer {:?} had not read",
+                    self.name
+                ),
+            ),
+        };
+        let hint = self.hint(Situation::Gap { id: id.as_deref() });
+        Halt { fault: Fault::new(code, format!("events may be missing: {what}")).hint(hint), gap: id }
+    }
+}
+
+/// Names the messages that were removed from the middle of a stream, up to a sequence.
+fn removed_id(created: i64, to: u64) -> String {
+    format!("removed-{created}-{to}")
+}
+
+/// Names a gap, so that accepting it accepts no other one.
+fn gap_id(gap: Gap, position: Position, created: i64) -> String {
+    match gap {
+        Gap::Recreated => format!("recreated-{created}"),
+        Gap::WentBack => format!("went-back-{}", position.sequence),
+        Gap::Expired { .. } => format!("expired-{}", position.sequence),
+    }
+}

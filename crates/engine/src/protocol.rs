@@ -1,0 +1,315 @@
+//! The messages between a worker and the dispatcher, as `docs/worker-protocol.md` describes them.
+
+#![allow(missing_docs, reason = "that page describes each member")]
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use waljet_event::Rate;
+
+/// The most tasks that a worker runs at once, and the most events of a task.
+pub const MOST: usize = 1000;
+/// The longest time limit of a handler.
+pub(crate) const LONGEST_TIMEOUT_MS: u64 = 86_400_000;
+/// How long a worker may send no request, unless it asks for more.
+pub const DEFAULT_SILENCE: Duration = Duration::from_secs(6);
+/// The longest silence that a worker can ask for.
+pub const LONGEST_SILENCE: Duration = Duration::from_secs(3600);
+/// The highest `max_running`.
+pub const MOST_RUNNING: usize = 1_000_000;
+/// The longest `retry_for`.
+pub const LONGEST_RETRY_FOR: Duration = Duration::from_secs(365 * 86_400);
+/// The longest time after which a handler can want its event again.
+pub const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(30 * 86_400);
+/// The revision of the protocol that has added `max_silence_ms`.
+pub const REVISION_WITH_SILENCE: u32 = 2;
+/// The one that has added limits, `retry_for_ms`, `retry_later` and `recall`.
+pub const REVISION_WITH_LIMITS: u32 = 3;
+/// The one that has added `group`, and `event` in an answer.
+pub const REVISION_WITH_GROUPS: u32 = 4;
+
+/// What a worker sends.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Request<'a> {
+    #[serde(default, borrow)]
+    pub worker: Cow<'a, str>,
+    pub concurrency: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_silence_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_for_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempts: Option<u32>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fair: bool,
+    pub handlers: Vec<Handler>,
+    #[serde(default)]
+    pub working: Vec<String>,
+    #[serde(default)]
+    pub answers: Vec<Answer>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Handler {
+    pub types: Vec<String>,
+    pub timeout_ms: Option<u64>,
+    pub batch: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate: Option<Rate>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_running: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub per: Option<Per>,
+}
+
+/// For whom the limits of a handler count separately.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Per {
+    Tenant,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Answer {
+    pub task: String,
+    pub outcome: Outcome,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sqlstate: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_after_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pause: bool,
+    /// The index of the event at which a group has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub event: Option<usize>,
+}
+
+impl Answer {
+    pub fn new(task: String, outcome: Outcome, reason: Option<String>) -> Self {
+        Self { task, outcome, reason, sqlstate: None, retry_after_ms: None, pause: false, event: None }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    Done,
+    Rejected,
+    TimedOut,
+    Interrupted,
+    Returned,
+    RetryLater,
+    /// Also what a later version of the protocol adds.
+    #[serde(other)]
+    Failed,
+}
+
+/// The first line of what the dispatcher sends. The payloads follow it.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(bound(deserialize = "T: Deserialize<'de>"))]
+pub struct Reply<T> {
+    pub tasks: Vec<T>,
+    /// A dispatcher ignores the members of a request that it does not know. By this, a worker sees whether it has.
+    #[serde(default = "first_revision")]
+    pub revision: u32,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub declare: bool,
+    /// The worker has to return the tasks that it has not started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub recall: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+fn first_revision() -> u32 {
+    1
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Task<'a> {
+    pub id: String,
+    pub ticket: String,
+    pub handler: usize,
+    pub events: Vec<EventHead<'a>>,
+}
+
+/// All of an event but its payload.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct EventHead<'a> {
+    pub id: Cow<'a, str>,
+    #[serde(rename = "type")]
+    pub kind: Cow<'a, str>,
+    pub aggregate_type: Option<Cow<'a, str>>,
+    pub aggregate_id: Option<Cow<'a, str>>,
+    pub tenant_id: Option<Cow<'a, str>>,
+    pub schema_version: Option<i32>,
+    pub committed_at: Option<Cow<'a, str>>,
+    pub attempt: u32,
+    pub subject: Cow<'a, str>,
+    pub headers: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
+    pub size: usize,
+}
+
+impl Request<'_> {
+    pub fn max_silence(&self) -> Duration {
+        self.max_silence_ms.map_or(DEFAULT_SILENCE, Duration::from_millis)
+    }
+
+    /// Returns which limit it exceeds.
+    pub fn check(&self) -> Result<(), String> {
+        if self.concurrency > MOST {
+            return Err(format!("concurrency is {}, expected at most {MOST}", self.concurrency));
+        }
+        if !(DEFAULT_SILENCE..=LONGEST_SILENCE).contains(&self.max_silence()) {
+            let [found, least, most] =
+                [self.max_silence(), DEFAULT_SILENCE, LONGEST_SILENCE].map(|time| time.as_millis());
+            return Err(format!("max_silence_ms is {found}, expected {least} to {most}"));
+        }
+        let longest = LONGEST_RETRY_FOR.as_millis() as u64;
+        if let Some(time) = self.retry_for_ms.filter(|time| !(1..=longest).contains(time)) {
+            return Err(format!("retry_for_ms is {time}, expected 1 to {longest}"));
+        }
+        if self.attempts == Some(0) {
+            return Err("attempts is 0, expected at least 1".to_owned());
+        }
+        let types: usize = self.handlers.iter().map(|handler| handler.types.len().max(1)).sum();
+        if types > MOST {
+            return Err(format!("the handlers have {types} types, expected at most {MOST}"));
+        }
+        for Handler { timeout_ms, batch, group, rate, max_running, .. } in &self.handlers {
+            if let Some(calls) = max_running.filter(|calls| !(1..=MOST_RUNNING).contains(calls)) {
+                return Err(format!("max_running is {calls}, expected 1 to {MOST_RUNNING}"));
+            }
+            if let Some(timeout) = timeout_ms.filter(|timeout| !(1..=LONGEST_TIMEOUT_MS).contains(timeout)) {
+                return Err(format!("timeout_ms is {timeout}, expected 1 to {LONGEST_TIMEOUT_MS}"));
+            }
+            if let Some(batch) = batch.filter(|batch| !(1..=MOST).contains(batch)) {
+                return Err(format!("batch is {batch}, expected 1 to {MOST}"));
+            }
+            if let Some(group) = group.filter(|group| !(1..=MOST).contains(group)) {
+                return Err(format!("group is {group}, expected 1 to {MOST}"));
+            }
+            if group.is_some() && (*batch > Some(1) || rate.is_some() || max_running.is_some()) {
+                return Err("a handler has group, expected none of batch, rate and max_running beside it".to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves only what a dispatcher before [`REVISION_WITH_LIMITS`] reads.
+    pub fn remove_limits(&mut self) {
+        (self.retry_for_ms, self.attempts, self.fair) = (None, None, false);
+        for handler in &mut self.handlers {
+            (handler.rate, handler.max_running, handler.per, handler.group) = (None, None, None, None);
+        }
+        for answer in self.answers.iter_mut().filter(|answer| answer.outcome == Outcome::RetryLater) {
+            answer.outcome = Outcome::Failed;
+        }
+    }
+}
+
+impl<T: Serialize> Reply<T> {
+    pub fn new(tasks: Vec<T>, revision: u32) -> Self {
+        Self { tasks, revision, declare: false, recall: false, error: None }
+    }
+
+    /// Returns the body of the message.
+    pub fn encode<'a>(&self, payloads: impl Iterator<Item = &'a [u8]>) -> Bytes {
+        // Texts and numbers have no values that JSON cannot hold.
+        let mut body = serde_json::to_vec(self).unwrap_or_default();
+        body.push(b'\n');
+        payloads.for_each(|payload| body.extend_from_slice(payload));
+        body.into()
+    }
+}
+
+impl Reply<Task<'static>> {
+    /// Reads the body of a message. Returns the payloads, too.
+    pub fn decode(body: &Bytes) -> Option<(Self, Bytes)> {
+        let end = body.iter().position(|byte| *byte == b'\n')?;
+        let (reply, payloads): (Self, _) = (serde_json::from_slice(&body[..end]).ok()?, body.slice(end + 1..));
+        // A ticket becomes part of a statement.
+        let is_ticket = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b',' | b'-'));
+        if reply.tasks.iter().any(|task| task.events.is_empty() || !is_ticket(&task.ticket)) {
+            return None;
+        }
+        let mut sizes = reply.tasks.iter().flat_map(|task| &task.events).map(|event| event.size);
+        (sizes.try_fold(0, usize::checked_add)? == payloads.len()).then_some((reply, payloads))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(request: &str) -> Result<(), String> {
+        serde_json::from_str::<Request<'_>>(request).map_err(|error| error.to_string())?.check()
+    }
+
+    #[test]
+    fn a_request_beyond_a_limit_is_refused() {
+        let with =
+            |handler: &str| check(&format!(r#"{{"concurrency": 1, "handlers": [{{"types": ["a"]{handler}}}]}}"#));
+        assert_eq!(with(""), Ok(()));
+        assert_eq!(with(r#", "batch": 1000, "timeout_ms": 86400000, "later": true"#), Ok(()));
+        assert!(with(r#", "batch": 0"#).unwrap_err().contains("batch is 0"));
+        assert!(with(r#", "timeout_ms": 86400001"#).unwrap_err().contains("timeout_ms"));
+        assert_eq!(with(r#", "rate": "10/s", "max_running": 4, "per": "tenant", "name": "mail""#), Ok(()));
+        assert_eq!(with(r#", "group": 1000, "batch": 1, "per": "tenant""#), Ok(()));
+        assert!(with(r#", "group": 1001"#).unwrap_err().contains("group is 1001"));
+        for other in [r#""batch": 2"#, r#""rate": "1/s""#, r#""max_running": 1"#] {
+            assert!(with(&format!(r#", "group": 2, {other}"#)).unwrap_err().contains("has group"), "{other}");
+        }
+        assert!(with(r#", "rate": "0/s""#).unwrap_err().contains("expected a rate such as"));
+        assert!(with(r#", "max_running": 0"#).unwrap_err().contains("max_running is 0"));
+        assert!(with(r#", "per": "customer""#).unwrap_err().contains("expected `tenant`"));
+        assert!(
+            check(r#"{"concurrency": 1, "handlers": [], "retry_for_ms": 0}"#).unwrap_err().contains("retry_for_ms")
+        );
+        assert!(check(r#"{"concurrency": 1001, "handlers": []}"#).unwrap_err().contains("at most 1000"));
+    }
+
+    #[test]
+    fn a_worker_may_ask_for_a_silence_from_six_seconds_to_an_hour() {
+        let with = |ms: u64| check(&format!(r#"{{"concurrency": 1, "handlers": [], "max_silence_ms": {ms}}}"#));
+        assert_eq!((with(6000), with(3_600_000)), (Ok(()), Ok(())));
+        assert_eq!(with(5999).unwrap_err(), "max_silence_ms is 5999, expected 6000 to 3600000");
+        assert!(with(3_600_001).is_err() && with(u64::MAX).is_err());
+    }
+
+    #[test]
+    fn a_reply_without_a_revision_has_the_first_one() {
+        let revision = |body: Bytes| Reply::decode(&body).unwrap().0.revision;
+        assert_eq!(revision("{\"tasks\":[]}\n".into()), 1);
+        assert_eq!(revision(Reply::<()>::new(Vec::new(), 2).encode(std::iter::empty())), 2);
+    }
+
+    #[test]
+    fn a_reply_whose_payloads_have_another_size_is_not_read() {
+        let line = r#"{"tasks":[{"id":"1","ticket":"1","handler":0,"events":[
+            {"id":"e","type":"a","attempt":1,"subject":"s","headers":{},"size":3}]}]}"#;
+        let decode = |payloads: &str| Reply::decode(&format!("{}\n{payloads}", line.replace('\n', "")).into());
+        assert_eq!(decode("a\nb").unwrap().1, "a\nb");
+        assert!(decode("ab").is_none() && Reply::decode(&Bytes::new()).is_none());
+    }
+
+    #[test]
+    fn a_reply_with_a_task_that_cannot_be_claimed_is_not_read() {
+        let event = r#"{"id":"e","type":"a","attempt":1,"subject":"s","headers":{},"size":0}"#;
+        let is_read = |ticket: &str, events: &str| {
+            let line = format!(r#"{{"tasks":[{{"id":"1","ticket":"{ticket}","handler":0,"events":[{events}]}}]}}"#);
+            Reply::decode(&(line + "\n").into()).is_some()
+        };
+        assert!(is_read("1,-20", event));
+        assert!(!is_read("1'", event) && !is_read("1", ""));
+    }
+}

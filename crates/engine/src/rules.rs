@@ -1,0 +1,44 @@
+//! What happens to each event, without servers and without a clock.
+//!
+//! ```text
+//! stream ── read ──► Flow ── start ──► handler ── succeeded, failed ──► Flow
+//!                     │ ▲
+//!            Command  ▼ │  stored, loaded
+//!                   database
+//! ```
+//!
+//! - [`Flow`]: which event may start, and which one is stored to be tried later.
+//! - [`Schedule`]: those methods of a flow that cannot finish or discard an event.
+//! - `Window`: up to where everything is finished.
+//! - `Recent`: whether the stream has an event twice.
+//! - [`Tries`]: when a failed event is tried again.
+//! - `Lease`: whether this process still is the owner.
+//! - [`gap`]: whether the stream still has what was not read.
+//! - [`Origin`]: the same for the time before a consumer's first dispatcher.
+//!
+//! The dispatcher adds rules of its own for workers. The simulation in `waljet-dispatch` runs both with crashes at each
+//! step.
+
+mod flow;
+mod lane;
+mod lease;
+mod origin;
+mod queues;
+mod recent;
+mod retry;
+mod window;
+
+use std::time::Duration;
+
+pub use flow::{Command, Flow, Hurry, Limits, NO_HANDLER, Opened, Read, Schedule, Work};
+pub use lane::{Arrived, Item, Loaded, Place, StoredEvent, Waiting};
+pub(crate) use lease::{LEASE, Lease};
+pub use origin::Origin;
+pub use queues::{Queue, Spot, Tenant};
+pub use recent::REMEMBERED;
+pub use retry::{Failure, Record, Retries, Setback, Tried, Tries};
+pub use waljet_stream::StreamPosition as Position;
+pub use waljet_stream::gap;
+
+/// Time since the process became the owner.
+pub type Time = Duration;

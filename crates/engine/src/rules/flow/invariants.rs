@@ -1,0 +1,89 @@
+//! What holds between any two calls of a flow. Only simulations and fuzzing check it, since that visits every event.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::super::Place;
+use super::super::lane::{Lane, State};
+use super::{Amount, Flow};
+
+impl<M> Flow<M> {
+    /// Checks that each counter and each index agrees with what it counts or lists.
+    ///
+    /// # Panics
+    ///
+    /// One of them does not.
+    pub fn check_invariants(&self) {
+        self.check_lanes();
+        self.check_counters();
+        self.check_queues();
+        self.check_held_keys();
+        self.check_window();
+    }
+
+    fn check_lanes(&self) {
+        for (key, lane) in &self.lanes {
+            assert!(!lane.events.is_empty() && lane.state != State::Idle, "nothing will happen in lane {key}");
+            // Otherwise, an event of the stream could overtake a stored one.
+            let is_held = self.held.contains_key(key);
+            assert!(lane.events.iter().all(|event| event.is_stored() == is_held), "lane {key} has a wrong source");
+            assert!(lane.events.iter().map(|event| event.place).is_sorted(), "lane {key} is out of order");
+        }
+    }
+
+    fn check_counters(&self) {
+        let running = |lane: &Lane<M>| if let State::Running(events) = lane.state { events } else { 0 };
+        let lanes = || self.lanes.values();
+        let in_lanes = lanes().flat_map(|lane| &lane.events).map(|event| event.size);
+        let sizes = in_lanes.chain(self.to_store.iter().map(|event| event.size));
+        let loaded = Amount::of_stored(lanes().flat_map(|lane| lane.events.iter().skip(running(lane))));
+        assert_eq!(self.events, sizes.clone().count(), "the events in memory");
+        assert_eq!(self.bytes, sizes.sum::<usize>(), "the bytes in memory");
+        assert_eq!(self.running, lanes().map(running).sum::<usize>(), "the running events");
+        assert_eq!(self.loaded, loaded, "the loaded events");
+    }
+
+    fn check_queues(&self) {
+        let mut ready = 0;
+        let mut paused = 0;
+        for (key, lane) in &self.lanes {
+            if let State::Paused(until) = lane.state {
+                assert!(self.paused.contains(&(until, key.clone())), "the pause of lane {key} will not end");
+                paused += 1;
+            } else if let (State::Ready, Some((queue, spot))) = (lane.state, self.turns.place_of(lane)) {
+                assert_eq!(self.ready.get(&queue, &spot), Some(key), "a ready lane is not in its queue");
+                assert_eq!(self.waiting.get(&queue, &spot), Some(key), "a ready lane is not a waiting one");
+                ready += 1;
+            }
+        }
+        let in_backlog = self.held.values().filter(|held| held.is_in_backlog).count();
+        assert_eq!(self.paused.len(), paused, "the paused lanes");
+        assert_eq!(self.ready.len(), ready, "the ready lanes");
+        assert_eq!(self.waiting.len(), ready + in_backlog, "the waiting lanes");
+    }
+
+    fn check_held_keys(&self) {
+        let on_their_way = self.to_store.iter().map(|event| &event.key).chain(self.storing.iter().map(|(_, key)| key));
+        let unstored = self.held.iter().filter(|(_, held)| held.unstored > 0).map(|(key, held)| (key, held.unstored));
+        assert_eq!(unstored.collect::<HashMap<_, _>>(), count(on_their_way), "the events that are not stored yet");
+        let loading = self.held.iter().filter(|(_, held)| held.loading).map(|(key, _)| key);
+        assert_eq!(count(loading), count(self.loads.keys()), "the keys that are being loaded");
+    }
+
+    /// The position must not pass an event that is neither done nor stored.
+    fn check_window(&self) {
+        let sequence = |place| if let Place::Stream(position) = place { Some(position.sequence) } else { None };
+        let in_lanes = self.lanes.values().flat_map(|lane| &lane.events).filter_map(|event| sequence(event.place));
+        let to_store = self.to_store.iter().map(|event| event.position.sequence);
+        for sequence in in_lanes.chain(to_store).chain(self.storing.iter().map(|(sequence, _)| *sequence)) {
+            assert!(self.window.is_unfinished(sequence), "the position can pass message {sequence}");
+        }
+    }
+}
+
+/// Returns how often each key occurs.
+fn count<'a>(keys: impl Iterator<Item = &'a Arc<str>>) -> HashMap<&'a Arc<str>, u32> {
+    let mut counts = HashMap::new();
+    keys.for_each(|key| *counts.entry(key).or_default() += 1);
+    counts
+}

@@ -1,0 +1,60 @@
+//! Whether the stream has lost events between a consumer's declaration and its first dispatcher.
+//!
+//! Nobody has looked at the stream at the declaration, and a stream does not know when it stored what it has lost. So a
+//! loss is a gap unless something shows that it came before: an older message, the stream's `max_age`, or the
+//! checkpoint of a relay.
+
+use super::Position;
+use super::gap::Seen;
+
+/// What is known about the moment of a declaration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// In microseconds since 2000.
+    pub time: i64,
+    /// When the stream of that time was created, and a sequence that it had reached.
+    pub mark: Option<(i64, u64)>,
+}
+
+impl Origin {
+    /// Returns the stream and the position after which events may be missing, if any may be.
+    ///
+    /// `is_complete` says whether an older message or the stream's `max_age` shows that nothing was lost since then.
+    pub(crate) fn loss(self, seen: &Seen, is_complete: bool) -> Option<(i64, Position)> {
+        // A stream that does not know the time of its last message reports one before 2000.
+        if is_complete || (1..=self.time).contains(&seen.last.stored_at) {
+            return None;
+        }
+        let mark = self.mark.filter(|(created, _)| *created == seen.created || seen.created > self.time);
+        let (created, sequence) = mark.unwrap_or((seen.created, 0));
+        (created != seen.created || seen.first > sequence + 1).then_some((created, Position { sequence, stored_at: 0 }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::gap::{Gap, can_begin};
+    use super::*;
+
+    /// Returns the gap of a consumer that was declared at time 100. The stream has lost messages 1 to 10.
+    fn gap(mark: Option<(i64, u64)>, created: i64, last_stored_at: i64, has_older: bool) -> Option<Gap> {
+        let last = Position { sequence: 10, stored_at: last_stored_at };
+        let seen = Seen { created, first: 11, last, ..Seen::default() };
+        let (created, position) = Origin { time: 100, mark }.loss(&seen, has_older)?;
+        Some(can_begin(created, position, &seen).unwrap_err())
+    }
+
+    #[test]
+    fn a_loss_is_a_gap_unless_it_is_known_to_be_older_than_the_declaration() {
+        let expired = |from| Some(Gap::Expired { from, to: 10 });
+        assert_eq!((gap(None, 1, 101, true), gap(None, 1, 99, false)), (None, None));
+        assert_eq!((gap(None, 1, 101, false), gap(None, 1, 0, false)), (expired(1), expired(1)));
+        assert_eq!((gap(Some((1, 10)), 1, 101, false), gap(Some((1, 7)), 1, 101, false)), (None, expired(8)));
+    }
+
+    #[test]
+    fn the_mark_of_another_stream_counts_only_if_that_was_replaced_after_the_declaration() {
+        assert_eq!(gap(Some((1, 10)), 101, 102, false), Some(Gap::Recreated));
+        assert_eq!(gap(Some((1, 10)), 99, 102, false), Some(Gap::Expired { from: 1, to: 10 }));
+    }
+}

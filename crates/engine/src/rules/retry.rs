@@ -1,0 +1,439 @@
+//! When a failed event is tried again, and when it is a dead letter.
+//!
+//! The time of `retry_for` is not measured by a clock. An event uses it up with its failed tries and with the pause
+//! after each. So the time does not run while the event waits for another reason: for a worker, for a limit, for an
+//! operator's pause, or for the end of an outage.
+
+use std::mem::take;
+use std::time::Duration;
+
+use super::Time;
+
+/// The first pause. Each failure doubles it.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// The first pause after a conflict, which mostly ends with the other transaction.
+const FIRST_PAUSE_AFTER_CONFLICT: Duration = Duration::from_millis(10);
+/// The longest pause in memory.
+pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// The longest pause of a stored event.
+const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+/// The same with `retry_for`, where more tries do not make a dead letter sooner.
+const LONGEST_WAIT_WITH_RETRY_FOR: Duration = Duration::from_secs(300);
+/// Jitter shortens a pause by up to this part, so that events which failed together do not come back together.
+const JITTER: f64 = 0.2;
+/// After so many failures in a row that look like the server's, while other events succeed, the event is at fault.
+const DOUBTFUL: u32 = 3;
+/// After so many failures in a row that do not count, an event is stuck. If others succeed, one has counted before.
+const STUCK: u32 = DOUBTFUL + 2;
+
+/// How often and for how long an event is tried.
+#[derive(Clone, Copy, Debug)]
+pub struct Retries {
+    /// After this time it is stored, so that the stream's position can move on.
+    pub in_memory: Duration,
+    /// After so many attempts it is a dead letter.
+    pub attempts: u32,
+    /// After this time it is a dead letter, too.
+    pub retry_for: Option<Duration>,
+}
+
+impl Retries {
+    /// Returns how many attempts take about `in_memory`, with pauses that double.
+    fn attempts_in_memory(self) -> u32 {
+        (self.in_memory.as_millis() / FIRST_PAUSE.as_millis()).max(1).ilog2()
+    }
+
+    /// Returns the pause of a stored event after so many attempts, without jitter.
+    fn wait(self, attempts: u32, had_quick_attempts: bool) -> Duration {
+        let longest = if self.retry_for.is_some() { LONGEST_WAIT_WITH_RETRY_FOR } else { LONGEST_WAIT };
+        let quick = self.attempts_in_memory();
+        if had_quick_attempts || attempts > quick {
+            pause(self.in_memory.max(FIRST_PAUSE), attempts.saturating_sub(quick), longest)
+        } else {
+            pause(FIRST_PAUSE, attempts, longest)
+        }
+    }
+}
+
+impl Default for Retries {
+    fn default() -> Self {
+        Self { in_memory: Duration::from_secs(30), attempts: 15, retry_for: None }
+    }
+}
+
+/// What kind of failure it was.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The event could not be processed.
+    Event,
+    /// The database was unavailable. This says nothing about the event.
+    Server,
+    /// The database has refused the transaction because of another one. This never counts.
+    Conflict,
+    /// The worker could not begin, or may be at fault itself. This never counts.
+    Worker,
+    /// The handler has used up its time. Another attempt in memory would hold back the position for as long again.
+    TimedOut,
+    /// The handler says that the event can never be processed.
+    Rejected,
+    /// The handler wants the event again later.
+    RetryLater {
+        /// After this time.
+        after: Duration,
+        /// Whether it wants no other event until then.
+        pause: bool,
+    },
+}
+
+/// A try that has had no effect.
+#[derive(Clone, Debug)]
+pub struct Setback {
+    /// Whose fault it was.
+    pub failure: Failure,
+    /// The error, for operators.
+    pub reason: String,
+    /// How long the try has taken.
+    pub took: Duration,
+    /// Whether the handler is down, so that it fails for all events.
+    pub is_outage: bool,
+}
+
+impl Setback {
+    /// Returns one that has taken no time, outside of an outage.
+    pub fn new(failure: Failure, reason: String) -> Self {
+        Self { failure, reason, took: Duration::ZERO, is_outage: false }
+    }
+}
+
+/// What the rules need to know about the moment of a setback.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment {
+    pub(super) now: Time,
+    /// How many events have succeeded so far.
+    pub(super) succeeded: u64,
+    /// Any number, for the jitter.
+    pub(super) random: u16,
+}
+
+impl Moment {
+    fn with_jitter(self, pause: Duration) -> Duration {
+        pause.mul_f64(1.0 - JITTER * f64::from(self.random) / f64::from(u16::MAX))
+    }
+}
+
+/// What becomes of a failed event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// It is tried again after this pause.
+    Again(Duration),
+    /// It is stored, and tried again after this pause.
+    Store(Duration),
+    /// It is a dead letter.
+    Dead,
+}
+
+/// What the database keeps of the tries of an event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Record {
+    /// The tries that count.
+    pub attempts: u32,
+    /// How much of `retry_for` the event has used.
+    pub retried_for: Duration,
+    /// The handler has chosen the time of the next try, so nothing but an operator brings it forward.
+    pub is_postponed: bool,
+    /// The next try was brought forward, so it costs the event nothing.
+    pub is_early: bool,
+    /// The end of an outage has brought a try forward, which it does only once.
+    pub was_early_after_outage: bool,
+}
+
+impl Record {
+    /// Returns whether a handler has had the event before.
+    pub fn is_retry(self) -> bool {
+        self.attempts > 0 || self.is_postponed
+    }
+
+    /// Brings the next try forward, if the event has failed. Returns whether it has done so.
+    pub fn bring_forward(&mut self, is_after_outage: bool) -> bool {
+        let may = self.attempts > 0 && !self.is_postponed && !(is_after_outage && self.was_early_after_outage);
+        self.is_early |= may;
+        self.was_early_after_outage |= may && is_after_outage;
+        may
+    }
+}
+
+/// What is stored about the first event of a lane.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tried {
+    /// Its tries so far.
+    pub record: Record,
+    /// The pause before the next try; `None` for a dead letter.
+    pub next: Option<Duration>,
+    /// Why it has had no effect yet. `None` if nothing is wrong with it: operators then do not see it as failed.
+    pub reason: Option<String>,
+}
+
+/// The tries of one event.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tries {
+    /// What the database keeps of them.
+    pub record: Record,
+    /// Whether the event is in the database already.
+    stored: bool,
+    /// The first failure that counts.
+    since: Option<Time>,
+    /// The failures that do not count, in a row.
+    uncounted: u32,
+    doubtful: u32,
+    /// How many events had succeeded at the last failure.
+    succeeded: Option<u64>,
+}
+
+impl Tries {
+    /// The tries of an event that comes from the database.
+    pub(super) fn stored(record: Record) -> Self {
+        Self { record, stored: true, ..Self::default() }
+    }
+
+    /// Decides about an event that has had no effect.
+    pub(super) fn failed(&mut self, setback: &Setback, moment: Moment, retries: Retries) -> Next {
+        let &Setback { failure, took, is_outage, .. } = setback;
+        if let Some(pause) = self.excuse(failure, moment) {
+            return Next::Again(pause);
+        }
+        let is_early = take(&mut self.record.is_early);
+        self.record.is_postponed = matches!(failure, Failure::RetryLater { .. });
+        let is_attempt = failure == Failure::Rejected || !(is_early || self.record.is_postponed);
+        self.record.attempts += u32::from(is_attempt);
+        let retry_for = retries.retry_for.filter(|_| !is_early && !is_outage);
+        let time_left = retry_for.map(|limit| limit.saturating_sub(self.record.retried_for + took));
+        let has_no_attempt_left = is_attempt && self.record.attempts >= retries.attempts;
+        if failure == Failure::Rejected || has_no_attempt_left || time_left == Some(Duration::ZERO) {
+            return Next::Dead;
+        }
+        let (is_stored, pause) = match failure {
+            // In memory, a takeover would forget the time.
+            Failure::RetryLater { after, .. } => (true, after.max(FIRST_PAUSE)),
+            // The dispatcher spaces the tries of an outage. In the database, operators see the handler's error.
+            _ if is_outage => (true, FIRST_PAUSE),
+            _ => {
+                let (is_stored, pause) = self.scheduled_pause(failure, moment.now, retries);
+                let pause = if retries.retry_for.is_some() { moment.with_jitter(pause) } else { pause };
+                // The last try comes when the time is over.
+                (is_stored, pause.min(time_left.unwrap_or(pause)))
+            }
+        };
+        if time_left.is_some() {
+            self.record.retried_for += took + pause;
+        }
+        if is_stored { Next::Store(pause) } else { Next::Again(pause) }
+    }
+
+    /// Returns the pause after a failure that says nothing about the event.
+    fn excuse(&mut self, failure: Failure, moment: Moment) -> Option<Duration> {
+        let others_succeed = self.succeeded.replace(moment.succeeded).is_some_and(|before| before < moment.succeeded);
+        self.doubtful += u32::from(others_succeed && failure == Failure::Server);
+        self.uncounted += 1;
+        match failure {
+            Failure::Conflict => {
+                Some(moment.with_jitter(pause(FIRST_PAUSE_AFTER_CONFLICT, self.uncounted, LONGEST_PAUSE)))
+            }
+            Failure::Server | Failure::Worker if self.doubtful < DOUBTFUL => {
+                Some(pause(FIRST_PAUSE, self.uncounted, LONGEST_PAUSE))
+            }
+            _ => {
+                (self.uncounted, self.doubtful) = (0, 0);
+                None
+            }
+        }
+    }
+
+    /// Returns whether the event waits in the database after an attempt, and for how long it waits.
+    fn scheduled_pause(&mut self, failure: Failure, now: Time, retries: Retries) -> (bool, Duration) {
+        let (attempts, since) = (self.record.attempts, *self.since.get_or_insert(now));
+        if self.stored || failure == Failure::TimedOut {
+            // It may have had no attempts in memory: it has waited for a worker, or its handler takes long.
+            (true, retries.wait(attempts, false))
+        } else if now.saturating_sub(since) >= retries.in_memory {
+            (true, retries.wait(attempts, true))
+        } else {
+            (false, pause(FIRST_PAUSE, attempts, LONGEST_PAUSE.min(retries.in_memory)))
+        }
+    }
+
+    /// Returns whether its last try has failed for a reason that does not count, and the try before has not.
+    pub(super) fn was_interrupted_once(self) -> bool {
+        self.uncounted == 1
+    }
+
+    /// Returns whether it may fail for ever without using up its attempts.
+    pub(super) fn is_stuck(self) -> bool {
+        self.uncounted >= STUCK
+    }
+}
+
+fn pause(first: Duration, attempt: u32, longest: Duration) -> Duration {
+    first.saturating_mul(1 << attempt.saturating_sub(1).min(16)).min(longest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RETRIES: Retries = Retries { in_memory: Duration::from_secs(30), attempts: 15, retry_for: None };
+    const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
+
+    fn for_a_time(retry_for: Duration) -> Retries {
+        Retries { attempts: u32::MAX, retry_for: Some(retry_for), ..RETRIES }
+    }
+
+    fn stored(attempts: u32) -> Tries {
+        Tries::stored(Record { attempts, ..Record::default() })
+    }
+
+    fn at(now: Time, succeeded: u64) -> Moment {
+        Moment { now, succeeded, random: now.as_micros() as u16 }
+    }
+
+    fn setback(failure: Failure) -> Setback {
+        Setback::new(failure, String::new())
+    }
+
+    /// Has the same setback until the event is a dead letter. Returns the pauses, and the time of the last try.
+    fn until_dead(setback: &Setback, retries: Retries) -> (Vec<Duration>, Time) {
+        let (mut tries, mut pauses, mut now) = (Tries::default(), Vec::new(), Time::ZERO);
+        loop {
+            match tries.failed(setback, at(now + setback.took, 0), retries) {
+                Next::Again(pause) => pauses.push(pause),
+                Next::Store(pause) => {
+                    pauses.push(pause);
+                    tries = Tries::stored(tries.record);
+                }
+                Next::Dead => return (pauses, now),
+            }
+            now += setback.took + pauses[pauses.len() - 1];
+        }
+    }
+
+    /// Fails again and again, and returns each decision with the time since the first failure.
+    fn fail(mut tries: Tries, failure: Failure, others: u64, times: usize) -> Vec<(Time, Next)> {
+        let mut now = Time::ZERO;
+        (0..times as u64)
+            .map(|n| {
+                let next = tries.failed(&setback(failure), at(now, n * others), RETRIES);
+                let was = now;
+                if let Next::Again(pause) | Next::Store(pause) = next {
+                    now += pause;
+                }
+                (was, next)
+            })
+            .collect()
+    }
+
+    #[test]
+    fn an_event_that_fails_for_30_seconds_is_stored() {
+        let decisions = fail(Tries::default(), Failure::Event, 0, 15);
+        let stored = decisions.iter().position(|(_, next)| matches!(next, Next::Store(_))).unwrap();
+        assert!(decisions[stored].0 >= RETRIES.in_memory && decisions[stored - 1].0 < RETRIES.in_memory);
+        assert_eq!(decisions.last().unwrap().1, Next::Dead);
+    }
+
+    #[test]
+    fn a_stored_event_is_tried_for_more_than_half_an_hour() {
+        let decisions = fail(stored(9), Failure::Event, 0, 6);
+        assert!(decisions[..5].iter().all(|(_, next)| matches!(next, Next::Store(_))), "{decisions:?}");
+        assert!(decisions[5].0 > Duration::from_secs(1800) && decisions[5].1 == Next::Dead, "{decisions:?}");
+    }
+
+    #[test]
+    fn an_event_that_was_stored_without_attempts_has_the_same_pauses() {
+        for (tries, failure) in [(stored(0), Failure::Event), (Tries::default(), Failure::TimedOut)] {
+            let decisions = fail(tries, failure, 0, 15);
+            assert_eq!(decisions[0].1, Next::Store(FIRST_PAUSE));
+            assert!(decisions[14].0 > Duration::from_secs(1800) && decisions[14].1 == Next::Dead, "{decisions:?}");
+        }
+    }
+
+    #[test]
+    fn an_outage_is_no_attempt_however_long_it_is() {
+        let mut tries = Tries::default();
+        for n in 0..1000 {
+            let next = tries.failed(&setback(Failure::Server), at(Time::from_secs(10 * n), 7), RETRIES);
+            assert!(matches!(next, Next::Again(pause) if pause <= LONGEST_PAUSE));
+        }
+        assert_eq!(tries.record.attempts, 0);
+    }
+
+    #[test]
+    fn an_event_that_ends_its_connection_each_time_is_a_dead_letter_in_the_end() {
+        let decisions = fail(Tries::default(), Failure::Server, 1, 100);
+        assert!(decisions.iter().any(|(_, next)| *next == Next::Dead), "{decisions:?}");
+    }
+
+    #[test]
+    fn a_rejected_event_is_a_dead_letter_at_once() {
+        assert_eq!(Tries::default().failed(&setback(Failure::Rejected), at(Time::ZERO, 0), RETRIES), Next::Dead);
+    }
+
+    #[test]
+    fn a_conflict_is_no_attempt_although_other_events_succeed() {
+        let decisions = fail(Tries::default(), Failure::Conflict, 1, 100);
+        assert!(decisions.iter().all(|(_, next)| matches!(next, Next::Again(_))), "{decisions:?}");
+    }
+
+    #[test]
+    fn with_retry_for_the_pauses_have_jitter_and_are_at_most_five_minutes() {
+        let (pauses, last_try) = until_dead(&setback(Failure::Event), for_a_time(THREE_DAYS));
+        assert_eq!(last_try, THREE_DAYS);
+        let late = &pauses[15..pauses.len() - 1];
+        let (shortest, longest) = (late.iter().min().unwrap().as_secs(), late.iter().max().unwrap().as_secs());
+        assert!((240..250).contains(&shortest) && (290..=300).contains(&longest), "{shortest} to {longest} s");
+    }
+
+    #[test]
+    fn with_only_attempts_the_pauses_are_those_of_the_manual() {
+        let (pauses, _) = until_dead(&setback(Failure::Event), Retries { attempts: 18, ..RETRIES });
+        let quick = [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000].map(Duration::from_millis);
+        let slow = [1, 2, 4, 8, 16, 32, 60, 60].map(|minutes| Duration::from_secs(60 * minutes));
+        assert_eq!(pauses, [&quick[..], &slow[..]].concat());
+    }
+
+    #[test]
+    fn of_attempts_and_retry_for_the_first_that_ends_decides() {
+        let tries = |attempts, seconds| {
+            until_dead(&setback(Failure::Event), Retries { attempts, ..for_a_time(Duration::from_secs(seconds)) })
+        };
+        assert_eq!(tries(3, 60).0.len(), 2);
+        assert_eq!(tries(1000, 2).1, Duration::from_secs(2));
+    }
+
+    #[test]
+    fn the_time_of_a_slow_handler_counts_for_retry_for() {
+        let slow = Setback { took: Duration::from_secs(30), ..setback(Failure::TimedOut) };
+        assert_eq!(until_dead(&slow, for_a_time(Duration::from_secs(100))).0.len(), 3);
+    }
+
+    #[test]
+    fn retry_later_is_no_attempt_but_retry_for_runs() {
+        let after = Duration::from_secs(7);
+        let retries = Retries { attempts: 1, ..for_a_time(Duration::from_secs(20)) };
+        let (pauses, _) = until_dead(&setback(Failure::RetryLater { after, pause: false }), retries);
+        assert_eq!(pauses, [after; 3], "the last pause is not shortened either");
+    }
+
+    #[test]
+    fn a_try_in_an_outage_is_an_attempt_but_retry_for_does_not_run() {
+        let outage = Setback { took: Duration::from_secs(1), is_outage: true, ..setback(Failure::Event) };
+        assert_eq!(until_dead(&outage, Retries { attempts: 50, ..for_a_time(Duration::from_secs(1)) }).0.len(), 49);
+    }
+
+    #[test]
+    fn a_try_that_was_brought_forward_costs_nothing() {
+        let mut tries = stored(14);
+        let (before, retries) = (tries.record, Retries { attempts: 15, ..for_a_time(Duration::from_millis(1)) });
+        assert!(tries.record.bring_forward(false));
+        assert!(matches!(tries.failed(&setback(Failure::Event), at(Time::ZERO, 0), retries), Next::Store(_)));
+        assert_eq!(tries.record, before);
+        assert!(tries.record.bring_forward(true) && !tries.record.bring_forward(true), "only one outage does so");
+    }
+}

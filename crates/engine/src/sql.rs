@@ -1,0 +1,188 @@
+//! What a consumer needs from a database driver.
+//!
+//! Parameters and results are texts, and the statements convert them. So each statement exists once, for all drivers.
+//! No statement is prepared under a name, which a pooler may not support.
+
+#[cfg(feature = "sqlx")]
+mod sqlx;
+#[cfg(feature = "tokio-postgres")]
+mod tokio_postgres;
+
+use std::error::Error;
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
+
+/// SQLSTATEs that say nothing about the event, by their beginning: the connection, a server that only reads after a
+/// failover, a transaction that the server has ended, transactions that are in each other's way, the server's
+/// resources, and a shutdown.
+const TEMPORARY: &[&str] = &["08", "25006", "25P03", "40", "53", "55P03", "57P", "58"];
+/// An error of a handler may name itself as its cause, so only so many are read.
+const MOST_CAUSES: usize = 32;
+
+/// The connections to your database: a `sqlx::PgPool`, or a `Database` for tokio-postgres.
+pub trait Pool: Send + Sync + 'static {
+    /// Returns a connection that the pool does not count or use any more.
+    #[doc(hidden)]
+    fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>>;
+
+    /// Returns the application name with which it connects, if it has one.
+    #[doc(hidden)]
+    fn own_name(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns how many connections it opens at most, if it has a limit.
+    #[doc(hidden)]
+    fn capacity(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns whether so many are in use.
+    #[doc(hidden)]
+    fn is_exhausted(&self) -> bool {
+        false
+    }
+}
+
+/// An open transaction of sqlx or tokio-postgres.
+pub trait Transaction: Connection {}
+
+/// Runs statements. It is hidden, so that services do not implement [`Pool`] or [`Transaction`].
+pub trait Connection: Send {
+    /// Runs one statement, or several if there are no parameters. With parameters, all columns must have the type
+    /// `text`.
+    fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>>;
+}
+
+/// A row of a result.
+#[derive(Debug)]
+pub struct Row(pub(crate) Vec<String>);
+
+impl Row {
+    /// Parses the text of a column.
+    pub fn get<T: FromStr>(&self, column: usize) -> Result<T, SqlError> {
+        self.0.get(column).and_then(|text| text.parse().ok()).ok_or_else(SqlError::unexpected)
+    }
+
+    /// Reads the result of `encode(…, 'base64')`.
+    pub(crate) fn bytes(&self, column: usize) -> Result<Vec<u8>, SqlError> {
+        STANDARD.decode(self.get::<String>(column)?.replace('\n', "")).map_err(|_| SqlError::unexpected())
+    }
+}
+
+/// Writes a parameter for `decode(…, 'base64')`.
+pub(crate) fn base64(bytes: impl AsRef<[u8]>) -> String {
+    STANDARD.encode(bytes)
+}
+
+/// Why a statement failed.
+#[derive(Debug)]
+pub struct SqlError {
+    /// The SQLSTATE, if the server has answered.
+    pub state: Option<String>,
+    /// Whether the same statement may succeed later.
+    pub is_temporary: bool,
+    cause: Box<dyn Error + Send + Sync>,
+}
+
+impl SqlError {
+    /// Returns the error for a result that has another form than the statement promises.
+    pub fn unexpected() -> Self {
+        Self { state: None, is_temporary: false, cause: "the database returned an unexpected result".into() }
+    }
+
+    /// Returns the error for a database that is silent.
+    pub fn no_answer() -> Self {
+        Self { state: None, is_temporary: true, cause: "the database did not answer in time".into() }
+    }
+
+    /// Takes the reason why there is no connection.
+    pub fn unreachable(cause: impl Error + Send + Sync + 'static) -> Self {
+        Self { state: None, is_temporary: true, cause: cause.into() }
+    }
+
+    /// Takes an error of a driver.
+    pub fn of(cause: impl Error + Send + Sync + 'static) -> Self {
+        Self { state: first_state(&cause), is_temporary: is_temporary(&cause), cause: cause.into() }
+    }
+}
+
+impl fmt::Display for SqlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(f)
+    }
+}
+
+impl Error for SqlError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.cause.source()
+    }
+}
+
+/// Returns whether an error or one of its causes is a temporary failure of the database.
+pub fn is_temporary(error: &(dyn Error + 'static)) -> bool {
+    causes(error).any(|cause| {
+        cause.downcast_ref::<SqlError>().is_some_and(|error| error.is_temporary)
+            || state(cause).as_deref().is_some_and(is_temporary_state)
+            || is_disconnected(cause)
+    })
+}
+
+/// Returns whether an SQLSTATE says nothing about the event.
+pub fn is_temporary_state(state: &str) -> bool {
+    TEMPORARY.iter().any(|begin| state.starts_with(begin))
+}
+
+/// Returns whether an SQLSTATE is that of a serialization failure or a deadlock.
+pub fn is_conflict_state(state: &str) -> bool {
+    matches!(state, "40001" | "40P01")
+}
+
+/// Returns the SQLSTATE of an error, or of one of its causes.
+pub fn first_state(error: &(dyn Error + 'static)) -> Option<String> {
+    causes(error).find_map(state)
+}
+
+/// Returns an error and its causes.
+pub fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source()).take(MOST_CAUSES)
+}
+
+/// Returns the error and its causes in one line.
+pub fn error_text(error: &(dyn Error + 'static)) -> String {
+    let mut texts: Vec<String> = causes(error).map(ToString::to_string).collect();
+    // Errors of sqlx repeat the text of their cause.
+    texts.dedup_by(|cause, before| before.ends_with(cause.as_str()));
+    texts.join(": ")
+}
+
+/// Looks at the server's error, not at the driver's around it: `anyhow` hides the type of the outermost error.
+fn state(error: &(dyn Error + 'static)) -> Option<String> {
+    #[cfg(feature = "sqlx")]
+    if let Some(error) = error.downcast_ref::<Box<dyn ::sqlx::error::DatabaseError>>() {
+        return error.code().map(String::from);
+    }
+    #[cfg(feature = "tokio-postgres")]
+    if let Some(error) = error.downcast_ref::<::tokio_postgres::error::DbError>() {
+        return Some(error.code().code().to_owned());
+    }
+    None
+}
+
+fn is_disconnected(error: &(dyn Error + 'static)) -> bool {
+    #[cfg(feature = "sqlx")]
+    if let Some(error) = error.downcast_ref::<::sqlx::Error>() {
+        use ::sqlx::Error::{Io, PoolTimedOut, Protocol, Tls};
+        // A connection that is closed during its start appears as one of the last two.
+        return matches!(error, Io(_) | PoolTimedOut | Protocol(_) | Tls(_));
+    }
+    #[cfg(feature = "tokio-postgres")]
+    if let Some(error) = error.downcast_ref::<::tokio_postgres::Error>() {
+        return error.is_closed() || error.source().is_some_and(|cause| cause.is::<std::io::Error>());
+    }
+    false
+}
