@@ -30,7 +30,7 @@ mod window;
 
 use std::time::Duration;
 
-pub use flow::{Command, Flow, Hurry, Limits, NO_HANDLER, Opened, Read, Schedule, Work};
+pub use flow::{Command, Flow, Hurry, Limits, Opened, Read, Schedule, Work};
 pub use lane::{Arrived, Item, Loaded, Place, StoredEvent, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub use origin::Origin;

@@ -3,6 +3,8 @@
 //! This crate must not see a driver: the program and the crate for consumers install the same files through different
 //! ones. Each [`Part`] of the schema has its own migrations. Its [`query`](Part::query) returns the [`State`] of a
 //! database, which tells whether this program can use it, and gives the statements that install or upgrade it.
+//!
+//! [`waiting`] says how the columns of an event that waits for a consumer make up its state.
 
 #![forbid(unsafe_code)]
 
@@ -10,6 +12,7 @@ mod confined;
 mod part;
 mod private;
 mod state;
+pub mod waiting;
 
 use std::time::Duration;
 

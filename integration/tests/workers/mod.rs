@@ -19,6 +19,7 @@ mod puppet;
 mod restores;
 mod separate_roles;
 mod shop;
+mod states;
 mod streams;
 mod tenants;
 

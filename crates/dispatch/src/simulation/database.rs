@@ -5,9 +5,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
-use waljet_engine::rules::{
-    Command, Flow, Loaded, NO_HANDLER, Opened, Place, Position, Record, StoredEvent, Time, Tried, Waiting,
-};
+use waljet_engine::rules::{Command, Flow, Loaded, Opened, Place, Position, Record, StoredEvent, Time, Tried, Waiting};
+use waljet_schema::waiting::is_no_handler_reason;
 
 use super::digest::Digest;
 use super::stream::Message;
@@ -190,8 +189,7 @@ impl Database {
             Command::Postpone(row, tried) => self.rows.get_mut(row).into_iter().for_each(|row| row.tried(tried, now)),
             Command::Delete(row) => self.delete(*row),
             Command::Wake => {
-                let has_no_handler =
-                    |row: &&mut Row| row.reason.as_ref().is_some_and(|why| why.starts_with(NO_HANDLER));
+                let has_no_handler = |row: &&mut Row| row.reason.as_deref().is_some_and(is_no_handler_reason);
                 self.rows.values_mut().filter(is_waiting).filter(has_no_handler).for_each(|row| row.make_due(now));
             }
             Command::Hurry(hurry) => {

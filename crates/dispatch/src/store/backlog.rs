@@ -1,6 +1,7 @@
 //! How many events of a consumer wait in its database, and for how long. No statement here reads a value of an event.
 
 use tokio_postgres::Row;
+use waljet_schema::waiting::Counted;
 
 use super::Columns;
 
@@ -26,8 +27,11 @@ pub struct Backlog {
 /// There can be a million rows. So the conditions are those of the indexes `consumer_event_age` and
 /// `consumer_event_failed`, and only the rows that have failed are read from the table.
 pub(super) fn query(readable: &Columns) -> String {
-    let has_failed = if readable.has(&["attempts"]) { "attempts > 0" } else { "false" };
-    let is_postponed = if readable.has(&["is_postponed"]) { "is_postponed" } else { "false" };
+    let counted =
+        Counted { has_attempts: readable.has(&["attempts"]), has_is_postponed: readable.has(&["is_postponed"]) };
+    let is_counted = counted.is_any();
+    let is_failing = counted.is_failing();
+    let is_postponed = counted.is_postponed();
     let since = match (readable.has(&["published_at"]), readable.has(&["stored_at"])) {
         (true, true) => "coalesce(published_at, stored_at)",
         (false, true) => "stored_at",
@@ -45,11 +49,11 @@ pub(super) fn query(readable: &Columns) -> String {
     format!(
         "SELECT (SELECT count(*) FROM {events} AND NOT dead) AS waiting,
             (SELECT extract(epoch FROM now() - min({since}))::float8 FROM {events} AND NOT dead) AS age,
-            count(*) FILTER (WHERE NOT dead AND {has_failed} AND NOT {is_postponed}) AS failing,
-            count(*) FILTER (WHERE NOT dead AND {is_postponed}) AS postponed,
+            count(*) FILTER (WHERE {is_failing}) AS failing,
+            count(*) FILTER (WHERE {is_postponed}) AS postponed,
             ({behind})::bigint AS behind_dead_letters,
             count(*) FILTER (WHERE dead) AS dead_letters
-        FROM {events} AND (dead OR {has_failed} OR {is_postponed})"
+        FROM {events} AND {is_counted}"
     )
 }
 

@@ -4,8 +4,8 @@ use tokio_postgres::Row;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
+use waljet_schema::waiting::shown_reason;
 
-use super::waiting::IS_HELD_UP;
 use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
 
 /// A type or pattern that the workers of a consumer have declared.
@@ -26,11 +26,12 @@ impl ConsumerTables {
         events: &[(&str, Option<u64>)],
     ) -> Result<Vec<EventProgress>, Fault> {
         let is_postponed = if consumer.version >= WITH_LIMITS { "is_postponed" } else { "false" };
+        let reason = shown_reason();
         // One statement, so that an event which moves from one table to another is not missed.
         let sql = format!(
             "WITH stored AS MATERIALIZED (
                 SELECT number, sequence, event_id, key, dead, is_discarded, attempts, {is_postponed} AS is_postponed,
-                    CASE WHEN {IS_HELD_UP} THEN reason END AS reason, (extract(epoch FROM due) * 1e6)::bigint AS due
+                    {reason} AS reason, (extract(epoch FROM due) * 1e6)::bigint AS due
                 FROM (SELECT *, false AS is_discarded FROM waljet.consumer_event
                     UNION ALL SELECT *, true FROM waljet.consumer_discarded) e
                 WHERE consumer = $1 AND (event_id = ANY ($2::text[]) OR sequence = ANY ($3::bigint[])))

@@ -11,32 +11,12 @@ use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
 use waljet_postgres::consumers::WaitingEvent;
+use waljet_schema::waiting::{IS_BLOCKED, IS_HELD_UP, listed_state, shown_reason};
 
 use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
 
 /// How many rows are read at once.
 const PAGE: usize = 1000;
-
-/// Whether a row is dead, has failed, was postponed, or waits for a handler. Index `consumer_event_failed` has these.
-///
-/// Older programs gave a reason to a row that they only moved aside. A row that has waited for a handler keeps its
-/// reason, and is due as soon as there is one.
-pub(super) const IS_HELD_UP: &str = "(dead OR attempts > 0 OR reason IS NOT NULL
-    AND reason <> 'it waits here so that it holds back no other aggregate'
-    AND (NOT starts_with(reason, 'no running worker has a handler for') OR coalesce(due > now(), true)))";
-
-/// A handler that has the event holds the lock of its row. So an event is either processed or discarded. The next one
-/// of its aggregate becomes due at the time after that wait, since a dispatcher does not look at earlier times again.
-const DISCARD: &str = "
-    WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),
-    woken AS (
-        UPDATE waljet.consumer_event SET due = clock_timestamp()
-        WHERE coalesce(due < now(), true) AND NOT dead AND number > $2 AND number = (
-            SELECT min(number) FROM waljet.consumer_event WHERE consumer = $1 AND key = (SELECT key FROM gone) AND number <> $2))
-    INSERT INTO waljet.consumer_discarded
-        (number, consumer, sequence, key, event_id, head, payload, attempts, dead, reason, history, stored_at, changed_at)
-    SELECT number, consumer, sequence, key, event_id, head, '', attempts, dead, reason, history || $3, stored_at, now() FROM gone
-    RETURNING 1";
 
 impl ConsumerTables {
     /// Reads the events of the aggregates that are held up, in the order of their numbers.
@@ -46,11 +26,13 @@ impl ConsumerTables {
         scope: &Scope,
         mut each: impl FnMut(WaitingEvent),
     ) -> Result<(), Fault> {
+        let state = listed_state();
+        let reason = shown_reason();
         let sql = format!(
-            "SELECT number, state, sequence, head, bytes, attempts, CASE WHEN {IS_HELD_UP} THEN reason END AS reason,
+            "SELECT number, state, sequence, head, bytes, attempts, {reason} AS reason,
                 history, (extract(epoch FROM stored_at) * 1e6)::bigint AS stored_at,
                 (extract(epoch FROM changed_at) * 1e6)::bigint AS changed_at
-            FROM (SELECT *, CASE WHEN dead THEN 'dead' WHEN {IS_HELD_UP} THEN 'retry' ELSE 'parked' END AS state,
+            FROM (SELECT *, {state} AS state,
                     length(payload)::bigint AS bytes FROM waljet.consumer_event
                 UNION ALL SELECT *, 'discarded', NULL FROM waljet.consumer_discarded) e
             WHERE number = ANY ($1) ORDER BY number"
@@ -113,7 +95,7 @@ impl ConsumerTables {
         decision: Decision,
         entry: &HistoryEntry,
     ) -> Result<bool, Fault> {
-        let sql = &if decision == Decision::Retry { retry(consumer) } else { DISCARD.to_owned() };
+        let sql = &if decision == Decision::Retry { retry(consumer) } else { discard() };
         let context = format!("{} dead letter {number}", decision.name());
         let changed =
             self.query(&context, sql, &[&consumer.id, &number.cast_signed(), &line(entry)], |_| Ok(())).await?;
@@ -169,7 +151,26 @@ fn retry(consumer: &ConsumerRow) -> String {
     let early = if consumer.version >= WITH_LIMITS { "is_early = NOT dead, is_postponed = false," } else { "" };
     format!(
         "UPDATE waljet.consumer_event SET {early} dead = false, due = now(), changed_at = now(), history = history || $3
-        WHERE consumer = $1 AND number = $2 AND (dead OR due > now()) RETURNING 1"
+        WHERE consumer = $1 AND number = $2 AND {IS_BLOCKED} RETURNING 1"
+    )
+}
+
+/// Writes the statement that discards an event.
+///
+/// A handler that has the event holds the lock of its row. So an event is either processed or discarded. The next one
+/// of its aggregate becomes due at the time after that wait, since a dispatcher does not look at earlier times again.
+fn discard() -> String {
+    format!(
+        "WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),
+        woken AS (
+            UPDATE waljet.consumer_event SET due = clock_timestamp()
+            WHERE NOT {IS_BLOCKED} AND number > $2 AND number = (
+                SELECT min(number) FROM waljet.consumer_event
+                WHERE consumer = $1 AND key = (SELECT key FROM gone) AND number <> $2))
+        INSERT INTO waljet.consumer_discarded (number, consumer, sequence, key, event_id, head, payload, attempts, dead,
+            reason, history, stored_at, changed_at)
+        SELECT number, consumer, sequence, key, event_id, head, '', attempts, dead, reason, history || $3, stored_at, now()
+        FROM gone RETURNING 1"
     )
 }
 

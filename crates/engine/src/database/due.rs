@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use waljet_schema::waiting::IS_BLOCKED;
+
 use super::{BY_INDEX, Owned};
 use crate::sql::{Connection, SqlError};
 
@@ -71,7 +73,7 @@ impl Owned {
         tx.rows(&format!("{BY_INDEX}; {IN_ORDER}"), &[]).await?;
         let statement = format!(
             "SELECT key, count(*)::text,
-                (min(number) = min(number) FILTER (WHERE NOT dead AND coalesce(due <= now(), true)) IS TRUE)::text
+                (min(number) = min(number) FILTER (WHERE NOT {IS_BLOCKED}) IS TRUE)::text
             FROM waljet.consumer_event WHERE consumer = {} AND key > $1 GROUP BY key ORDER BY key LIMIT {PAGE}",
             self.consumer
         );

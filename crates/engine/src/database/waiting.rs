@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use waljet_event::headers;
+use waljet_schema::waiting::{IS_BLOCKED, WAITS_AFTER_FAILURE, WAITS_FOR_HANDLER};
 use waljet_stream::{Event, StoredHead};
 
 use super::{BY_INDEX, Owned};
-use crate::rules::{Hurry, Loaded, NO_HANDLER, Record, StoredEvent, Tried, Waiting};
+use crate::rules::{Hurry, Loaded, Record, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, Row, SqlError, base64};
 
 /// After so many bytes, a load reads no further event.
@@ -112,7 +113,7 @@ impl Owned {
     pub(crate) async fn wake_unserved(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
         let statement = format!(
             "UPDATE waljet.consumer_event SET due = clock_timestamp()
-            WHERE consumer = {} AND due > now() AND NOT dead AND starts_with(reason, '{NO_HANDLER}')",
+            WHERE consumer = {} AND {WAITS_FOR_HANDLER}",
             self.consumer
         );
         tx.rows(&statement, &[]).await.map(drop)
@@ -130,7 +131,7 @@ impl Owned {
             "UPDATE waljet.consumer_event
             SET due = clock_timestamp(), is_early = true,
                 was_early_after_outage = was_early_after_outage OR {is_after_outage}
-            WHERE consumer = {consumer} AND due > now() AND attempts > 0 AND NOT is_postponed
+            WHERE consumer = {consumer} AND {WAITS_AFTER_FAILURE}
                 AND NOT (was_early_after_outage AND {is_after_outage})
                 AND (event_type IS NULL OR event_type LIKE ANY (
                     ARRAY(SELECT decode(pattern, 'base64') FROM json_array_elements_text($1::json) pattern)))"
@@ -160,7 +161,7 @@ impl Owned {
                 FROM json_array_elements_text(convert_from(decode('{keys}', 'base64'), 'UTF8')::json)
                     WITH ORDINALITY AS wanted (wanted_key, key_index)
                 LEFT JOIN LATERAL (
-                    SELECT number, dead OR coalesce(due > now(), false) AS is_blocked, attempts, {record}, head, payload
+                    SELECT number, {IS_BLOCKED} AS is_blocked, attempts, {record}, head, payload
                     FROM waljet.consumer_event
                     WHERE consumer = {consumer} AND key BETWEEN wanted_key AND wanted_key
                     ORDER BY key, number LIMIT {depth}) first ON true

@@ -25,7 +25,7 @@ use self::backlog::Turns;
 use self::loading::Loads;
 use self::room::Amount;
 pub use self::schedule::Schedule;
-pub use self::storage::{Command, Hurry, NO_HANDLER};
+pub use self::storage::{Command, Hurry};
 use super::lane::{Held, Item, Lane, State};
 use super::queues::Queues;
 use super::recent::Recent;

@@ -4,9 +4,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use waljet_schema::waiting::{is_no_handler_reason, no_handler_reason};
+
 use super::super::lane::{Item, State};
 use super::super::{Queue, Time};
-use super::{Amount, Command, Flow, Hurry, NO_HANDLER, Work};
+use super::{Amount, Command, Flow, Hurry, Work};
 
 /// The pause of an event that waits for a worker, unless it is woken.
 const WITHOUT_HANDLER: Duration = Duration::from_secs(3600);
@@ -86,7 +88,7 @@ impl<M> Schedule<'_, M> {
         let keys: Vec<_> = self.ready_lanes_of(queue, |_| true).cloned().collect();
         for key in &keys {
             if let Some(first) = self.flow.first_mut(key) {
-                first.reason = Some(format!("{NO_HANDLER} {}", first.kind));
+                first.reason = Some(no_handler_reason(&first.kind));
             }
             self.flow.set_aside(key, Some(WITHOUT_HANDLER));
         }
@@ -97,7 +99,7 @@ impl<M> Schedule<'_, M> {
     pub fn wake(&mut self) {
         // The command may overtake these.
         for tried in self.flow.to_store.iter_mut().filter_map(|event| event.tried.as_mut()) {
-            if tried.reason.as_ref().is_some_and(|reason| reason.starts_with(NO_HANDLER)) {
+            if tried.reason.as_deref().is_some_and(is_no_handler_reason) {
                 tried.next = tried.next.map(|_| Duration::ZERO);
             }
         }

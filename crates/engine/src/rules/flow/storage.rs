@@ -10,9 +10,6 @@ use super::super::lane::Item;
 use super::super::{Place, Tried, Waiting};
 use super::{Amount, Flow};
 
-/// The beginning of the reason of an event that waits for a worker. [`Command::Wake`] finds such events by it.
-pub const NO_HANDLER: &str = "no running worker has a handler for";
-
 /// How many events are stored at once, and how many bytes.
 const STORED_AT_ONCE: (usize, usize) = (500, 4 << 20);
 
