@@ -99,7 +99,9 @@ impl Consumer {
         let has_other_gaps = (old.accepted_gaps, old.replays) != (declared.accepted_gaps, declared.replays);
         if has_other_gaps || old.subject != declared.subject || self.source != source {
             self.abort();
-            (self.source, self.problem, self.next_start) = (source, None, Instant::now());
+            self.source = source;
+            self.problem = None;
+            self.next_start = Instant::now();
         }
         if self.source.is_none() {
             self.stop_with(fault.as_ref().map(Problem::from));
@@ -110,7 +112,8 @@ impl Consumer {
     fn warn_of_original(&mut self, original: Option<&Source>) {
         let is_warned = std::mem::replace(&mut self.is_warned_of_original, original.is_some());
         if let Some(Source { stream, .. }) = original.filter(|_| !is_warned) {
-            let (consumer, hint) = (self.name(), ORIGINAL_STREAM_HINT);
+            let consumer = self.name();
+            let hint = ORIGINAL_STREAM_HINT;
             tracing::warn!(consumer, stream, hint, "this database is a copy, and reads a stream of its original");
         }
     }
@@ -152,7 +155,8 @@ impl Consumer {
         }
         let is_idle = self.engine.is_none() && !self.has_workers();
         let mut state = if is_idle { ConsumerState::Idle } else { ConsumerState::Starting };
-        let (mut census, mut stall) = (Census::default(), None);
+        let mut census = Census::default();
+        let mut stall = None;
         if let Some(engine) = &mut self.engine {
             if engine.role.has_changed().unwrap_or_default() {
                 engine.reported = Instant::now();
@@ -161,8 +165,15 @@ impl Consumer {
             match engine.role.borrow_and_update().clone() {
                 _ if is_stale => stall = Some("NATS or the database does not answer".to_owned()),
                 Role::Starting => {}
-                Role::StandBy => (state, self.problem) = (ConsumerState::Standby, None),
-                Role::Owner(owned) => (state, census, self.problem) = (ConsumerState::Owner, owned, None),
+                Role::StandBy => {
+                    state = ConsumerState::Standby;
+                    self.problem = None;
+                }
+                Role::Owner(owned) => {
+                    state = ConsumerState::Owner;
+                    census = owned;
+                    self.problem = None;
+                }
                 Role::Blocked(obstacle) => stall = Some(obstacle),
             }
         }

@@ -195,7 +195,8 @@ impl<'a> Declarations<'a> {
         );
         let done = session.value_as_owner("declare the types again that were lost", "consumer_type", &statement).await;
         done.map_err(|fault| self.explain(fault))?;
-        let (database, types) = (name(self.options), lost.keys().collect::<Vec<_>>());
+        let database = name(self.options);
+        let types = lost.keys().collect::<Vec<_>>();
         let hint =
             format!("if one was dropped on purpose: waljet consumers drop-type {} TYPE", shell_operand(consumer));
         tracing::warn!(consumer, database, ?types, hint, "the database had lost declared types; they count as before");

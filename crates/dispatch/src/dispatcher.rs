@@ -173,7 +173,8 @@ impl Dispatcher {
             () = stopped(&mut stop) => return Ok(()),
         };
         role.send_replace(Role::Starting);
-        let (owned, keeper) = (takeover.owned, service.keeper.clone());
+        let owned = takeover.owned;
+        let keeper = service.keeper.clone();
         let ended = async {
             let Some((takeover, mut flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
             let Reply::Issuer(issuer) = keeper.clone().perform(Job::Issue(owned, takeover.position)).await? else {

@@ -50,7 +50,8 @@ impl Nats {
 async fn follow_limit(options: NatsOptions, client: async_nats::Client, limit: watch::Sender<usize>) {
     let connects = || client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed);
     loop {
-        let (before, since) = (connects(), tokio::time::Instant::now());
+        let before = connects();
+        let since = tokio::time::Instant::now();
         while connects() == before && since.elapsed() < LIMIT_VALID_FOR {
             sleep(CONNECT_AGAIN).await;
         }

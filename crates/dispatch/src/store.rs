@@ -113,7 +113,8 @@ impl ConsumerTables {
         stored_at: Option<Timestamp>,
         types: TypesAtRewind,
     ) -> Result<(), Fault> {
-        let (id, stored_at) = (consumer.id, stored_at.map_or(0, |time| time.0));
+        let id = consumer.id;
+        let stored_at = stored_at.map_or(0, |time| time.0);
         let types = types.statements(consumer, sequence.min(consumer.position));
         let statements = format!(
             "{types}

@@ -56,8 +56,10 @@ impl<'a> Supervisor<'a> {
         nats: &'a Nats,
         monitor: &'a Monitor,
     ) -> Self {
-        let (name, consumers) = (database::name(database), BTreeMap::new());
-        let (engines, listeners) = (JoinSet::new(), JoinSet::new());
+        let name = database::name(database);
+        let consumers = BTreeMap::new();
+        let engines = JoinSet::new();
+        let listeners = JoinSet::new();
         Self { options, database, name, nats, monitor, problem: None, consumers, engines, listeners }
     }
 
@@ -132,9 +134,11 @@ impl<'a> Supervisor<'a> {
     /// Starts and stops engines. Only what has just been read may start: an engine adds a consumer that the database
     /// lacks.
     fn follow(&mut self, listed: Vec<Listed>) {
-        let (mut known, mut current) = (std::mem::take(&mut self.consumers), BTreeMap::new());
+        let mut known = std::mem::take(&mut self.consumers);
+        let mut current = BTreeMap::new();
         for listed in listed {
-            let (identity, service) = (listed.identity.clone(), listed.service(self.options));
+            let identity = listed.identity.clone();
+            let service = listed.service(self.options);
             let mut consumer = known.remove(&identity).unwrap_or_else(|| Consumer::new(listed.declared.clone()));
             consumer.follow(listed, service);
             current.insert(identity, consumer);
@@ -167,7 +171,8 @@ impl<'a> Supervisor<'a> {
         if !consumer.needs_listener() {
             consumer.listener.take().iter().for_each(AbortHandle::abort);
         } else if consumer.listener.is_none() {
-            let (client, identity) = (self.nats.requests.client().clone(), identity.to_owned());
+            let client = self.nats.requests.client().clone();
+            let identity = identity.to_owned();
             let subject = consumer.declared.borrow().subject.clone();
             consumer.listener = Some(self.listeners.spawn(async move {
                 // If the subscription fails, the engine that is started then reports why.
@@ -180,11 +185,14 @@ impl<'a> Supervisor<'a> {
     }
 
     fn start(&mut self, consumer: &Consumer, Source { stream, subjects }: Source) -> Engine {
-        let ((stopping, stop), (role, roles)) = (watch::channel(false), watch::channel(Role::default()));
-        let (Nats { requests, max_payload }, database) = (self.nats.clone(), Connector(self.database.clone()));
+        let (stopping, stop) = watch::channel(false);
+        let (role, roles) = watch::channel(Role::default());
+        let Nats { requests, max_payload } = self.nats.clone();
+        let database = Connector(self.database.clone());
         // With this level, a log that has only warnings or errors names the consumer, too.
         let span = error_span!("dispatch", consumer = consumer.name(), database = self.name);
-        let (former_subjects, max_moved_events) = (consumer.former_subjects.clone(), self.options.max_moved_events);
+        let former_subjects = consumer.former_subjects.clone();
+        let max_moved_events = self.options.max_moved_events;
         let consumer = consumer.declared.subscribe();
         let engine = async move {
             let client = requests.client().clone();

@@ -20,8 +20,9 @@ use crate::sql::{Connection, Pool, SqlError, error_text};
 
 /// How long one thing may take. A server that needs longer does not answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The pauses between two tries.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+/// The pause between two tries doubles, from the first to the longest.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 
 /// Each statement has to see what was committed before it, whatever the database's default is. If the connection is
 /// lost and the server does not notice, the locks of the transaction must not stay.
@@ -180,7 +181,7 @@ impl Keeper {
 
     /// Does a job, and tries again for as long as the database is unavailable.
     pub async fn perform(self, job: Job) -> Result<Reply, Fault> {
-        let mut pause = PAUSES.0;
+        let mut pause = FIRST_PAUSE;
         loop {
             match self.perform_once(&job).await {
                 Ok(Reply::Locked(_)) => return Ok(Reply::Locked(Some(Box::new(job)))),
@@ -193,7 +194,8 @@ impl Keeper {
                     return Ok(reply);
                 }
                 Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
-                    let (code, error) = (DATABASE_UNAVAILABLE, error_text(&error));
+                    let code = DATABASE_UNAVAILABLE;
+                    let error = error_text(&error);
                     if self.outages.lock().await.should_log(code, Instant::now()) {
                         tracing::warn!(target: crate::LOG, %code, error, "the consumer's database is unavailable; retrying");
                     }
@@ -203,7 +205,7 @@ impl Keeper {
                 }
             }
             sleep(pause).await;
-            pause = (pause * 2).min(PAUSES.1);
+            pause = (pause * 2).min(LONGEST_PAUSE);
         }
     }
 

@@ -61,10 +61,12 @@ impl Service {
             let since = Instant::now();
             match self.perform(Job::Look(self.name.clone())).await? {
                 Reply::Listing(Some(listing)) if listing.free => {
-                    let (subjects, abandoned) = (self.broker.subjects.clone(), self.abandoned);
+                    let subjects = self.broker.subjects.clone();
+                    let abandoned = self.abandoned;
                     let job = Job::TakeOver { consumer: listing.consumer, subjects, abandoned };
                     if let Reply::Takeover(Some(takeover)) = self.perform(job).await? {
-                        let (stream, after) = (&self.broker.stream, takeover.position.sequence);
+                        let stream = &self.broker.stream;
+                        let after = takeover.position.sequence;
                         tracing::info!(target: crate::LOG, consumer = self.name, stream, after, "owner of the consumer");
                         return Ok((Arc::new(Ownership::new(takeover.owned, since)), takeover));
                     }
@@ -105,7 +107,8 @@ impl Service {
         };
         // At a position before the loss, each owner finds the gap.
         let (created, position) = loss.unwrap_or((seen.created, position));
-        let (name, stream) = (self.name.clone(), self.broker.stream.clone());
+        let name = self.name.clone();
+        let stream = self.broker.stream.clone();
         self.perform(Job::Add { name, stream, created, position }).await.map(drop)
     }
 
@@ -159,7 +162,8 @@ impl Service {
     /// Checks that the stream continues at the position, and reads what is finished. `None` if there is another owner.
     pub async fn open(&self, mut takeover: Takeover) -> Result<Option<(Takeover, Flow<Event>)>, Halt> {
         if takeover.stream != self.broker.stream {
-            let (name, stream) = (&self.name, &takeover.stream);
+            let name = &self.name;
+            let stream = &takeover.stream;
             let what =
                 format!("consumer {name:?} reads stream {stream:?}, but the settings name {:?}", self.broker.stream);
             return Err(Fault::new(SETTINGS, what).hint(self.hint(Situation::StreamIsAnother)).into());
@@ -177,7 +181,8 @@ impl Service {
                 after = position.sequence,
                 "the gap was accepted, continuing after it"
             );
-            (takeover.created, takeover.position) = (seen.created, position);
+            takeover.created = seen.created;
+            takeover.position = position;
             if let Reply::NotOwner = self.perform(Job::MoveTo(takeover.owned, takeover.created, position)).await? {
                 return Ok(None);
             }

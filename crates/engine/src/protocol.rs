@@ -207,9 +207,14 @@ impl Request<'_> {
 
     /// Leaves only what a dispatcher before [`REVISION_WITH_LIMITS`] reads.
     pub fn remove_limits(&mut self) {
-        (self.retry_for_ms, self.attempts, self.fair) = (None, None, false);
+        self.retry_for_ms = None;
+        self.attempts = None;
+        self.fair = false;
         for handler in &mut self.handlers {
-            (handler.rate, handler.max_running, handler.per, handler.group) = (None, None, None, None);
+            handler.rate = None;
+            handler.max_running = None;
+            handler.per = None;
+            handler.group = None;
         }
         for answer in self.answers.iter_mut().filter(|answer| answer.outcome == Outcome::RetryLater) {
             answer.outcome = Outcome::Failed;
@@ -236,7 +241,8 @@ impl Reply<Task<'static>> {
     /// Reads the body of a message. Returns the payloads, too.
     pub fn decode(body: &Bytes) -> Option<(Self, Bytes)> {
         let end = body.iter().position(|byte| *byte == b'\n')?;
-        let (reply, payloads): (Self, _) = (serde_json::from_slice(&body[..end]).ok()?, body.slice(end + 1..));
+        let reply: Self = serde_json::from_slice(&body[..end]).ok()?;
+        let payloads = body.slice(end + 1..);
         // A ticket becomes part of a statement.
         let is_ticket = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b',' | b'-'));
         if reply.tasks.iter().any(|task| task.events.is_empty() || !is_ticket(&task.ticket)) {

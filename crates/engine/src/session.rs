@@ -127,7 +127,8 @@ impl<O: Outlet> Session<O> {
         let (sender, messages) = mpsc::channel(READ_AHEAD);
         // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any
         // more.
-        let (broker, after) = (service.broker.clone(), takeover.position.sequence.saturating_sub(REMEMBERED));
+        let broker = service.broker.clone();
+        let after = takeover.position.sequence.saturating_sub(REMEMBERED);
         let stream = broker.stream.clone();
         let convert = move |message: Message| (message.position, Event::new(message, &stream).detached());
         tokio::spawn(broker.read(takeover.created, takeover.position, after, sender, convert));
@@ -271,7 +272,9 @@ impl<O: Outlet> Session<O> {
         let EventKey { full: key, without_type: short_key } = EventKey::of(&event);
         let is_copy = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
         let ignored = is_copy || event.header(waljet_event::headers::MARKER_REASON).is_some();
-        let (id, kind, size) = (event.shared_id(), event.full_type().into(), event.size());
+        let id = event.shared_id();
+        let kind = event.full_type().into();
+        let size = event.size();
         let tenant = event.tenant_id().map(Arc::from);
         let arrived = Arrived { position, id, key, short_key, kind, tenant, ignored, size, message: Arc::new(event) };
         let read = self.outlet.read(&mut self.flow, arrived);
@@ -304,7 +307,8 @@ impl<O: Outlet> Session<O> {
     }
 
     fn heartbeat(&mut self) -> Job {
-        let (from, to) = (self.last_heartbeat.position, self.verified);
+        let from = self.last_heartbeat.position;
+        let to = self.verified;
         Job::Heartbeat { owned: self.ownership.owned, from, to, keep: self.outlet.rows_to_keep(to) }
     }
 
@@ -369,11 +373,13 @@ impl<O: Outlet> Session<O> {
 
     /// Asks for the state of the stream, if there is progress to verify or the last inspection is old.
     fn inspect_stream(&mut self, service: &Service) {
-        let (progress, last) = (self.progress(), self.last_inspection);
+        let progress = self.progress();
+        let last = self.last_inspection;
         let is_needed = progress != last.progress || last.began.elapsed() >= IDLE;
         if is_needed && self.inspecting.is_none() && !self.stopping {
             self.last_inspection = Inspection { began: Instant::now(), progress };
-            let (broker, checked) = (service.broker.clone(), self.reading.checked());
+            let broker = service.broker.clone();
+            let checked = self.reading.checked();
             let answer = async move { broker.inspect_ahead(progress.finished, checked, progress.read).await };
             self.inspecting = Some(Box::pin(answer));
         }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 /// thread instead, because its simulations must not depend on the wall clock.
 pub fn ticks(period: Duration) -> Interval {
     let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let (now, fraction) = (Instant::now(), Duration::from_nanos(clock.subsec_nanos().into()));
+    let now = Instant::now();
+    let fraction = Duration::from_nanos(clock.subsec_nanos().into());
     let mut ticks = interval_at(now.checked_sub(fraction).unwrap_or(now), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks

@@ -122,12 +122,14 @@ mod tests {
     #[test]
     fn the_log_warns_after_five_seconds_without_a_success() {
         let start = Instant::now();
-        let (log, at) = (ClaimLog::new(start), |second| start + Duration::from_secs(second));
+        let log = ClaimLog::new(start);
+        let at = |second| start + Duration::from_secs(second);
         let warns_at = |second, failed: &Failed| {
             log.failed(failed, at(second));
             *log.state() == State::Warned
         };
-        let (refused, hung) = (&refused(TICKET_IS_OUTDATED), &Failed::hung(Failure::Worker, ""));
+        let refused = &refused(TICKET_IS_OUTDATED);
+        let hung = &Failed::hung(Failure::Worker, "");
         assert!(!warns_at(0, refused) && !warns_at(4, refused));
         log.succeeded(at(5));
         assert!(!warns_at(6, refused) && !warns_at(10, refused) && warns_at(11, refused));

@@ -160,7 +160,8 @@ impl<P: Pool + Clone> Consumer<P> {
     /// If several handlers match an event, one without a `*` in its types gets it. Among equals, the first handler
     /// does, and then the one that has begun earlier.
     pub fn another_handler(&self, event_type: impl Into<String>) -> Self {
-        let (team, claims) = (self.team.invite(), self.claims.clone());
+        let team = self.team.invite();
+        let claims = self.claims.clone();
         Self { team, claims, timeout: self.timeout, ..Self::new(self.requests.clone(), self.pool.clone()) }
             .worker_for(event_type)
     }
@@ -333,7 +334,8 @@ impl<P: Pool + Clone> Consumer<P> {
         if !self.types.is_empty() {
             return Ok(Events { deliveries: receiver, engine: self.start_worker(deliveries).await? });
         }
-        let (stop, mut subjects) = (listen(self.stop), self.subjects);
+        let stop = listen(self.stop);
+        let mut subjects = self.subjects;
         if subjects.is_empty() {
             subjects.push(">".to_owned());
         }
@@ -377,8 +379,12 @@ impl<P: Pool + Clone> Consumer<P> {
             stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
         };
-        let (concurrency, has_inbox, max_silence) = (self.limits.lanes, self.has_inbox, self.max_silence);
-        let (attempts, retry_for, is_fair) = (self.attempts, self.limits.retries.retry_for, self.is_fair);
+        let concurrency = self.limits.lanes;
+        let has_inbox = self.has_inbox;
+        let max_silence = self.max_silence;
+        let attempts = self.attempts;
+        let retry_for = self.limits.retries.retry_for;
+        let is_fair = self.is_fair;
         let options = Options { members, concurrency, has_inbox, max_silence, attempts, retry_for, is_fair };
         let mut stop = listen(self.stop);
         let worker = tokio::select! {

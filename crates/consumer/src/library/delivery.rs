@@ -257,7 +257,8 @@ fn answer(task: &mut Task, outcome: Outcome) -> Answer {
         Outcome::TakenOver => (Failure::Worker, "the ticket was refused".to_owned()),
         Outcome::Failed(failure, reason) => (failure, reason),
     };
-    let (reason, event) = (Some(reason.chars().take(LONGEST_REASON).collect()), task.failed_event);
+    let reason = Some(reason.chars().take(LONGEST_REASON).collect());
+    let event = task.failed_event;
     let with = |outcome| Answer { event, ..Answer::new(id, outcome, reason) };
     match failure {
         Failure::Event => with(protocol::Outcome::Failed),

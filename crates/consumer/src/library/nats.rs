@@ -180,7 +180,8 @@ mod tests {
     #[tokio::test]
     async fn an_endless_file_is_refused() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (nats, endless) = (Nats::new(server.local_addr().unwrap().to_string()), "/dev/zero");
+        let nats = Nats::new(server.local_addr().unwrap().to_string());
+        let endless = "/dev/zero";
         let with_identity = nats.clone().identity(endless, endless);
         for nats in [nats.clone().credentials(endless), nats.authorities(endless), with_identity] {
             let why = Box::pin(nats.connect()).await.unwrap_err().summary();

@@ -258,7 +258,8 @@ impl<P: Pool> Handlers<P> {
         }
         log(|| {
             let event = call.and_then(|call| delivery.each_event(call)).unwrap_or(delivery.event()).id();
-            let (batch, reason) = (delivery.batch().len(), &failed.reason);
+            let batch = delivery.batch().len();
+            let reason = &failed.reason;
             if matches!(failed.failure, Failure::RetryLater { .. }) {
                 tracing::debug!(event, batch, reason, "the event comes again later");
             } else if failed.failure != Failure::Worker {

@@ -23,7 +23,8 @@ const MAX_FILE_MIB: usize = 16;
 
 /// Reads a file up to the limit. It may be a pipe or a device, so its size is not known before.
 pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, Cause> {
-    let (mut bytes, limit) = (Vec::new(), MAX_FILE_MIB << 20);
+    let mut bytes = Vec::new();
+    let limit = MAX_FILE_MIB << 20;
     let read = File::open(file).and_then(|opened| opened.take(limit as u64 + 1).read_to_end(&mut bytes));
     if read.map_err(|error| format!("read {}: {error}", file.display()))? > limit {
         return Err(format!("{} is larger than {MAX_FILE_MIB} MiB, which is the limit", file.display()).into());

@@ -140,7 +140,8 @@ impl Worker {
         let mut has_warned = false;
         let mut heartbeat = ticks(HEARTBEAT);
         while self.options.concurrency > 0 || !self.running.is_empty() {
-            let (concurrency, mut is_due) = (self.options.concurrency, false);
+            let concurrency = self.options.concurrency;
+            let mut is_due = false;
             tokio::select! {
                 Some(reply) = self.replies.next() => self.receive(&reply.payload),
                 1.. = answers.recv_many(&mut self.answers, most_answers) => self.note_answers(),
@@ -155,7 +156,7 @@ impl Worker {
                 declared = ready(declaring.as_mut()) => {
                     declaring = None;
                     match declared {
-                        Ok(subject) => (self.subject, has_warned) = (subject, false),
+                        Ok(subject) => { self.subject = subject; has_warned = false; }
                         Err(error) => self.declarer.warn_once(&error, &mut has_warned),
                     }
                 }

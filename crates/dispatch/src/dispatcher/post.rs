@@ -85,7 +85,8 @@ impl Post {
         for subject in former_subjects.into_iter().chain([subject.clone()]) {
             requests.push(client.subscribe(subject).await.map_err(failed)?);
         }
-        let (task_prefix, size_limit) = (format!("{:x}-", issuer.token as u32), SizeLimit::default());
+        let task_prefix = format!("{:x}-", issuer.token as u32);
+        let size_limit = SizeLimit::default();
         let revision = if issuer.owned.has_limits { REVISION_WITH_GROUPS } else { REVISION_WITH_SILENCE };
         Ok(Self {
             client,
@@ -153,7 +154,8 @@ impl Post {
     pub(super) fn send(&mut self, assignments: &[Assignment<Event>]) -> Vec<(u64, usize)> {
         let max_payload = self.max_payload();
         let packed = self.size_limit.for_packing(max_payload);
-        let (mut letters, mut too_large) = (BTreeMap::<&str, Letter<'_>>::new(), Vec::new());
+        let mut letters = BTreeMap::<&str, Letter<'_>>::new();
+        let mut too_large = Vec::new();
         for assignment in assignments {
             let Ok(task) = to_raw_value(&self.task(assignment)) else { continue };
             let payloads = assignment.events.iter().map(|work| work.message.payload());
@@ -225,7 +227,8 @@ pub(super) fn read_request(body: &[u8], task_prefix: &str, revision: u32) -> Res
     let patience = request
         .retry_for_ms
         .map(|ms| Patience { retry_for: Duration::from_millis(ms), attempts: request.attempts.unwrap_or(u32::MAX) });
-    let (max_silence, is_fair) = (request.max_silence(), request.fair);
+    let max_silence = request.max_silence();
+    let is_fair = request.fair;
     let handlers = request.handlers.into_iter().map(handler).collect();
     let heard = Request {
         concurrency: request.concurrency,

@@ -28,8 +28,10 @@ pub fn check(lines: &[u8]) -> u64 {
     let beginning = Beginning { declaration, handover: None, max_moved_events: usize::MAX, now: Time::ZERO };
     let mut rules = Dispatch::new(&mut flow, beginning);
     (1..=EVENTS).for_each(|sequence| _ = rules.read(&mut flow, arrived(sequence), 0));
-    let (mut now, mut handlers) = (Time::ZERO, HashMap::new());
-    let (mut sent, mut committed) = (Vec::<Assignment<u64>>::new(), HashSet::new());
+    let mut now = Time::ZERO;
+    let mut handlers = HashMap::new();
+    let mut sent = Vec::<Assignment<u64>>::new();
+    let mut committed = HashSet::new();
 
     for line in lines.split(|byte| *byte == b'\n') {
         if let Some((choice, body)) = line.split_first() {

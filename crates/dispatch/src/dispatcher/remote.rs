@@ -56,8 +56,10 @@ impl RemoteWorkers {
         role: watch::Sender<Role>,
         results: ResultLog,
     ) -> Self {
-        let (scout, last_beat) = (Scout::new(broker.clone(), created), ownership.since - BEAT);
-        let (reported, to_report) = (None, None);
+        let scout = Scout::new(broker.clone(), created);
+        let last_beat = ownership.since - BEAT;
+        let reported = None;
+        let to_report = None;
         Self {
             rules,
             post,
@@ -145,7 +147,8 @@ impl RemoteWorkers {
         let report = Some((census.workers, census.unserved_types.clone(), census.report.clone()));
         if self.reported != report {
             log_outages(self.reported.as_ref().map(|(.., before)| before), &census.report);
-            (self.reported, self.to_report) = (report, Some(census.clone()));
+            self.reported = report;
+            self.to_report = Some(census.clone());
         }
         if self.ownership.holds() {
             self.role.send_replace(self.obstacle().map_or(Role::Owner(census), Role::Blocked));

@@ -71,8 +71,8 @@ mod tests {
 
     #[test]
     fn the_failure_of_a_batch_blames_none_of_its_events() {
-        let (events, rejected) =
-            ([("a".to_owned(), 1), ("b".to_owned(), 1)], Answer::Failed(Failure::Rejected, "no".into()));
+        let events = [("a".to_owned(), 1), ("b".to_owned(), 1)];
+        let rejected = Answer::Failed(Failure::Rejected, "no".into());
         assert_eq!(
             lines(&events, &rejected),
             ["2 events in one transaction failed, which counts against none of them: no"]

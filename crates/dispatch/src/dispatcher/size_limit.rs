@@ -15,7 +15,8 @@ const LOST_AFTER: Beat = 4;
 /// After this time without a loss, the dispatcher tries larger messages again: an operator may have raised the limit.
 const FORGOTTEN_AFTER: Beat = 600;
 /// A task that does not fit into the lowered limit is reported when it was lost so often, and for so long afterwards.
-const REPORTED: (u32, Beat) = (3, 30);
+const REPORTED_AFTER_LOSSES: u32 = 3;
+const REPORTED_FOR: Beat = 30;
 
 /// What is known about the sizes that reach the workers.
 #[derive(Debug, Default)]
@@ -45,7 +46,8 @@ impl SizeLimit {
 
     /// Returns the size of a single task that is lost again and again.
     pub(super) fn too_large(&self) -> Option<usize> {
-        let is_reported = |loss: &Loss| loss.unavoidable >= REPORTED.0 && self.beat - loss.last < REPORTED.1;
+        let is_reported =
+            |loss: &Loss| loss.unavoidable >= REPORTED_AFTER_LOSSES && self.beat - loss.last < REPORTED_FOR;
         self.loss.filter(is_reported).map(|loss| loss.size)
     }
 
@@ -71,7 +73,8 @@ impl SizeLimit {
     /// Returns the size of a message that has just been found to be lost.
     pub(super) fn beat(&mut self) -> Option<usize> {
         self.beat += 1;
-        let (beat, arrived) = (self.beat, self.arrived);
+        let beat = self.beat;
+        let arrived = self.arrived;
         self.loss = self.loss.filter(|loss| beat - loss.last < FORGOTTEN_AFTER);
         // The first message that is too large takes the later ones with it, so only the largest one shows something.
         let is_overdue = |(_, sent): &(usize, Beat)| beat - sent > LOST_AFTER;
@@ -113,7 +116,7 @@ mod tests {
     #[test]
     fn a_single_task_that_never_arrives_is_reported_until_one_of_its_size_does() {
         let mut limit = SizeLimit::default();
-        for _ in 0..=REPORTED.0 {
+        for _ in 0..=REPORTED_AFTER_LOSSES {
             assert_eq!(limit.too_large(), None);
             lose(&mut limit, 300_000);
         }

@@ -110,7 +110,10 @@ impl Crew {
 
     fn start(&mut self, concurrency: usize, options: WorkerOptions) {
         self.started += 1;
-        let (address, tasks, unread, answers) = (self.started.to_string().into(), Vec::new(), Vec::new(), Vec::new());
+        let address = self.started.to_string().into();
+        let tasks = Vec::new();
+        let unread = Vec::new();
+        let answers = Vec::new();
         self.workers.push(Worker { address, concurrency, options, tasks, unread, answers, is_frozen: false });
     }
 
@@ -178,7 +181,8 @@ impl Crew {
         let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) else {
             return random.bool();
         };
-        let (Assignment { task, events, .. }, handler) = (assignment, &worker.options.handlers[assignment.handler]);
+        let Assignment { task, events, .. } = assignment;
+        let handler = &worker.options.handlers[assignment.handler];
         assert!(events.len() <= handler.batch);
         assert!(!handler.has_groups || events.iter().all(|work| work.message.tenant == events[0].message.tenant));
         assert!(events.iter().all(|work| waljet_event::matches_pattern(&handler.types[0], &work.kind)));

@@ -32,12 +32,16 @@ struct Row {
 
 impl Row {
     fn tried(&mut self, tried: &Tried, now: Time) {
-        (self.record, self.reason, self.dead) = (tried.record, tried.reason.clone(), tried.next.is_none());
-        (self.due, self.told) = (tried.next.map(|pause| now + pause), 0);
+        self.record = tried.record;
+        self.reason = tried.reason.clone();
+        self.dead = tried.next.is_none();
+        self.due = tried.next.map(|pause| now + pause);
+        self.told = 0;
     }
 
     fn make_due(&mut self, now: Time) {
-        (self.due, self.told) = (Some(now), 0);
+        self.due = Some(now);
+        self.told = 0;
     }
 
     fn is_blocked(&self, now: Time) -> bool {
@@ -262,7 +266,8 @@ impl Database {
     fn store(&mut self, events: &[Waiting<Message>], now: Time) {
         for event in events.iter().filter(|event| self.done.insert(event.position)) {
             self.last_row += 1;
-            let (key, message) = (event.key.clone(), event.message.clone());
+            let key = event.key.clone();
+            let message = event.message.clone();
             let mut row =
                 Row { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
             self.index.insert((event.key.clone(), self.last_row));
@@ -275,7 +280,8 @@ impl Database {
         let numbers = self.index.range((key.clone(), 0)..(key.clone(), i64::MAX));
         let mut rows = numbers.map(|(_, number)| (*number, &self.rows[number])).peekable();
         let event = |(row, Row { record, message, .. }): (i64, &Row)| {
-            let (kind, tenant) = (message.kind.into(), message.tenant());
+            let kind = message.kind.into();
+            let tenant = message.tenant();
             StoredEvent { row, record: *record, kind, tenant, size: 1, message: message.clone() }
         };
         match rows.peek() {
@@ -299,7 +305,8 @@ impl Database {
         if is_inventory {
             self.next_inventory = now + BETWEEN_INVENTORIES;
         }
-        let (mut keys, mut due) = (HashSet::new(), Vec::new());
+        let mut keys = HashSet::new();
+        let mut due = Vec::new();
         for row in self.rows.values_mut().filter(|row| keys.insert(row.key.clone()) && !row.is_blocked(now)) {
             let is_news = std::mem::replace(&mut row.told, epoch) != epoch;
             if is_news || (is_inventory && row.due.is_none()) {
@@ -313,7 +320,8 @@ impl Database {
     pub(super) fn retry_dead_letters(&mut self, now: Time) -> u64 {
         let mut count = 0;
         for row in self.rows.values_mut().filter(|row| row.dead) {
-            (row.dead, row.record) = (false, Record::default());
+            row.dead = false;
+            row.record = Record::default();
             row.make_due(now);
             count += 1;
         }

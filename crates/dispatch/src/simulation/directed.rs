@@ -45,7 +45,8 @@ impl Scene {
         let mut database = Database::new(1);
         let limits = Limits { lanes: usize::MAX, retries: Retries::default(), queued: 100, window: 200 };
         let mut flow = Flow::new(database.take_over().1, limits);
-        (database.types, database.attempts) = (vec![DeclaredType::new("*", None)], attempts);
+        database.types = vec![DeclaredType::new("*", None)];
+        database.attempts = attempts;
         Self {
             rules: Dispatch::new(&mut flow, database.beginning(Time::ZERO)),
             stream: Stream::new(300),

@@ -189,7 +189,8 @@ impl Process {
         }
         let index = random.usize(..self.handlers.len());
         let handler = &mut self.handlers[index];
-        let (place, event) = (handler.place, handler.message.event.unwrap_or_default());
+        let place = handler.place;
+        let event = handler.message.event.unwrap_or_default();
         let key = &handler.key.clone();
         let Some(transaction) = handler.transaction else {
             let transaction = Transaction { epoch: self.epoch, task: 0, place };

@@ -84,8 +84,8 @@ impl Stream {
     fn store(&mut self, id: Arc<str>, event: Option<(usize, u32)>, copy: bool) {
         self.clock += 1;
         self.last = Position { sequence: self.last.sequence + 1, stored_at: self.clock };
-        let (kind, tenant) =
-            (kind(event.unwrap_or_default()), event.map(|event| event.0 % 3).filter(|tenant| *tenant > 0));
+        let kind = kind(event.unwrap_or_default());
+        let tenant = event.map(|event| event.0 % 3).filter(|tenant| *tenant > 0);
         self.messages.push_back(Message { position: self.last, id, event, kind, tenant, copy });
     }
 
@@ -100,7 +100,8 @@ impl Stream {
         self.events.resize(self.events.len().max(aggregate + 1), 0);
         self.publish(aggregate);
         let message = self.messages.back_mut().unwrap();
-        (message.kind, message.tenant) = (kind, tenant);
+        message.kind = kind;
+        message.tenant = tenant;
     }
 
     /// Stores a message that this consumer does not read.

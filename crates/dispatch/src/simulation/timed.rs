@@ -166,7 +166,8 @@ impl Service {
     }
 
     fn kill_dispatcher(&mut self) {
-        (self.owner, self.next_owner) = (None, self.now + TAKEOVER);
+        self.owner = None;
+        self.next_owner = self.now + TAKEOVER;
     }
 
     fn census(&self) -> Census {
@@ -216,7 +217,8 @@ impl Service {
     }
 
     fn step(&mut self) {
-        (self.now, self.steps) = (self.now + STEP, self.steps + 1);
+        self.now = self.now + STEP;
+        self.steps = self.steps + 1;
         self.end_calls();
         if self.owner.is_none() && self.now >= self.next_owner {
             let (epoch, opened) = self.database.take_over();
@@ -275,7 +277,8 @@ impl Service {
     }
 
     fn dispatch(&mut self, Owner { epoch, flow, rules, read }: &mut Owner) {
-        let (now, database) = (self.now, &mut self.database);
+        let now = self.now;
+        let database = &mut self.database;
         if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
             // With the real limits of memory, a check after each step would take most of the time.
             rules.check_invariants(flow);

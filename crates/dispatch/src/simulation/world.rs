@@ -94,7 +94,8 @@ impl World {
                 return self.compare();
             }
         }
-        let (row, owner) = (self.database.oldest_row(), self.processes.last());
+        let row = self.database.oldest_row();
+        let owner = self.processes.last();
         Err(format!("it does not end at {:?}. The oldest stored event: {row:?}. The owner: {owner:?}", self.now))
     }
 
@@ -134,7 +135,8 @@ impl World {
                 self.lose(lost);
             }
             529..533 if self.database.types.len() == 3 => {
-                let (pattern, since) = (KINDS[3].to_owned(), Some(self.stream.clock + 1));
+                let pattern = KINDS[3].to_owned();
+                let since = Some(self.stream.clock + 1);
                 self.database.types.push(DeclaredType::new(pattern, since));
             }
             533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
@@ -175,7 +177,8 @@ impl World {
             process.dispatch((&self.stream, &mut self.database, crew), self.now, &mut self.random);
             process.check_invariants();
         }
-        let (stream, database) = (&self.stream, &mut self.database);
+        let stream = &self.stream;
+        let database = &mut self.database;
         let end = process.step(stream, database, self.now, &mut self.random, chaos, &mut self.counts);
         process.check_invariants();
         if let Err(end) = end {

@@ -177,7 +177,8 @@ fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_po
         None => None,
     };
     let settings = if has_settings {
-        let (stream, rival_stream) = (row.try_get("stream")?, row.try_get("rival_stream")?);
+        let stream = row.try_get("stream")?;
+        let rival_stream = row.try_get("rival_stream")?;
         Some(Settings { stream, rival_stream, bound_role: row.try_get("bound_role")? })
     } else {
         None

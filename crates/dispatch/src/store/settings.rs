@@ -34,8 +34,12 @@ impl ConsumerTables {
     ///
     /// Any fault of the connection or the statements. Nothing is changed then.
     pub async fn move_to(self, consumer: &ConsumerRow, to: NewPosition<'_>) -> Result<(), Fault> {
-        let (id, name, stream) = (consumer.id, quote_literal(&consumer.name), quote_literal(to.stream));
-        let (created, sequence, stored_at) = (to.created.0, to.sequence, to.stored_at.map_or(0, |time| time.0));
+        let id = consumer.id;
+        let name = quote_literal(&consumer.name);
+        let stream = quote_literal(to.stream);
+        let created = to.created.0;
+        let sequence = to.sequence;
+        let stored_at = to.stored_at.map_or(0, |time| time.0);
         // Sequences, gaps and replays mean nothing in another stream.
         let statements = format!(
             "UPDATE waljet.consumer SET epoch = epoch + 1, stream = {stream}, stream_created = {created} WHERE id = {id};

@@ -136,7 +136,8 @@ impl ConsumerTables {
         let sql = "
             UPDATE waljet.consumer_event SET head = $3, payload = coalesce($4, payload), changed_at = now(), history = history || $5
             WHERE number = $1 AND head = $2 AND dead RETURNING 1";
-        let (context, number) = (format!("edit dead letter {}", before.number), before.number.cast_signed());
+        let context = format!("edit dead letter {}", before.number);
+        let number = before.number.cast_signed();
         let changed =
             self.query(&context, sql, &[&number, &before.head, &head, &payload, &line(entry)], |_| Ok(())).await?;
         Ok(!changed.is_empty())

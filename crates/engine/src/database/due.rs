@@ -49,7 +49,8 @@ pub struct InventoryPage {
 impl Owned {
     /// Returns the next keys whose first event can be tried.
     pub(crate) async fn due(self, tx: &mut dyn Connection, after: DueCursor) -> Result<DuePage, SqlError> {
-        let (consumer, DueCursor { due, number }) = (self.consumer, after);
+        let consumer = self.consumer;
+        let DueCursor { due, number } = after;
         let since = format!("timestamptz 'epoch' + {due} * interval '1 us'");
         let statements = format!(
             "{BY_INDEX}; {IN_ORDER};

@@ -254,7 +254,9 @@ impl Owned {
         keep: &[u64],
     ) -> Result<(), SqlError> {
         let keep = list(keep.iter());
-        let (consumer, from, Position { sequence, stored_at }) = (self.consumer, from.sequence, to);
+        let consumer = self.consumer;
+        let from = from.sequence;
+        let Position { sequence, stored_at } = to;
         // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
         let statements = format!(
             "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at},
@@ -274,7 +276,8 @@ impl Owned {
 
     /// Continues at another position, or in another stream of the same name.
     pub(crate) async fn move_to(self, tx: &mut dyn Connection, created: i64, to: Position) -> Result<(), SqlError> {
-        let (consumer, sequence) = (self.consumer, to.sequence);
+        let consumer = self.consumer;
+        let sequence = to.sequence;
         // Other messages have the sequences of these waiting events now. A rewind must not expect to read the events
         // again.
         let statements = format!(

@@ -26,7 +26,8 @@ pub struct Issuer {
 impl Issuer {
     /// Takes the lock, and deletes the rows that former owners had to keep.
     pub(crate) async fn begin(owned: Owned, tx: &mut dyn Connection, position: Position) -> Result<Self, SqlError> {
-        let (consumer, sequence) = (owned.consumer, position.sequence);
+        let consumer = owned.consumer;
+        let sequence = position.sequence;
         // The positive numbers of 60 bits: these digits of a UUID are random.
         let statements = format!(
             "DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence <= {sequence};
@@ -40,7 +41,8 @@ impl Issuer {
 
     /// Returns the argument of `waljet.claim`.
     pub fn ticket(self, task: u64, timeout: Duration, events: &[Place]) -> String {
-        let (Owned { consumer, epoch, .. }, limit) = (self.owned, (timeout + SERVER_MARGIN).as_millis());
+        let Owned { consumer, epoch, .. } = self.owned;
+        let limit = (timeout + SERVER_MARGIN).as_millis();
         let (streamed, stored) = split(events);
         let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
         let events = list(sequences.chain(streamed.iter().map(|position| position.stored_at)).chain(stored));
@@ -118,7 +120,8 @@ impl Owned {
 
 /// Returns the positions of the events of the stream, and the rows of the stored ones.
 fn split(events: &[Place]) -> (Vec<Position>, Vec<i64>) {
-    let (mut streamed, mut stored) = (Vec::new(), Vec::new());
+    let mut streamed = Vec::new();
+    let mut stored = Vec::new();
     for event in events {
         match *event {
             Place::Stream(position) => streamed.push(position),

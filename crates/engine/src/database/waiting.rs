@@ -62,7 +62,8 @@ impl Owned {
     /// Stores events to be tried later, except those that are finished.
     pub(crate) async fn store(self, tx: &mut dyn Connection, events: &[Waiting<Event>]) -> Result<(), SqlError> {
         let consumer = self.consumer;
-        let (mut more_columns, mut more_values) = Default::default();
+        let mut more_columns = String::new();
+        let mut more_values = String::new();
         if self.has_limits {
             let published_at = "timestamptz '2000-01-01 00:00+00' + stored_at * interval '1 us'";
             more_columns = format!(", event_type, published_at, {RECORD}");
@@ -125,7 +126,8 @@ impl Owned {
         if !self.has_limits {
             return Ok(());
         }
-        let (consumer, is_after_outage) = (self.consumer, hurry.is_after_outage);
+        let consumer = self.consumer;
+        let is_after_outage = hurry.is_after_outage;
         // The type of a row that an older program has stored is not known.
         let statement = format!(
             "UPDATE waljet.consumer_event
@@ -147,7 +149,8 @@ impl Owned {
         keys: &[Arc<str>],
         depth: usize,
     ) -> Result<Vec<Loaded<Event>>, SqlError> {
-        let (consumer, record) = (self.consumer, if self.has_limits { RECORD } else { NO_RECORD });
+        let consumer = self.consumer;
+        let record = if self.has_limits { RECORD } else { NO_RECORD };
         let keys = base64(keys.iter().map(|key| &**key).collect::<Value>().to_string());
         // With "=" instead of BETWEEN, the planner may search the rows in the order of their numbers, through all keys.
         // Each key has at least one row in the result.
@@ -195,7 +198,9 @@ fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
             was_early_after_outage: row.get(7)?,
         };
         let event = head.with_payload(row.bytes(9)?);
-        let (kind, tenant, size) = (event.full_type().into(), event.tenant_id().map(Arc::from), event.size());
+        let kind = event.full_type().into();
+        let tenant = event.tenant_id().map(Arc::from);
+        let size = event.size();
         events.push(StoredEvent { row: number, record, kind, tenant, size, message: Arc::new(event) });
     }
     Ok(if events.is_empty() { Loaded::Blocked } else { Loaded::Events(events) })

@@ -317,7 +317,8 @@ impl<M> Flow<M> {
     pub fn failed(&mut self, key: &Arc<str>, setback: Setback, now: Time) -> bool {
         // A hash is random enough for jitter, and a simulation can repeat it.
         let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((key, now)) as u16;
-        let (moment, retries) = (Moment { now, succeeded: self.succeeded, random }, self.limits.retries);
+        let moment = Moment { now, succeeded: self.succeeded, random };
+        let retries = self.limits.retries;
         let Some(lane) = self.make_idle(key) else { return false };
         let Some(item) = lane.events.front_mut() else { return false };
         let next = item.tries.failed(&setback, moment, retries);

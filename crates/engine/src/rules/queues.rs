@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn tenants_take_turns_in_a_circle() {
-        let (mut queues, queue) = (Queues::default(), Queue { kind: "a".into(), is_retry: false });
+        let mut queues = Queues::default();
+        let queue = Queue { kind: "a".into(), is_retry: false };
         for (turn, tenant) in (0..).zip([Some("b"), None, Some("a"), Some("b")]) {
             queues.insert(queue.clone(), Spot { tenant: tenant.map(Arc::from), turn }, turn.to_string().into());
         }

@@ -242,7 +242,8 @@ impl Tries {
                 Some(pause(FIRST_PAUSE, self.uncounted, LONGEST_PAUSE))
             }
             _ => {
-                (self.uncounted, self.doubtful) = (0, 0);
+                self.uncounted = 0;
+                self.doubtful = 0;
                 None
             }
         }
@@ -250,7 +251,8 @@ impl Tries {
 
     /// Returns whether the event waits in the database after an attempt, and for how long it waits.
     fn scheduled_pause(&mut self, failure: Failure, now: Time, retries: Retries) -> (bool, Duration) {
-        let (attempts, since) = (self.record.attempts, *self.since.get_or_insert(now));
+        let attempts = self.record.attempts;
+        let since = *self.since.get_or_insert(now);
         if self.stored || failure == Failure::TimedOut {
             // It may have had no attempts in memory: it has waited for a worker, or its handler takes long.
             (true, retries.wait(attempts, false))
@@ -301,7 +303,9 @@ mod tests {
 
     /// Has the same setback until the event is a dead letter. Returns the pauses, and the time of the last try.
     fn until_dead(setback: &Setback, retries: Retries) -> (Vec<Duration>, Time) {
-        let (mut tries, mut pauses, mut now) = (Tries::default(), Vec::new(), Time::ZERO);
+        let mut tries = Tries::default();
+        let mut pauses = Vec::new();
+        let mut now = Time::ZERO;
         loop {
             match tries.failed(setback, at(now + setback.took, 0), retries) {
                 Next::Again(pause) => pauses.push(pause),
@@ -386,7 +390,8 @@ mod tests {
         let (pauses, last_try) = until_dead(&setback(Failure::Event), for_a_time(THREE_DAYS));
         assert_eq!(last_try, THREE_DAYS);
         let late = &pauses[15..pauses.len() - 1];
-        let (shortest, longest) = (late.iter().min().unwrap().as_secs(), late.iter().max().unwrap().as_secs());
+        let shortest = late.iter().min().unwrap().as_secs();
+        let longest = late.iter().max().unwrap().as_secs();
         assert!((240..250).contains(&shortest) && (290..=300).contains(&longest), "{shortest} to {longest} s");
     }
 
@@ -430,7 +435,8 @@ mod tests {
     #[test]
     fn a_try_that_was_brought_forward_costs_nothing() {
         let mut tries = stored(14);
-        let (before, retries) = (tries.record, Retries { attempts: 15, ..for_a_time(Duration::from_millis(1)) });
+        let before = tries.record;
+        let retries = Retries { attempts: 15, ..for_a_time(Duration::from_millis(1)) };
         assert!(tries.record.bring_forward(false));
         assert!(matches!(tries.failed(&setback(Failure::Event), at(Time::ZERO, 0), retries), Next::Store(_)));
         assert_eq!(tries.record, before);

@@ -16,7 +16,8 @@ use crate::rules::Position;
 use crate::rules::gap::{Reading, Seen};
 
 /// The most messages that wait, and their bytes.
-const MOST_WAITING: (usize, usize) = (2_000, 4 << 20);
+const MOST_MESSAGES: usize = 2_000;
+const MOST_BYTES: usize = 4 << 20;
 /// The shortest pause between two checks. If every message follows a hole, many of them share a check.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 /// The pause after a check that got no answer.
@@ -46,7 +47,7 @@ impl Holes {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.waiting.len() >= MOST_WAITING.0 || self.bytes >= MOST_WAITING.1
+        self.waiting.len() >= MOST_MESSAGES || self.bytes >= MOST_BYTES
     }
 
     pub(super) fn push(&mut self, position: Position, event: Event) {
@@ -65,11 +66,13 @@ impl Holes {
 
     /// Asks the stream about the holes, if there are any and no request is under way.
     pub(super) fn begin_check(&mut self, reading: &Reading, broker: &Broker) {
-        let (checked, read) = (reading.checked(), reading.read());
+        let checked = reading.checked();
+        let read = reading.read();
         if checked == read || self.check.is_some() {
             return;
         }
-        let (broker, begin) = (broker.clone(), self.next_check.max(Instant::now()));
+        let broker = broker.clone();
+        let begin = self.next_check.max(Instant::now());
         self.check = Some(Box::pin(async move {
             if begin > Instant::now() {
                 sleep_until(begin).await;
@@ -84,7 +87,8 @@ impl Holes {
         let check = ready(self.check.as_mut()).await;
         // A stream with many deleted messages needs long to list them, and must have time for other work.
         let pause = if check.seen.is_ok() { check.took.clamp(SHORTEST_PAUSE, AFTER_FAILURE) } else { AFTER_FAILURE };
-        (self.check, self.next_check) = (None, Instant::now() + pause);
+        self.check = None;
+        self.next_check = Instant::now() + pause;
         check
     }
 }

@@ -31,7 +31,8 @@ impl HandlerLimits {
         if let Some(calls) = self.max_running.filter(|calls| !(1..=MOST_RUNNING).contains(calls)) {
             return Err(Fault::new(SETTINGS, format!("`max_running` is {calls}, expected 1 to {MOST_RUNNING}")));
         }
-        let (rate, per) = (self.rate.as_ref().map(parse).transpose()?, self.is_per_tenant.then_some(Per::Tenant));
+        let rate = self.rate.as_ref().map(parse).transpose()?;
+        let per = self.is_per_tenant.then_some(Per::Tenant);
         Ok(Handler { rate, max_running: self.max_running, per, ..Handler::default() })
     }
 }

@@ -39,7 +39,8 @@ impl Consumer<PgPool> {
         F: AsyncFn(&mut Transaction<'_, Postgres>, &Event) -> Result<(), E>,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let (handlers, handler) = (&self.handlers(), &handler);
+        let handlers = &self.handlers();
+        let handler = &handler;
         let events = self.begin().await?;
         handlers.each(events, |delivery| apply(handlers, handler, Delivery::each_event, delivery)).await
     }
@@ -66,7 +67,8 @@ impl Consumer<PgPool> {
         F: AsyncFn(&mut Transaction<'_, Postgres>, &[Event]) -> Result<(), E>,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let (handlers, handler) = (&self.handlers(), &handler);
+        let handlers = &self.handlers();
+        let handler = &handler;
         let events = self.with_batches(size).events().await?;
         handlers.each(events, |delivery| apply(handlers, handler, Delivery::all_events, delivery)).await
     }
@@ -100,7 +102,9 @@ impl Consumer<PgPool> {
         G: AsyncFn(&mut Transaction<'_, Postgres>, &Event, T) -> Result<(), H>,
         H: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let (handlers, effect, store) = (&self.handlers(), &effect, &store);
+        let handlers = &self.handlers();
+        let effect = &effect;
+        let store = &store;
         let process = |mut delivery| async move {
             let ended = call_and_store(handlers, effect, store, &mut delivery).await;
             handlers.report(delivery, ended);

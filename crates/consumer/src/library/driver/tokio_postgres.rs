@@ -43,7 +43,8 @@ impl Consumer<Database> {
         F: AsyncFn(&mut Transaction<'_>, &Event) -> Result<(), E>,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let (handlers, handler) = (&self.handlers(), &handler);
+        let handlers = &self.handlers();
+        let handler = &handler;
         let events = self.begin().await?;
         handlers.each(events, |delivery| apply(handlers, handler, Delivery::each_event, delivery)).await
     }
@@ -70,7 +71,8 @@ impl Consumer<Database> {
         F: AsyncFn(&mut Transaction<'_>, &[Event]) -> Result<(), E>,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let (handlers, handler) = (&self.handlers(), &handler);
+        let handlers = &self.handlers();
+        let handler = &handler;
         let events = self.with_batches(size).events().await?;
         handlers.each(events, |delivery| apply(handlers, handler, Delivery::all_events, delivery)).await
     }
@@ -104,7 +106,9 @@ impl Consumer<Database> {
         G: AsyncFn(&mut Transaction<'_>, &Event, T) -> Result<(), H>,
         H: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let (handlers, effect, store) = (&self.handlers(), &effect, &store);
+        let handlers = &self.handlers();
+        let effect = &effect;
+        let store = &store;
         let process = |mut delivery| async move {
             let ended = call_and_store(handlers, effect, store, &mut delivery).await;
             handlers.report(delivery, ended);
@@ -158,7 +162,9 @@ where
             (Err(failed), is_reusable) => break (Some((delivery, failed)), is_reusable),
         }
         let Some(next) = handlers.next().await else { break (None, true) };
-        (delivery, begin, *tries) = (next, "BEGIN; ", Tries::new());
+        delivery = next;
+        begin = "BEGIN; ";
+        *tries = Tries::new();
     };
     forget(tx);
     handlers.pool.give_back(connection.filter(|_| is_reusable));

@@ -47,7 +47,8 @@ impl Declarer {
         let statement = &format!(
             "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{stream})"
         );
-        let (start, attempts) = (if self.only_new { "new" } else { "first" }, self.attempts.min(i32::MAX as u32));
+        let start = if self.only_new { "new" } else { "first" };
+        let attempts = self.attempts.min(i32::MAX as u32);
         let mut parameters = vec![self.name, json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
         parameters.extend(self.stream);
         let declared = async {

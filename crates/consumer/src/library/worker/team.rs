@@ -85,7 +85,9 @@ mod tests {
     #[tokio::test]
     async fn the_first_handler_gets_all_that_begin_and_exact_types_match_first() {
         let first = Team::new();
-        let (second, third, dropped) = (first.invite(), first.invite(), first.invite());
+        let second = first.invite();
+        let third = first.invite();
+        let dropped = first.invite();
         let others = async {
             assert!(second.join(member("user.*")).await.unwrap().is_none());
             assert!(third.join(member("order.paid")).await.unwrap().is_none());

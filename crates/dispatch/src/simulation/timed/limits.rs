@@ -204,7 +204,9 @@ fn the_limits_hold_whenever_dispatchers_die() {
     for seed in crate::simulation::seeds(200) {
         let _named = crate::simulation::Named(seed);
         let mut random = fastrand::Rng::with_seed(seed);
-        let (rate, max_running, is_per_tenant) = (random.usize(2..30), random.usize(1..6), random.bool());
+        let rate = random.usize(2..30);
+        let max_running = random.usize(1..6);
+        let is_per_tenant = random.bool();
         let mut mail = limited("mail", Some(&format!("{rate}/s")), Some(max_running), is_per_tenant);
         mail.timeout = seconds(if random.u8(..4) == 0 { 60 } else { 30 });
         let options = WorkerOptions { is_fair: random.bool(), ..options(&[mail, handler("other")]) };

@@ -104,7 +104,8 @@ impl<M> Flow<M> {
         }
         self.waiting.insert(queue, spot, key.clone());
         if let Some(held) = self.held.get_mut(key) {
-            (held.is_in_backlog, held.is_single) = (true, is_single);
+            held.is_in_backlog = true;
+            held.is_single = is_single;
         }
     }
 }

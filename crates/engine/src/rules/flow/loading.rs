@@ -54,7 +54,8 @@ impl<M> Flow<M> {
         }
         let entry = self.held.entry(key.clone());
         // The list shares the text with the map.
-        let (key, held) = (entry.key().clone(), entry.or_default());
+        let key = entry.key().clone();
+        let held = entry.or_default();
         if !held.loading && !held.is_in_backlog {
             held.loading = true;
             self.loads.due.push_back(key);
@@ -94,7 +95,8 @@ impl<M> Flow<M> {
     /// Takes the answers for the first keys of [`Command::Load`]. The events of the others were too large for it.
     pub fn loaded(&mut self, answers: Vec<Loaded<M>>) {
         self.has_changed = true;
-        let (mut asked, before) = (take(&mut self.loads.asked).into_iter(), self.loaded);
+        let mut asked = take(&mut self.loads.asked).into_iter();
+        let before = self.loaded;
         for (loaded, (key, cause)) in answers.into_iter().zip(&mut asked) {
             self.take_loaded(&key, &cause, loaded);
         }

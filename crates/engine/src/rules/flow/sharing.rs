@@ -28,7 +28,8 @@ impl<M> Flow<M> {
     /// Gives one of the running events of a lane a transaction of its own, perhaps only after a postponement.
     pub fn single_out(&mut self, key: &str, index: usize, postponement: Option<Setback>) {
         if let Some(item) = self.running_events(key).nth(index) {
-            (item.is_single, item.postponement) = (true, postponement.map(Box::new));
+            item.is_single = true;
+            item.postponement = postponement.map(Box::new);
         }
     }
 

@@ -11,7 +11,8 @@ use super::super::{Place, Tried, Waiting};
 use super::{Amount, Flow};
 
 /// How many events are stored at once, and how many bytes.
-const STORED_AT_ONCE: (usize, usize) = (500, 4 << 20);
+const EVENTS_AT_ONCE: usize = 500;
+const BYTES_AT_ONCE: usize = 4 << 20;
 
 /// What the database has to do, in this order.
 #[derive(Debug)]
@@ -94,12 +95,13 @@ impl<M> Flow<M> {
     }
 
     fn next_store(&mut self) -> Command<M> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(event) = self.to_store.pop_front() {
             bytes += event.size;
             self.storing.push((event.position.sequence, event.key.clone()));
             batch.push(event);
-            if batch.len() >= STORED_AT_ONCE.0 || bytes >= STORED_AT_ONCE.1 {
+            if batch.len() >= EVENTS_AT_ONCE || bytes >= BYTES_AT_ONCE {
                 break;
             }
         }

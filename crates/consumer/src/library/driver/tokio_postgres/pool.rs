@@ -91,7 +91,8 @@ impl Database {
         config.application_name(&application_name);
         config.keepalives_idle(SILENCE / 3).keepalives_interval(SILENCE / 3).keepalives_retries(3);
         let connect = move || -> Connecting {
-            let (config, tls) = (config.clone(), tls.clone());
+            let config = config.clone();
+            let tls = tls.clone();
             Box::pin(async move {
                 let (client, connection) = config.connect(tls).await?;
                 // Its errors are those of the client's next request, too.

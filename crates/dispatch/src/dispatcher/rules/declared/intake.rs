@@ -14,7 +14,8 @@ use waljet_engine::rules::{Arrived, Flow, Read};
 use waljet_event::matches_pattern;
 
 /// The most events that are undecided, and their bytes.
-const UNDECIDED: (usize, usize) = (1_000, 4 << 20);
+const MOST_EVENTS: usize = 1_000;
+const MOST_BYTES: usize = 4 << 20;
 
 /// The events between the stream and their lanes.
 #[derive(Debug)]
@@ -34,7 +35,8 @@ pub(super) struct Intake<M> {
 
 impl<M> Intake<M> {
     pub(super) fn new(types: Vec<DeclaredType>) -> Self {
-        let (undecided, keys) = (Vec::new(), HashSet::new());
+        let undecided = Vec::new();
+        let keys = HashSet::new();
         Self { types, undecided, keys, bytes: 0, asked: 0, delays_an_event: false, unsure: None }
     }
 
@@ -51,7 +53,7 @@ impl<M> Intake<M> {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.undecided.len() >= UNDECIDED.0 || self.bytes >= UNDECIDED.1
+        self.undecided.len() >= MOST_EVENTS || self.bytes >= MOST_BYTES
     }
 
     /// Returns whether the types have to be read at once.
@@ -75,7 +77,8 @@ impl<M> Intake<M> {
     /// Takes its answer. Returns the patterns that were added too late for an event that is passed over.
     pub(super) fn decide(&mut self, flow: &mut Flow<M>, types: Vec<DeclaredType>) -> BTreeSet<String> {
         // That the first types skip older events is what `start` has asked for.
-        let (oldest, mut late) = (types.iter().map(|declared| declared.since).min(), BTreeSet::new());
+        let oldest = types.iter().map(|declared| declared.since).min();
+        let mut late = BTreeSet::new();
         let Self { undecided, asked, .. } = std::mem::replace(self, Self::new(types));
         for (index, (arrived, committed)) in undecided.into_iter().enumerate() {
             let is_unwanted = index < asked && !self.is_wanted(&arrived.kind, committed);

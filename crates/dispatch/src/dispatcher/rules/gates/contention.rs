@@ -42,7 +42,8 @@ impl Contention {
         self.since_change += 1;
         self.since_conflict += 1;
         if self.since_change >= *limit * SUCCESSES_FOR_EACH {
-            (*limit, self.since_change) = (*limit + 1, 0);
+            *limit = *limit + 1;
+            self.since_change = 0;
         }
         if self.since_conflict >= CALM {
             self.limit = None;

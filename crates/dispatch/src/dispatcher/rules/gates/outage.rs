@@ -81,7 +81,8 @@ impl Outage {
         }
         self.failed.push(key.clone());
         if self.failed.len() >= AGGREGATES {
-            (self.trials, self.next_trial) = (Some(0), now + FIRST_PAUSE);
+            self.trials = Some(0);
+            self.next_trial = now + FIRST_PAUSE;
         }
         self.is_down()
     }
@@ -94,7 +95,9 @@ impl Outage {
     pub(crate) fn begin_trial(&mut self, now: Time) {
         let trials = self.trials.unwrap_or_default().saturating_add(1);
         self.next_trial = now + FIRST_PAUSE.saturating_mul(1 << trials.min(16)).min(LONGEST_PAUSE);
-        (self.trials, self.has_running_trial, self.candidate) = (Some(trials), true, None);
+        self.trials = Some(trials);
+        self.has_running_trial = true;
+        self.candidate = None;
     }
 
     pub(crate) fn end_trial(&mut self) {

@@ -24,7 +24,8 @@ const NOTED: usize = 4;
 const MOST_NOTED: usize = 20_000;
 /// Busy workers are slow if they finish fewer events than this in a beat, in all and for each call that they can run.
 /// The events of faster workers are a plain backlog, however long it is.
-const SLOW: (u64, u64) = (500, 25);
+const SLOW_IN_ALL: u64 = 500;
+const SLOW_FOR_EACH_CALL: u64 = 25;
 /// Moving events is not much faster than this many in a beat, so it does not pay then even if a worker is idle.
 const FAST: u64 = 2_000;
 /// For how many beats the flow has to stand still before the scout starts, unless a limit explains it.
@@ -160,7 +161,8 @@ impl Lookahead {
         let finished = progress.succeeded - replace(&mut self.succeeded, progress.succeeded);
         let capacity: usize = workers.running().map(Worker::concurrency).sum();
         let has_free_capacity = workers.running().any(|worker| worker.free_capacity(clock) > 0);
-        let is_slow = finished < if has_free_capacity { FAST } else { SLOW.0.min(SLOW.1 * capacity as u64) };
+        let is_slow =
+            finished < if has_free_capacity { FAST } else { SLOW_IN_ALL.min(SLOW_FOR_EACH_CALL * capacity as u64) };
         let cannot_read = take(&mut self.could_not_read) || self.holds_back;
         let could_start = capacity > 0 && progress.unavailable_in_a_row < UNAVAILABLE;
         let is_stalled = cannot_read && could_start && (is_slow || progress.is_fair);
