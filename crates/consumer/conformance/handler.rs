@@ -48,8 +48,8 @@ struct Orders {
     #[serde(alias = "hang")]
     hold: Option<PathBuf>,
     #[serde(rename = "do")]
-    deed: String,
-    /// For the deed `later`.
+    action: String,
+    /// For the action `later`.
     after: f64,
     pause: bool,
     until: Option<PathBuf>,
@@ -97,7 +97,7 @@ impl Handler {
                 drop(tx.send(end, &[]).await);
                 drop(insert(tx, event, batch).await);
             }
-            deed => return orders.misbehave(deed),
+            action => return orders.misbehave(action),
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ impl Handler {
 impl Orders {
     fn of(event: &Event) -> Self {
         if env::var_os("WORKER_BROKEN").is_some() {
-            return Self { deed: "fail".to_owned(), ..Self::default() };
+            return Self { action: "fail".to_owned(), ..Self::default() };
         }
         // Any other payload has no orders.
         event.json().unwrap_or_default()
@@ -141,12 +141,12 @@ impl Orders {
         while self.hold.as_ref().is_some_and(|gate| !gate.exists()) {
             sleep(Duration::from_millis(20)).await;
         }
-        &self.deed
+        &self.action
     }
 
     #[allow(clippy::disallowed_methods, reason = "the suite asks for a process that ends in the middle of its work")]
-    fn misbehave(&self, deed: &str) -> Result<()> {
-        match deed {
+    fn misbehave(&self, action: &str) -> Result<()> {
+        match action {
             "fail" => bail!("told to fail"),
             "reject" => bail!(Rejected::new("told to reject")),
             "later" if !self.until.as_ref().is_some_and(|file| file.exists()) => bail!(later(self.after, self.pause)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use waljet_engine::database::Census;
+use waljet_engine::database::OwnerStatus;
 use waljet_fault::Fault;
 use waljet_jetstream::error::SILENCE_HINT;
 
@@ -20,7 +20,7 @@ const STALE: Duration = Duration::from_secs(10);
 /// A consumer counts as one with workers for so long after the last sign of them. That outlasts a takeover.
 const WORKERS_REMEMBERED: Duration = Duration::from_secs(30);
 /// The time that another dispatcher has to become the owner of a consumer whose stream this one does not serve.
-const OTHERS_PATIENCE: Duration = Duration::from_secs(5);
+const TIME_FOR_OTHERS: Duration = Duration::from_secs(5);
 /// How many earlier subjects are still served. Workers that keep running learn of the new one there.
 const FORMER_SUBJECTS: usize = 3;
 
@@ -83,7 +83,7 @@ impl Consumer {
         if has_owner && workers > 0 {
             self.heard_a_worker();
         }
-        let is_neglected = self.has_workers() && self.owner_seen.elapsed() > OTHERS_PATIENCE;
+        let is_neglected = self.has_workers() && self.owner_seen.elapsed() > TIME_FOR_OTHERS;
         let (source, fault) = match service {
             Service::Reads(source) => (Some(source), None),
             Service::Leaves(fault) => (None, is_neglected.then_some(fault)),
@@ -155,7 +155,7 @@ impl Consumer {
         }
         let is_idle = self.engine.is_none() && !self.has_workers();
         let mut state = if is_idle { ConsumerState::Idle } else { ConsumerState::Starting };
-        let mut census = Census::default();
+        let mut status = OwnerStatus::default();
         let mut stall = None;
         if let Some(engine) = &mut self.engine {
             if engine.role.has_changed().unwrap_or_default() {
@@ -171,21 +171,21 @@ impl Consumer {
                 }
                 Role::Owner(owned) => {
                     state = ConsumerState::Owner;
-                    census = owned;
+                    status = owned;
                     self.problem = None;
                 }
                 Role::Blocked(obstacle) => stall = Some(obstacle),
             }
         }
         // A worker with a long `max_silence` does not count while it is silent, but its tasks do.
-        if census.workers + census.tasks > 0 {
+        if status.workers + status.tasks > 0 {
             self.heard_a_worker();
         }
         let stall = stall.map(|why| {
             Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())).hint(SILENCE_HINT)
         });
         let problem = stall.as_ref().map(Problem::from).or_else(|| self.problem.clone());
-        let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } = census;
+        let OwnerStatus { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } = status;
         Some(ConsumerStatus {
             name: self.name(),
             database: database.to_owned(),

@@ -21,7 +21,7 @@ use async_nats::Client;
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use tokio::sync::watch;
-use waljet_engine::database::{Abandoned, Census};
+use waljet_engine::database::{Abandoned, OwnerStatus};
 use waljet_engine::keeper::{Job, Keeper, Reply};
 use waljet_engine::lifecycle::Halt;
 use waljet_engine::outlet::End;
@@ -108,7 +108,7 @@ pub(crate) enum Role {
     /// It is the owner, and for this reason cannot read the stream or reach the workers.
     Blocked(String),
     /// It is the owner.
-    Owner(Census),
+    Owner(OwnerStatus),
 }
 
 /// What is needed to serve a consumer.
@@ -216,7 +216,7 @@ impl Dispatcher {
         };
         let ended: Result<End, Halt> = ended.await;
         let gap = ended.as_ref().err().and_then(|halt| halt.gap.clone());
-        service.release([Job::Report { owned, census: Census::default(), gap }, Job::Release(owned)]).await;
+        service.release([Job::Report { owned, status: OwnerStatus::default(), gap }, Job::Release(owned)]).await;
         ended.map(drop).map_err(|halt| halt.fault)
     }
 }

@@ -16,7 +16,7 @@ pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, beg
 pub(crate) use self::ownership::{LOCK_NOT_AVAILABLE, STAND_BY, add, look, prepare, take_over};
 pub use self::report::{Failures, HandlerReport, Hindrance, Report};
 pub use self::tickets::Issuer;
-pub use self::workers::{Census, Declaration, DeclaredType, OperatorPauses};
+pub use self::workers::{Declaration, DeclaredType, OperatorPauses, OwnerStatus};
 
 /// Comes before a query that reads a small part of `waljet.consumer_event`. That table can grow to a million rows in a
 /// minute, and with its old statistics the planner would read all of them each time.

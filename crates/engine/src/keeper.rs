@@ -11,11 +11,11 @@ use waljet_fault::{Fault, Repeats, shell_option};
 use waljet_stream::Event;
 
 use crate::database::{
-    Abandoned, Census, Declaration, DueCursor, DuePage, InventoryPage, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned,
+    Abandoned, Declaration, DueCursor, DuePage, InventoryPage, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, OwnerStatus,
     Takeover, add, look, prepare, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
-use crate::rules::{Command, Loaded, Opened, Place, Position};
+use crate::rules::{Command, EventLocation, Loaded, Opened, Position};
 use crate::sql::{Connection, Pool, SqlError, error_text};
 
 /// How long one thing may take. A server that needs longer does not answer.
@@ -91,7 +91,7 @@ pub enum Job {
     /// Leave this JSON for the next owner.
     HandOver(Owned, String),
     /// Find out which of these events are done.
-    Check(Owned, Vec<Place>),
+    Check(Owned, Vec<EventLocation>),
     /// End the transactions of the tasks up to `last` that are not `open`.
     EndOthers {
         /// Who has issued their tickets.
@@ -106,7 +106,7 @@ pub enum Job {
         /// Proves that this process is the owner.
         owned: Owned,
         /// The workers and their handlers.
-        census: Census,
+        status: OwnerStatus,
         /// The id of the gap at which the consumer has stopped.
         gap: Option<String>,
     },
@@ -138,7 +138,7 @@ pub enum Reply {
     /// What workers have declared.
     Declaration(Declaration),
     /// Those of the events that are done.
-    Committed(HashSet<Place>),
+    Committed(HashSet<EventLocation>),
     /// A row is locked, so nothing was changed. The job has to be done again.
     Locked(Option<Box<Job>>),
     /// The job is done, and has no result.
@@ -322,7 +322,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
         Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
         Job::Command(owned, Command::Load { keys, depth }) => owned.load(tx, keys, *depth).await.map(Reply::Loaded),
-        Job::Command(owned, Command::Hurry(hurry)) => owned.hurry(tx, hurry).await.map(done),
+        Job::Command(owned, Command::RetryEarly(early_retry)) => owned.retry_early(tx, early_retry).await.map(done),
         Job::Command(owned, Command::Delete(number)) => owned.delete(tx, *number).await.map(done),
         Job::Command(owned, Command::Wake) => owned.wake_unserved(tx).await.map(done),
         Job::Due(owned, after) => owned.due(tx, *after).await.map(Reply::Due),
@@ -334,7 +334,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),
         Job::Check(owned, events) => owned.committed(tx, events).await.map(Reply::Committed),
         Job::EndOthers { issuer, open, last } => issuer.end_others(tx, open, *last).await.map(done),
-        Job::Report { owned, census, gap } => owned.report(tx, census, gap.as_deref()).await.map(done),
+        Job::Report { owned, status, gap } => owned.report(tx, status, gap.as_deref()).await.map(done),
     }
 }
 

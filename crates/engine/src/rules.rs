@@ -30,13 +30,13 @@ mod window;
 
 use std::time::Duration;
 
-pub use flow::{Command, Flow, Hurry, Limits, Opened, Read, Schedule, Work};
-pub use lane::{Arrived, Item, Loaded, Place, StoredEvent, Waiting};
+pub use flow::{Command, EarlyRetry, Flow, Limits, Opened, Read, Schedule, Work};
+pub use lane::{Arrived, EventLocation, Item, Loaded, StoredEvent, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub use origin::Origin;
-pub use queues::{Queue, Spot, Tenant};
+pub use queues::{Queue, QueuePosition, Tenant};
 pub use recent::REMEMBERED;
-pub use retry::{Failure, Record, Retries, Setback, Tried, Tries};
+pub use retry::{FailedTry, Failure, Record, Retries, Tried, Tries};
 pub use waljet_stream::StreamPosition as Position;
 pub use waljet_stream::gap;
 

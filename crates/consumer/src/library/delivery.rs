@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use waljet_engine::database::{Claim, begin, begin_statement};
 use waljet_engine::ownership::Ownership;
 use waljet_engine::protocol::{self, Answer};
-use waljet_engine::rules::{Failure, Place, Work};
+use waljet_engine::rules::{EventLocation, Failure, Work};
 use waljet_engine::sql::{SqlError, Transaction, error_text};
 use waljet_fault::Fault;
 use waljet_stream::Event;
@@ -69,7 +69,7 @@ enum Source {
         event: Arc<Event>,
         /// Names the lane that waits for the outcome.
         key: Arc<str>,
-        place: Place,
+        location: EventLocation,
         ownership: Arc<Ownership>,
         outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
     },
@@ -87,7 +87,7 @@ impl Delivery {
         if work.attempt > 1 {
             event = Arc::new(Arc::unwrap_or_clone(event).with_attempt(work.attempt));
         }
-        Self::new(Source::Owner { event, key: work.key, place: work.place, ownership, outcomes })
+        Self::new(Source::Owner { event, key: work.key, location: work.location, ownership, outcomes })
     }
 
     pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<Answer>) -> Self {
@@ -141,9 +141,9 @@ impl Delivery {
         terms: Option<(Guard, Duration)>,
     ) -> Result<bool, Error> {
         let claim = match &mut self.source {
-            Source::Owner { place, ownership, .. } => {
+            Source::Owner { location, ownership, .. } => {
                 let guard = terms.map(|(guard, _)| [guard.before_claim(), REFUSE_COMMIT].concat()).unwrap_or_default();
-                let claim = begin_statement(ownership.owned, *place, terms.map(|(_, limit)| limit));
+                let claim = begin_statement(ownership.owned, *location, terms.map(|(_, limit)| limit));
                 begin(tx, &format!("{guard}{claim}")).await
             }
             Source::Dispatcher { task, .. } => {

@@ -7,7 +7,7 @@ use tokio::time::sleep_until;
 use waljet_engine::keeper::Job;
 use waljet_engine::outlet::{End, Outlet};
 use waljet_engine::ownership::Ownership;
-use waljet_engine::rules::{Failure, Flow, Setback};
+use waljet_engine::rules::{FailedTry, Failure, Flow};
 use waljet_engine::service::{Service, stopped};
 use waljet_fault::Fault;
 use waljet_stream::Event;
@@ -76,7 +76,7 @@ impl Outlet for LocalHandlers {
                 Outcome::Failed(failure, reason) => {
                     // Only a dispatcher lowers the concurrency. Without that, endless conflicts have to count.
                     let failure = if failure == Failure::Conflict { Failure::Server } else { failure };
-                    flow.failed(&key, Setback::new(failure, reason), since.elapsed());
+                    flow.failed(&key, FailedTry::new(failure, reason), since.elapsed());
                 }
                 Outcome::TakenOver => return Err(End::TakenOver),
             },

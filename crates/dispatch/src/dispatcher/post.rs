@@ -22,7 +22,8 @@ use waljet_fault::Fault;
 use waljet_stream::Event;
 
 use super::rules::{
-    Answer, Answered, Assignment, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions, stable_hash,
+    Answer, Answered, Assignment, Handler, Listed, Quota, Request, RetryPolicy, WorkerAddress, WorkerOptions,
+    stable_hash,
 };
 use super::size_limit::SizeLimit;
 
@@ -186,11 +187,11 @@ impl Post {
     }
 
     fn task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
-        let places: Vec<_> = assignment.events.iter().map(|work| work.place).collect();
+        let locations: Vec<_> = assignment.events.iter().map(|work| work.location).collect();
         let label = assignment.label.map(|label| format!("-{label:x}")).unwrap_or_default();
         Task {
             id: format!("{}{}{label}", self.task_prefix, assignment.task),
-            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &places),
+            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &locations),
             handler: assignment.handler,
             events: assignment.events.iter().map(head).collect(),
         }
@@ -224,15 +225,15 @@ pub(super) fn read_request(body: &[u8], task_prefix: &str, revision: u32) -> Res
     let label = |task: &str| u64::from_str_radix(task.split('-').nth(2)?, 16).ok();
     let answered =
         |sent: protocol::Answer| Some(Answered { task: number(&sent.task)?, event: sent.event, answer: answer(sent) });
-    let patience = request
+    let retry_policy = request
         .retry_for_ms
-        .map(|ms| Patience { retry_for: Duration::from_millis(ms), attempts: request.attempts.unwrap_or(u32::MAX) });
+        .map(|ms| RetryPolicy { retry_for: Duration::from_millis(ms), attempts: request.attempts.unwrap_or(u32::MAX) });
     let max_silence = request.max_silence();
     let is_fair = request.fair;
     let handlers = request.handlers.into_iter().map(handler).collect();
     let heard = Request {
         concurrency: request.concurrency,
-        options: WorkerOptions { handlers, max_silence, is_fair, patience },
+        options: WorkerOptions { handlers, max_silence, is_fair, retry_policy },
         working: request.working.iter().map(|task| Listed { number: number(task), label: label(task) }).collect(),
         answers: request.answers.into_iter().filter_map(answered).collect(),
     };

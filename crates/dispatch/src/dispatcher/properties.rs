@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
 use waljet_engine::protocol::REVISION_WITH_GROUPS;
-use waljet_engine::rules::{Arrived, Flow, Limits, Opened, Place, Position, Retries, Time};
+use waljet_engine::rules::{Arrived, EventLocation, Flow, Limits, Opened, Position, Retries, Time};
 use waljet_event::matches_pattern;
 
 use super::post::read_request;
@@ -38,8 +38,8 @@ pub fn check(lines: &[u8]) -> u64 {
             let address = WorkerAddress::from((choice % 4).to_string());
             for task in sent.extract_if(.., |task| choice & 4 != 0 && task.address == address) {
                 // Like `waljet.claim`, this takes all events of a task or none.
-                if task.events.iter().all(|work| !committed.contains(&work.place)) {
-                    committed.extend(task.events.iter().map(|work| work.place));
+                if task.events.iter().all(|work| !committed.contains(&work.location)) {
+                    committed.extend(task.events.iter().map(|work| work.location));
                 }
             }
             let Ok((_, request)) = read_request(body, "t-", REVISION_WITH_GROUPS) else { continue };
@@ -56,7 +56,7 @@ pub fn check(lines: &[u8]) -> u64 {
         if let Some(asked) = rules.begin_check(&flow) {
             rules.finish_check(&mut flow, &asked.into_iter().filter(|event| committed.contains(event)).collect(), now);
         }
-        let is_committed = |sequence| committed.contains(&Place::Stream(Position { sequence, stored_at: 0 }));
+        let is_committed = |sequence| committed.contains(&EventLocation::Stream(Position { sequence, stored_at: 0 }));
         assert!((1..=flow.done_to().sequence).all(is_committed), "an answer alone has finished an event");
         for task in rules.assign(&mut flow, now, usize::MAX) {
             check_task(&task, &handlers[&task.address], is_committed);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, sleep_until};
-use waljet_engine::database::{Census, HandlerReport, Hindrance, Report};
+use waljet_engine::database::{HandlerReport, Hindrance, OwnerStatus, Report};
 use waljet_engine::error::SETTINGS;
 use waljet_engine::keeper::{Job, Reply};
 use waljet_engine::outlet::{End, Outlet};
@@ -43,7 +43,7 @@ pub(super) struct RemoteWorkers {
     declaration_age: Beat,
     /// What the database has, and what it is to have.
     reported: Option<(usize, Vec<String>, Report)>,
-    to_report: Option<Census>,
+    to_report: Option<OwnerStatus>,
     is_sweep_due: bool,
 }
 
@@ -143,15 +143,15 @@ impl RemoteWorkers {
     }
 
     fn report(&mut self) {
-        let census = self.rules.census();
-        let report = Some((census.workers, census.unserved_types.clone(), census.report.clone()));
+        let status = self.rules.status();
+        let report = Some((status.workers, status.unserved_types.clone(), status.report.clone()));
         if self.reported != report {
-            log_outages(self.reported.as_ref().map(|(.., before)| before), &census.report);
+            log_outages(self.reported.as_ref().map(|(.., before)| before), &status.report);
             self.reported = report;
-            self.to_report = Some(census.clone());
+            self.to_report = Some(status.clone());
         }
         if self.ownership.holds() {
-            self.role.send_replace(self.obstacle().map_or(Role::Owner(census), Role::Blocked));
+            self.role.send_replace(self.obstacle().map_or(Role::Owner(status), Role::Blocked));
         }
     }
 
@@ -223,8 +223,8 @@ impl Outlet for RemoteWorkers {
         if let Some(handover) = self.rules.take_handover(self.ownership.since.elapsed()) {
             return Some(Job::HandOver(issuer.owned, serde_json::json!(handover).to_string()));
         }
-        if let Some(census) = self.to_report.take() {
-            return Some(Job::Report { owned: issuer.owned, census, gap: None });
+        if let Some(status) = self.to_report.take() {
+            return Some(Job::Report { owned: issuer.owned, status, gap: None });
         }
         if std::mem::take(&mut self.is_sweep_due)
             && let Some(open) = self.rules.open_tasks(flow)

@@ -40,7 +40,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
-use waljet_engine::rules::{Arrived, Failure, Flow, Place, Queue, Read, Time};
+use waljet_engine::rules::{Arrived, EventLocation, Failure, Flow, Queue, Read, Time};
 
 use self::blame::Blame;
 pub(crate) use self::blame::CAUSES_OF_SILENCE;
@@ -57,7 +57,7 @@ pub(crate) use self::handover::Handover;
 use self::handover::HandoverWriter;
 pub(crate) use self::prefetch::Sighting;
 use self::prefetch::{Prefetch, Progress};
-pub(crate) use self::request::{Answer, Answered, Listed, Patience, Request, WorkerAddress, WorkerOptions};
+pub(crate) use self::request::{Answer, Answered, Listed, Request, RetryPolicy, WorkerAddress, WorkerOptions};
 use self::scheduler::{Advisers, Scheduler, Start};
 pub(crate) use self::tasks::Assignment;
 use self::tasks::{Circumstances, Tasks, Verdict};
@@ -166,7 +166,7 @@ impl<M> Dispatch<M> {
 
     fn follow_operator(&mut self, flow: &mut Flow<M>, pauses: OperatorPauses) {
         if let Some(resumed) = self.gates.follow_operator(pauses) {
-            flow.schedule().hurry(resumed);
+            flow.schedule().retry_early(resumed);
             self.handover.mark_outdated();
         }
     }
@@ -273,7 +273,7 @@ impl<M> Dispatch<M> {
     /// Makes the failed events of the handlers due that have got a new worker.
     fn follow_deployments(&mut self, flow: &mut Flow<M>) {
         if let Some(deployed) = self.gates.take_deployments(self.clock.now) {
-            flow.schedule().hurry(deployed);
+            flow.schedule().retry_early(deployed);
         }
     }
 }
@@ -381,12 +381,12 @@ impl<M> Dispatch<M> {
     /// Returns the events of ended tasks that the database has to be asked about.
     ///
     /// Answer with [`Dispatch::finish_check`]. Tasks that end before that wait for the next check.
-    pub(crate) fn begin_check(&mut self, flow: &Flow<M>) -> Option<Vec<Place>> {
+    pub(crate) fn begin_check(&mut self, flow: &Flow<M>) -> Option<Vec<EventLocation>> {
         self.tasks.begin_check(self.clock.beat, |ended| self.scheduler.can_check_later(ended, flow, &self.workers))
     }
 
     /// Takes those events of [`Dispatch::begin_check`] that the database has as done, and decides about each task.
-    pub(crate) fn finish_check(&mut self, flow: &mut Flow<M>, committed: &HashSet<Place>, now: Time) {
+    pub(crate) fn finish_check(&mut self, flow: &mut Flow<M>, committed: &HashSet<EventLocation>, now: Time) {
         self.clock.now = now;
         for verdict in self.tasks.finish_check(committed) {
             self.counts.add_verdict(&verdict, self.clock.beat);
@@ -428,7 +428,7 @@ impl<M> Dispatch<M> {
         }
         if verdict.is_done() {
             if let Some(recovered) = self.gates.succeeded(pass) {
-                flow.schedule().hurry(recovered);
+                flow.schedule().retry_early(recovered);
                 self.handover.mark_outdated();
                 self.prefetch.request_review();
             }

@@ -9,7 +9,7 @@ use waljet_engine::rules::Failure;
 use super::database::{Claim, Database, Transaction};
 use super::stream::Message;
 use crate::dispatcher::rules::{
-    Answer, Answered, Assignment, Handler, Label, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
+    Answer, Answered, Assignment, Handler, Label, Listed, Quota, Request, RetryPolicy, WorkerAddress, WorkerOptions,
 };
 
 const WORKERS: usize = 3;
@@ -102,9 +102,9 @@ impl Crew {
             handlers.extend((random.u8(..5) < 3).then_some(handler));
         }
         let max_silence = Duration::from_secs([6, 6, 6, 20, 20, 60][random.usize(..6)]);
-        let patience =
-            random.bool().then(|| Patience { retry_for: Duration::from_secs(random.u64(1..20)), attempts: 9 });
-        let options = WorkerOptions { handlers, max_silence, is_fair: random.u8(..8) == 0, patience };
+        let retry_policy =
+            random.bool().then(|| RetryPolicy { retry_for: Duration::from_secs(random.u64(1..20)), attempts: 9 });
+        let options = WorkerOptions { handlers, max_silence, is_fair: random.u8(..8) == 0, retry_policy };
         self.start(random.usize(1..4), options);
     }
 
@@ -194,7 +194,7 @@ impl Crew {
         tasks.push(Task {
             id: (epoch, *task),
             label: assignment.label,
-            claims: events.iter().map(|work| Transaction { epoch, task: *task, place: work.place }).collect(),
+            claims: events.iter().map(|work| Transaction { epoch, task: *task, location: work.location }).collect(),
             events: events.iter().filter_map(|work| work.message.event).collect(),
             is_group: handler.has_groups,
             is_claimed: false,

@@ -5,7 +5,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
-use waljet_engine::rules::{Command, Flow, Loaded, Opened, Place, Position, Record, StoredEvent, Time, Tried, Waiting};
+use waljet_engine::rules::{
+    Command, EventLocation, Flow, Loaded, Opened, Position, Record, StoredEvent, Time, Tried, Waiting,
+};
 use waljet_schema::waiting::is_no_handler_reason;
 
 use super::digest::Digest;
@@ -55,7 +57,7 @@ pub(super) struct Transaction {
     pub(super) epoch: u64,
     /// The task of a worker; 0 for a handler of the owner.
     pub(super) task: u64,
-    pub(super) place: Place,
+    pub(super) location: EventLocation,
 }
 
 /// The answer of `waljet.begin_event`.
@@ -122,12 +124,12 @@ impl Database {
     }
 
     pub(super) fn begin(&mut self, transaction: Transaction) -> Claim {
-        let Transaction { epoch, place, .. } = transaction;
+        let Transaction { epoch, location, .. } = transaction;
         if epoch != self.epoch {
             Claim::TakenOver
-        } else if self.is_claimed(place) {
+        } else if self.is_claimed(location) {
             Claim::Waits
-        } else if self.is_done(place) {
+        } else if self.is_done(location) {
             Claim::Done
         } else {
             self.open.push(transaction);
@@ -144,21 +146,21 @@ impl Database {
         refusal.unwrap_or(Claim::New)
     }
 
-    pub(super) fn is_done(&self, place: Place) -> bool {
-        match place {
-            Place::Stream(position) => self.done.contains(&position),
-            Place::Stored(row) => !self.rows.contains_key(&row),
+    pub(super) fn is_done(&self, location: EventLocation) -> bool {
+        match location {
+            EventLocation::Stream(position) => self.done.contains(&position),
+            EventLocation::Stored(row) => !self.rows.contains_key(&row),
         }
     }
 
     /// Answers the query of a dispatcher about the events of ended tasks.
-    pub(super) fn committed(&mut self, events: &[Place]) -> HashSet<Place> {
+    pub(super) fn committed(&mut self, events: &[EventLocation]) -> HashSet<EventLocation> {
         self.digest.add(events);
         events.iter().copied().filter(|event| self.is_done(*event)).collect()
     }
 
-    fn is_claimed(&self, place: Place) -> bool {
-        self.open.iter().any(|open| open.place == place)
+    fn is_claimed(&self, location: EventLocation) -> bool {
+        self.open.iter().any(|open| open.location == location)
     }
 
     /// Ends the transactions of an owner's tasks, except for some.
@@ -170,9 +172,9 @@ impl Database {
     /// Returns whether a command would have to wait for an open transaction.
     pub(super) fn is_locked(&self, command: &Command<Message>) -> bool {
         match command {
-            Command::Store(events) => events.iter().any(|event| self.is_claimed(Place::Stream(event.position))),
-            Command::Postpone(row, _) | Command::Delete(row) => self.is_claimed(Place::Stored(*row)),
-            Command::Load { .. } | Command::Wake | Command::Hurry(_) => false,
+            Command::Store(events) => events.iter().any(|event| self.is_claimed(EventLocation::Stream(event.position))),
+            Command::Postpone(row, _) | Command::Delete(row) => self.is_claimed(EventLocation::Stored(*row)),
+            Command::Load { .. } | Command::Wake | Command::RetryEarly(_) => false,
         }
     }
 
@@ -196,9 +198,9 @@ impl Database {
                 let has_no_handler = |row: &&mut Row| row.reason.as_deref().is_some_and(is_no_handler_reason);
                 self.rows.values_mut().filter(is_waiting).filter(has_no_handler).for_each(|row| row.make_due(now));
             }
-            Command::Hurry(hurry) => {
+            Command::RetryEarly(early_retry) => {
                 for row in self.rows.values_mut().filter(is_waiting) {
-                    if hurry.includes(row.message.kind) && row.record.bring_forward(hurry.is_after_outage) {
+                    if early_retry.includes(row.message.kind) && row.record.bring_forward(early_retry.is_after_outage) {
                         row.make_due(now);
                     }
                 }
@@ -227,9 +229,9 @@ impl Database {
     pub(super) fn commit(&mut self, transaction: Transaction, effect: (usize, u32)) -> bool {
         let was_open = self.roll_back(transaction);
         if was_open {
-            match transaction.place {
-                Place::Stream(position) => drop(self.done.insert(position)),
-                Place::Stored(row) => self.delete(row),
+            match transaction.location {
+                EventLocation::Stream(position) => drop(self.done.insert(position)),
+                EventLocation::Stored(row) => self.delete(row),
             }
             self.effects.push(effect);
         }

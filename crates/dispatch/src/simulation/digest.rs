@@ -5,7 +5,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use waljet_engine::database::Census;
+use waljet_engine::database::OwnerStatus;
 use waljet_engine::rules::{Command, Flow, Record, Tried};
 
 use super::stream::Message;
@@ -31,7 +31,7 @@ impl Digest {
     pub(super) fn add_assignments(&mut self, assignments: &[Assignment<Message>]) {
         for Assignment { address, task, label, handler, timeout, events } in assignments {
             self.add((address, task, label, handler, timeout));
-            events.iter().for_each(|work| self.add((&work.key, work.place, work.attempt)));
+            events.iter().for_each(|work| self.add((&work.key, work.location, work.attempt)));
         }
     }
 
@@ -50,7 +50,7 @@ impl Digest {
             Command::Load { keys, depth } => self.add(("load", keys, depth)),
             Command::Delete(row) => self.add(("delete", row)),
             Command::Wake => self.add("wake"),
-            Command::Hurry(hurry) => self.add(("early", &hurry.types, hurry.is_after_outage)),
+            Command::RetryEarly(early_retry) => self.add(("early", &early_retry.types, early_retry.is_after_outage)),
         }
     }
 
@@ -75,8 +75,8 @@ impl Digest {
 
     /// Adds what a dispatcher tells operators.
     pub(super) fn add_report(&mut self, rules: &Dispatch<Message>) {
-        let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } =
-            rules.census();
+        let OwnerStatus { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } =
+            rules.status();
         self.add((workers, idle_workers, tasks, unserved_types, succeeded, failed));
         self.add(serde_json::to_string(&(failures, report)).unwrap());
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use waljet_engine::database::DeclaredType;
 use waljet_engine::protocol::DEFAULT_SILENCE;
-use waljet_engine::rules::{Failure, Flow, Limits, Retries, Setback, Time};
+use waljet_engine::rules::{FailedTry, Failure, Flow, Limits, Retries, Time};
 
 use super::database::{Claim, Database, Transaction};
 use super::stream::{Message, Stream};
@@ -89,8 +89,8 @@ impl Scene {
             let request = Request { concurrency, options, working, answers: Vec::new() };
             self.rules.hear(&mut self.flow, &address.into(), request, self.now);
         }
-        if let Some(places) = self.rules.begin_check(&self.flow) {
-            let committed = self.database.committed(&places);
+        if let Some(locations) = self.rules.begin_check(&self.flow) {
+            let committed = self.database.committed(&locations);
             self.rules.finish_check(&mut self.flow, &committed, self.now);
         }
         while self.flow.make_room(self.now)
@@ -127,8 +127,8 @@ impl Scene {
 
     /// Claims and commits. Returns whether the claim has succeeded.
     fn commit(&mut self, task: &Assignment<Message>) -> bool {
-        let claim = |place| Transaction { epoch: 1, task: task.task, place };
-        let claims: Vec<_> = task.events.iter().map(|work| claim(work.place)).collect();
+        let claim = |location| Transaction { epoch: 1, task: task.task, location };
+        let claims: Vec<_> = task.events.iter().map(|work| claim(work.location)).collect();
         self.database.claim(&claims) == Claim::New
             && claims.iter().zip(events(task)).all(|(claim, event)| self.database.commit(*claim, event))
     }
@@ -181,12 +181,12 @@ fn a_row_is_kept_for_the_ticket_of_a_lost_task_but_not_for_that_of_a_returned_on
         let second = scene.take();
         scene.succeed(&second);
         scene.pass(2);
-        assert_eq!(scene.database.is_done(first.events[0].place), is_kept);
+        assert_eq!(scene.database.is_done(first.events[0].location), is_kept);
     }
 }
 
 #[test]
-fn little_is_read_ahead_until_a_worker_has_a_free_place() {
+fn little_is_read_ahead_until_a_worker_has_free_capacity() {
     let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
     scene.publish([0]);
     scene.take();
@@ -206,9 +206,9 @@ fn answers_share_a_query_only_while_the_workers_have_other_events() {
     while let Some(task) = scene.given.pop() {
         scene.succeed(&task);
         scene.given = scene.rules.assign(&mut scene.flow, scene.now, usize::MAX);
-        if let Some(places) = scene.rules.begin_check(&scene.flow) {
-            queries.push(places.len());
-            scene.rules.finish_check(&mut scene.flow, &places.into_iter().collect(), scene.now);
+        if let Some(locations) = scene.rules.begin_check(&scene.flow) {
+            queries.push(locations.len());
+            scene.rules.finish_check(&mut scene.flow, &locations.into_iter().collect(), scene.now);
         }
     }
     assert_eq!(queries, [1, 4, 3, 3, 2, 2, 1, 1, 1, 1, 1]);
@@ -343,7 +343,7 @@ fn nor_do_they_with_handlers_in_the_same_process() {
             flow.stored();
         }
         while let Some(work) = flow.start(now) {
-            flow.failed(&work.key, Setback::new(Failure::Server, String::new()), now);
+            flow.failed(&work.key, FailedTry::new(Failure::Server, String::new()), now);
         }
     }
     assert_eq!(read, 501);
@@ -406,7 +406,7 @@ fn an_event_without_a_handler_waits_in_the_database_and_that_is_no_attempt() {
     scene.workers.push(("old", 1, handler("other", 1, 30)));
     scene.pass(60);
     assert_eq!((scene.database.position.sequence, scene.database.stored()), (1, 1));
-    assert_eq!(scene.rules.census().unserved_types, ["*"]);
+    assert_eq!(scene.rules.status().unserved_types, ["*"]);
     scene.workers.push(("new", 1, handler("*", 1, 30)));
     let task = scene.take();
     assert_eq!((&*task.address, task.events[0].attempt), ("new", 1));

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use waljet_engine::database::Declaration;
-use waljet_engine::rules::{Flow, Place, Time};
+use waljet_engine::rules::{EventLocation, Flow, Time};
 
 use super::crew::Crew;
 use super::database::Database;
@@ -17,7 +17,7 @@ const BYTES: usize = 3;
 pub(super) struct Dispatcher {
     epoch: u64,
     pub(super) rules: Dispatch<Message>,
-    committed: Option<HashSet<Place>>,
+    committed: Option<HashSet<EventLocation>>,
     declaration: Option<Declaration>,
 }
 
@@ -55,8 +55,8 @@ impl Dispatcher {
             6..12 => {
                 if let Some(committed) = self.committed.take() {
                     self.rules.finish_check(flow, &committed, now);
-                } else if let Some(places) = self.rules.begin_check(flow) {
-                    self.committed = Some(database.committed(&places));
+                } else if let Some(locations) = self.rules.begin_check(flow) {
+                    self.committed = Some(database.committed(&locations));
                 }
             }
             12..15 => match self.declaration.take() {

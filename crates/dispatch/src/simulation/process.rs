@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use waljet_engine::rules::gap::{Reading, Seen, same_stream};
-use waljet_engine::rules::{Command, Failure, Flow, Limits, Opened, Place, Position, Read, Retries, Setback, Time};
+use waljet_engine::rules::{
+    Command, EventLocation, FailedTry, Failure, Flow, Limits, Opened, Position, Read, Retries, Time,
+};
 
 use super::counts::Counts;
 use super::crew::Crew;
@@ -30,7 +32,7 @@ pub(super) enum End {
 #[derive(Debug)]
 struct Handler {
     key: Arc<str>,
-    place: Place,
+    location: EventLocation,
     message: Arc<Message>,
     /// Set once the event is claimed.
     transaction: Option<Transaction>,
@@ -171,7 +173,12 @@ impl Process {
 
     fn start(&mut self, now: Time) {
         if let Some(work) = self.flow.start(now) {
-            self.handlers.push(Handler { key: work.key, place: work.place, message: work.message, transaction: None });
+            self.handlers.push(Handler {
+                key: work.key,
+                location: work.location,
+                message: work.message,
+                transaction: None,
+            });
         }
     }
 
@@ -189,11 +196,11 @@ impl Process {
         }
         let index = random.usize(..self.handlers.len());
         let handler = &mut self.handlers[index];
-        let place = handler.place;
+        let location = handler.location;
         let event = handler.message.event.unwrap_or_default();
         let key = &handler.key.clone();
         let Some(transaction) = handler.transaction else {
-            let transaction = Transaction { epoch: self.epoch, task: 0, place };
+            let transaction = Transaction { epoch: self.epoch, task: 0, location };
             match database.begin(transaction) {
                 Claim::TakenOver => return Err(End::TakenOver),
                 Claim::Waits => {}
@@ -212,10 +219,10 @@ impl Process {
         if is_poison || dice < 2 {
             database.roll_back(transaction);
             let failure = if is_poison || dice == 0 { Failure::Event } else { Failure::Server };
-            self.flow.failed(key, Setback::new(failure, String::new()), now);
+            self.flow.failed(key, FailedTry::new(failure, String::new()), now);
         } else if !database.commit(transaction, event) || dice == 3 {
             counts.lost_replies += 1;
-            self.flow.failed(key, Setback::new(Failure::Server, String::new()), now);
+            self.flow.failed(key, FailedTry::new(Failure::Server, String::new()), now);
         } else {
             self.flow.succeeded(key, 1);
         }
@@ -252,7 +259,7 @@ impl Process {
                 counts.stored += events.len() as u64;
                 self.flow.stored();
             }
-            Command::Postpone(..) | Command::Delete(_) | Command::Wake | Command::Hurry(_) => {}
+            Command::Postpone(..) | Command::Delete(_) | Command::Wake | Command::RetryEarly(_) => {}
             Command::Load { .. } => self.flow.loaded(loaded),
         }
         Ok(())

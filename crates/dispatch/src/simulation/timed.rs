@@ -10,13 +10,13 @@ mod outages;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use waljet_engine::database::{Census, DeclaredType};
+use waljet_engine::database::{DeclaredType, OwnerStatus};
 use waljet_engine::rules::{Failure, Flow, Limits, Retries, Time};
 
 use super::database::{Claim, Database, Transaction};
 use super::stream::{Message, Stream};
 use crate::dispatcher::rules::{
-    Answer, Answered, Assignment, Dispatch, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
+    Answer, Answered, Assignment, Dispatch, Handler, Listed, Quota, Request, RetryPolicy, WorkerAddress, WorkerOptions,
 };
 
 const STEP: Duration = Duration::from_millis(10);
@@ -51,8 +51,8 @@ struct Task {
 
 impl Task {
     fn claims(&self) -> Vec<Transaction> {
-        let claim = |place| Transaction { epoch: self.epoch, task: self.assignment.task, place };
-        self.assignment.events.iter().map(|work| claim(work.place)).collect()
+        let claim = |location| Transaction { epoch: self.epoch, task: self.assignment.task, location };
+        self.assignment.events.iter().map(|work| claim(work.location)).collect()
     }
 
     fn message(&self) -> &Message {
@@ -111,8 +111,8 @@ fn limited(pattern: &str, rate: Option<&str>, max_running: Option<usize>, is_per
 
 /// Returns the options of a library's worker with these handlers.
 fn options(handlers: &[Handler]) -> WorkerOptions {
-    let patience = Some(Patience { retry_for: THREE_DAYS, attempts: u32::MAX });
-    WorkerOptions { handlers: handlers.to_vec(), patience, ..WorkerOptions::default() }
+    let retry_policy = Some(RetryPolicy { retry_for: THREE_DAYS, attempts: u32::MAX });
+    WorkerOptions { handlers: handlers.to_vec(), retry_policy, ..WorkerOptions::default() }
 }
 
 fn ms(milliseconds: u64) -> Duration {
@@ -170,8 +170,8 @@ impl Service {
         self.next_owner = self.now + TAKEOVER;
     }
 
-    fn census(&self) -> Census {
-        self.owner.as_ref().unwrap().rules.census()
+    fn status(&self) -> OwnerStatus {
+        self.owner.as_ref().unwrap().rules.status()
     }
 
     fn pass(&mut self, time: Duration) {
@@ -185,7 +185,7 @@ impl Service {
     fn until(&mut self, holds: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
         while !holds(self) {
-            assert!(self.now - start < seconds(3600), "it does not happen: {:?}", self.census());
+            assert!(self.now - start < seconds(3600), "it does not happen: {:?}", self.status());
             self.step();
         }
         self.now - start
@@ -217,8 +217,8 @@ impl Service {
     }
 
     fn step(&mut self) {
-        self.now = self.now + STEP;
-        self.steps = self.steps + 1;
+        self.now += STEP;
+        self.steps += 1;
         self.end_calls();
         if self.owner.is_none() && self.now >= self.next_owner {
             let (epoch, opened) = self.database.take_over();
@@ -289,8 +289,8 @@ impl Service {
             flow.counted(database.stored());
             database.heartbeat(*epoch, flow.done_to(), &rules.rows_to_keep(flow.done_to().sequence));
         }
-        if let Some(places) = rules.begin_check(flow) {
-            let committed = database.committed(&places);
+        if let Some(locations) = rules.begin_check(flow) {
+            let committed = database.committed(&locations);
             rules.finish_check(flow, &committed, now);
         }
         if let Some(handover) = rules.take_handover(now) {

@@ -10,11 +10,11 @@ use waljet_fault::{Fault, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::tickets::{end_former, list};
-use crate::rules::{LEASE, Opened, Place, Position};
+use crate::rules::{EventLocation, LEASE, Opened, Position};
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
 /// How long a new owner waits for open transactions of the last one, before it ends the old ones.
-const PATIENCE: &str = "SET LOCAL lock_timeout = '1s'";
+const WAIT_FOR_LOCK: &str = "SET LOCAL lock_timeout = '1s'";
 /// The SQLSTATE after this time.
 pub(crate) const LOCK_NOT_AVAILABLE: &str = "55P03";
 /// The last version of the tables that has nothing for workers.
@@ -78,10 +78,10 @@ pub enum Claim {
 }
 
 /// Returns the statement that claims an event, at the beginning of the transaction that has its effect.
-pub fn begin_statement(owned: Owned, place: Place, limit: Option<Duration>) -> String {
-    let event = match place {
-        Place::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
-        Place::Stored(number) => format!("{number}, NULL"),
+pub fn begin_statement(owned: Owned, location: EventLocation, limit: Option<Duration>) -> String {
+    let event = match location {
+        EventLocation::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
+        EventLocation::Stored(number) => format!("{number}, NULL"),
     };
     let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
     // All values are numbers. Without parameters, every driver needs one round trip only.
@@ -162,7 +162,7 @@ pub(crate) async fn take_over(
     subjects: &[String],
     abandoned: Abandoned,
 ) -> Result<Option<Takeover>, SqlError> {
-    let lock = format!("{PATIENCE}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})");
+    let lock = format!("{WAIT_FOR_LOCK}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})");
     if let Err(error) = tx.rows(&lock, &[]).await {
         if error.state.as_deref() != Some(LOCK_NOT_AVAILABLE) {
             return Err(error);

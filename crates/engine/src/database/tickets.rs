@@ -8,7 +8,7 @@ use waljet_fault::INSUFFICIENT_PRIVILEGE;
 use waljet_schema::LOCK;
 
 use super::Owned;
-use crate::rules::{Place, Position};
+use crate::rules::{EventLocation, Position};
 use crate::sql::{Connection, SqlError};
 
 /// The server's limit for a statement is this much longer than the handler's, so that the handler's is reported.
@@ -40,7 +40,7 @@ impl Issuer {
     }
 
     /// Returns the argument of `waljet.claim`.
-    pub fn ticket(self, task: u64, timeout: Duration, events: &[Place]) -> String {
+    pub fn ticket(self, task: u64, timeout: Duration, events: &[EventLocation]) -> String {
         let Owned { consumer, epoch, .. } = self.owned;
         let limit = (timeout + SERVER_MARGIN).as_millis();
         let (streamed, stored) = split(events);
@@ -92,7 +92,11 @@ async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Result<(), Sq
 
 impl Owned {
     /// Returns those of these events that are done.
-    pub(crate) async fn committed(self, db: &mut dyn Connection, events: &[Place]) -> Result<HashSet<Place>, SqlError> {
+    pub(crate) async fn committed(
+        self,
+        db: &mut dyn Connection,
+        events: &[EventLocation],
+    ) -> Result<HashSet<EventLocation>, SqlError> {
         let (streamed, stored) = split(events);
         let mut committed = HashSet::new();
         if !streamed.is_empty() {
@@ -103,15 +107,15 @@ impl Owned {
                 list(streamed.iter().map(|position| position.sequence))
             );
             for row in db.rows(&statement, &[]).await? {
-                committed.insert(Place::Stream(Position { sequence: row.get(0)?, stored_at: row.get(1)? }));
+                committed.insert(EventLocation::Stream(Position { sequence: row.get(0)?, stored_at: row.get(1)? }));
             }
         }
         if !stored.is_empty() {
             let numbers = list(stored.iter());
-            committed.extend(stored.into_iter().map(Place::Stored));
+            committed.extend(stored.into_iter().map(EventLocation::Stored));
             let statement = format!("SELECT number FROM waljet.consumer_event WHERE number = ANY ('{{{numbers}}}')");
             for row in db.rows(&statement, &[]).await? {
-                committed.remove(&Place::Stored(row.get(0)?));
+                committed.remove(&EventLocation::Stored(row.get(0)?));
             }
         }
         Ok(committed)
@@ -119,13 +123,13 @@ impl Owned {
 }
 
 /// Returns the positions of the events of the stream, and the rows of the stored ones.
-fn split(events: &[Place]) -> (Vec<Position>, Vec<i64>) {
+fn split(events: &[EventLocation]) -> (Vec<Position>, Vec<i64>) {
     let mut streamed = Vec::new();
     let mut stored = Vec::new();
     for event in events {
         match *event {
-            Place::Stream(position) => streamed.push(position),
-            Place::Stored(row) => stored.push(row),
+            EventLocation::Stream(position) => streamed.push(position),
+            EventLocation::Stored(row) => stored.push(row),
         }
     }
     (streamed, stored)

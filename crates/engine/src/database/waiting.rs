@@ -9,7 +9,7 @@ use waljet_schema::waiting::{IS_BLOCKED, WAITS_AFTER_FAILURE, WAITS_FOR_HANDLER}
 use waljet_stream::{Event, StoredHead};
 
 use super::{BY_INDEX, Owned};
-use crate::rules::{Hurry, Loaded, Record, StoredEvent, Tried, Waiting};
+use crate::rules::{EarlyRetry, Loaded, Record, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, Row, SqlError, base64};
 
 /// After so many bytes, a load reads no further event.
@@ -122,12 +122,12 @@ impl Owned {
 
     /// Lets failed events be due now. Older tables could not record that this try is no attempt, so they stay as they
     /// are.
-    pub(crate) async fn hurry(self, tx: &mut dyn Connection, hurry: &Hurry) -> Result<(), SqlError> {
+    pub(crate) async fn retry_early(self, tx: &mut dyn Connection, early_retry: &EarlyRetry) -> Result<(), SqlError> {
         if !self.has_limits {
             return Ok(());
         }
         let consumer = self.consumer;
-        let is_after_outage = hurry.is_after_outage;
+        let is_after_outage = early_retry.is_after_outage;
         // The type of a row that an older program has stored is not known.
         let statement = format!(
             "UPDATE waljet.consumer_event
@@ -138,7 +138,7 @@ impl Owned {
                 AND (event_type IS NULL OR event_type LIKE ANY (
                     ARRAY(SELECT decode(pattern, 'base64') FROM json_array_elements_text($1::json) pattern)))"
         );
-        let patterns: Value = hurry.types.iter().map(|pattern| base64(like(pattern))).collect();
+        let patterns: Value = early_retry.types.iter().map(|pattern| base64(like(pattern))).collect();
         tx.rows(&statement, &[patterns.to_string()]).await.map(drop)
     }
 

@@ -54,7 +54,7 @@ impl DeclaredType {
 
 /// The workers of a consumer, for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Census {
+pub struct OwnerStatus {
     /// The workers that ask for events.
     pub workers: usize,
     /// Those of them that have no task.
@@ -140,7 +140,7 @@ impl Owned {
     pub(crate) async fn report(
         self,
         tx: &mut dyn Connection,
-        census: &Census,
+        status: &OwnerStatus,
         gap: Option<&str>,
     ) -> Result<(), SqlError> {
         let consumer = self.consumer;
@@ -155,12 +155,12 @@ impl Owned {
             ON CONFLICT (consumer)
             DO UPDATE SET workers = excluded.workers, unserved = excluded.unserved, gap = excluded.gap"
         );
-        let row = json!({ "workers": census.workers, "unserved": census.unserved_types, "gap": gap });
+        let row = json!({ "workers": status.workers, "unserved": status.unserved_types, "gap": gap });
         tx.rows(&statement, &[row.to_string()]).await?;
         if self.has_limits {
             let statement =
                 format!("UPDATE waljet.consumer_dispatch SET report = $1::jsonb WHERE consumer = {consumer}");
-            tx.rows(&statement, &[json!(Report { epoch: self.epoch, ..census.report.clone() }).to_string()]).await?;
+            tx.rows(&statement, &[json!(Report { epoch: self.epoch, ..status.report.clone() }).to_string()]).await?;
         }
         Ok(())
     }

@@ -25,13 +25,13 @@ use self::backlog::Turns;
 use self::loading::Loads;
 use self::room::Amount;
 pub use self::schedule::Schedule;
-pub use self::storage::{Command, Hurry};
+pub use self::storage::{Command, EarlyRetry};
 use super::lane::{Held, Item, Lane, State};
 use super::queues::Queues;
 use super::recent::Recent;
 use super::retry::{Moment, Next};
 use super::window::Window;
-use super::{Arrived, Place, Position, Retries, Setback, Time, Waiting};
+use super::{Arrived, EventLocation, FailedTry, Position, Retries, Time, Waiting};
 
 /// With so many bytes of events in memory, nothing more is read.
 const QUEUED_BYTES: usize = 32 << 20;
@@ -74,7 +74,7 @@ pub struct Work<M> {
     /// What keeps its order: aggregate type and id.
     pub key: Arc<str>,
     /// Where it is kept until it is done.
-    pub place: Place,
+    pub location: EventLocation,
     /// Its type, such as `order.created`.
     pub kind: Arc<str>,
     /// The first one is 1.
@@ -265,7 +265,7 @@ impl<M> Flow<M> {
             return;
         }
         let lane = self.lanes.entry(key.clone()).or_insert_with(|| Lane::new(self.turns.last()));
-        lane.events.push_back(Item::new(Place::Stream(position), kind, tenant, size, message));
+        lane.events.push_back(Item::new(EventLocation::Stream(position), kind, tenant, size, message));
         if lane.state == State::Idle {
             self.make_ready(&key);
         }
@@ -286,7 +286,7 @@ impl<M> Flow<M> {
     pub fn start(&mut self, now: Time) -> Option<Work<M>> {
         self.schedule().resume(now);
         let firsts = self.ready.names().filter_map(|queue| self.ready.all(queue).next());
-        let (_, key) = firsts.min_by_key(|(spot, _)| spot.turn).filter(|_| self.running < self.limits.lanes)?;
+        let (_, key) = firsts.min_by_key(|(position, _)| position.turn).filter(|_| self.running < self.limits.lanes)?;
         let key = key.clone();
         self.schedule().start_run(&key, 1).pop()
     }
@@ -314,15 +314,15 @@ impl<M> Flow<M> {
     }
 
     /// The first event of a lane has no effect yet. Returns whether it is a dead letter now.
-    pub fn failed(&mut self, key: &Arc<str>, setback: Setback, now: Time) -> bool {
+    pub fn failed(&mut self, key: &Arc<str>, failed_try: FailedTry, now: Time) -> bool {
         // A hash is random enough for jitter, and a simulation can repeat it.
         let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((key, now)) as u16;
         let moment = Moment { now, succeeded: self.succeeded, random };
         let retries = self.limits.retries;
         let Some(lane) = self.make_idle(key) else { return false };
         let Some(item) = lane.events.front_mut() else { return false };
-        let next = item.tries.failed(&setback, moment, retries);
-        item.reason = Some(setback.reason);
+        let next = item.tries.failed(&failed_try, moment, retries);
+        item.reason = Some(failed_try.reason);
         match next {
             Next::Again(pause) => {
                 lane.state = State::Paused(now + pause);
@@ -347,7 +347,7 @@ impl<M> Flow<M> {
         for item in lane.events.drain(..events.min(lane.events.len())) {
             self.events -= 1;
             self.bytes -= item.size;
-            if let Place::Stream(position) = item.place {
+            if let EventLocation::Stream(position) = item.location {
                 self.window.finish(position.sequence);
             }
         }
@@ -385,9 +385,9 @@ impl<M> Flow<M> {
         match take(&mut lane.state) {
             State::Idle => {}
             State::Ready => {
-                let (queue, spot) = self.turns.place_of(lane)?;
-                self.waiting.remove(&queue, &spot);
-                self.ready.remove(&queue, &spot);
+                let (queue, position) = self.turns.position_of(lane)?;
+                self.waiting.remove(&queue, &position);
+                self.ready.remove(&queue, &position);
             }
             State::Running(events) => {
                 self.running -= events;
@@ -401,9 +401,9 @@ impl<M> Flow<M> {
     /// Lets an idle lane wait for its turn.
     fn make_ready(&mut self, key: &Arc<str>) {
         let Some(lane) = self.lanes.get_mut(key) else { return };
-        let Some((queue, spot)) = self.turns.place_of(lane) else { return };
+        let Some((queue, position)) = self.turns.position_of(lane) else { return };
         lane.state = State::Ready;
-        self.waiting.insert(queue.clone(), spot.clone(), key.clone());
-        self.ready.insert(queue, spot, key.clone());
+        self.waiting.insert(queue.clone(), position.clone(), key.clone());
+        self.ready.insert(queue, position, key.clone());
     }
 }

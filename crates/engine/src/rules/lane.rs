@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Position, Record, Setback, Tenant, Tried, Tries};
+use super::{FailedTry, Position, Record, Tenant, Tried, Tries};
 
 /// Where an event is, which also tells how the database records that the event is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Place {
+pub enum EventLocation {
     /// In the stream. When it is done, `waljet.consumer_done` has a row with this position.
     Stream(Position),
     /// In the row of `waljet.consumer_event` with this number, to be tried later. When it is done, the row is gone.
@@ -84,7 +84,7 @@ pub enum Loaded<M> {
 #[derive(Debug)]
 pub struct Item<M> {
     /// Where it is kept until it is done.
-    pub place: Place,
+    pub location: EventLocation,
     /// Its type, such as `order.created`.
     pub kind: Arc<str>,
     /// Its tenant, if it has one.
@@ -101,14 +101,14 @@ pub struct Item<M> {
     /// How often its handler has run in a group that has then failed at a later event.
     pub(super) rollbacks: u8,
     /// Its handler has asked for a later try, in a group with earlier events of its lane. Those come first.
-    pub(super) postponement: Option<Box<Setback>>,
+    pub(super) postponement: Option<Box<FailedTry>>,
 }
 
 impl<M> Item<M> {
-    pub(super) fn new(place: Place, kind: Arc<str>, tenant: Tenant, size: usize, message: Arc<M>) -> Self {
+    pub(super) fn new(location: EventLocation, kind: Arc<str>, tenant: Tenant, size: usize, message: Arc<M>) -> Self {
         let tries = Tries::default();
         Self {
-            place,
+            location,
             kind,
             tenant,
             size,
@@ -123,7 +123,7 @@ impl<M> Item<M> {
 
     /// Returns whether it comes from the database.
     pub fn is_stored(&self) -> bool {
-        matches!(self.place, Place::Stored(_))
+        matches!(self.location, EventLocation::Stored(_))
     }
 }
 
@@ -162,8 +162,8 @@ impl<M> Lane<M> {
         self.events.iter().map(|item| item.size).sum()
     }
 
-    pub(super) fn begins_with(&self, place: Option<Place>) -> bool {
-        self.events.front().is_some_and(|first| Some(first.place) == place)
+    pub(super) fn begins_with(&self, location: Option<EventLocation>) -> bool {
+        self.events.front().is_some_and(|first| Some(first.location) == location)
     }
 
     /// Returns whether its events come from the database.

@@ -22,16 +22,16 @@ pub struct Queue {
 
 /// Where a lane stands in its queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Spot {
+pub struct QueuePosition {
     /// The tenant of its first event, if tenants take turns.
     pub tenant: Tenant,
     /// A lane that became ready earlier has a lower turn. No two lanes have the same one.
     pub turn: u64,
 }
 
-/// The keys of lanes, each at its spot. No queue is empty.
+/// The keys of lanes, each at its position. No queue is empty.
 #[derive(Debug, Default)]
-pub(super) struct Queues(BTreeMap<Queue, BTreeMap<Spot, Arc<str>>>);
+pub(super) struct Queues(BTreeMap<Queue, BTreeMap<QueuePosition, Arc<str>>>);
 
 impl Queues {
     pub(super) fn is_empty(&self) -> bool {
@@ -54,30 +54,30 @@ impl Queues {
         self.0.contains_key(queue)
     }
 
-    pub(super) fn get(&self, queue: &Queue, spot: &Spot) -> Option<&Arc<str>> {
-        self.0.get(queue)?.get(spot)
+    pub(super) fn get(&self, queue: &Queue, position: &QueuePosition) -> Option<&Arc<str>> {
+        self.0.get(queue)?.get(position)
     }
 
-    pub(super) fn insert(&mut self, queue: Queue, mut spot: Spot, key: Arc<str>) {
+    pub(super) fn insert(&mut self, queue: Queue, mut position: QueuePosition, key: Arc<str>) {
         // A million lanes can wait, so those of one tenant share its name.
-        if spot.tenant.is_some()
-            && let Some((other, _)) = self.of_tenant(&queue, &spot.tenant).next()
+        if position.tenant.is_some()
+            && let Some((other, _)) = self.of_tenant(&queue, &position.tenant).next()
         {
-            spot.tenant.clone_from(&other.tenant);
+            position.tenant.clone_from(&other.tenant);
         }
-        self.0.entry(queue).or_default().insert(spot, key);
+        self.0.entry(queue).or_default().insert(position, key);
     }
 
-    pub(super) fn remove(&mut self, queue: &Queue, spot: &Spot) {
+    pub(super) fn remove(&mut self, queue: &Queue, position: &QueuePosition) {
         let Some(lanes) = self.0.get_mut(queue) else { return };
-        lanes.remove(spot);
+        lanes.remove(position);
         if lanes.is_empty() {
             self.0.remove(queue);
         }
     }
 
-    /// Returns all lanes of a queue, sorted by their spots.
-    pub(super) fn all(&self, queue: &Queue) -> impl Iterator<Item = (&Spot, &Arc<str>)> + use<'_> {
+    /// Returns all lanes of a queue, sorted by their positions.
+    pub(super) fn all(&self, queue: &Queue) -> impl Iterator<Item = (&QueuePosition, &Arc<str>)> + use<'_> {
         self.0.get(queue).into_iter().flatten()
     }
 
@@ -86,8 +86,8 @@ impl Queues {
         &self,
         queue: &Queue,
         tenant: &Tenant,
-    ) -> impl DoubleEndedIterator<Item = (&Spot, &Arc<str>)> + use<'_> {
-        let at = |turn| Spot { tenant: tenant.clone(), turn };
+    ) -> impl DoubleEndedIterator<Item = (&QueuePosition, &Arc<str>)> + use<'_> {
+        let at = |turn| QueuePosition { tenant: tenant.clone(), turn };
         self.0.get(queue).map(|lanes| lanes.range(at(0)..=at(u64::MAX))).into_iter().flatten()
     }
 
@@ -95,9 +95,9 @@ impl Queues {
     pub(super) fn tenants_after(&self, queue: &Queue, served: &Tenant) -> impl Iterator<Item = &Tenant> + use<'_> {
         let lanes = self.0.get(queue);
         let next = move |tenant: &Tenant| {
-            let end = Spot { tenant: tenant.clone(), turn: u64::MAX };
-            let (spot, _) = lanes?.range((Excluded(end), Unbounded)).next().or_else(|| lanes?.first_key_value())?;
-            Some(&spot.tenant)
+            let end = QueuePosition { tenant: tenant.clone(), turn: u64::MAX };
+            let (position, _) = lanes?.range((Excluded(end), Unbounded)).next().or_else(|| lanes?.first_key_value())?;
+            Some(&position.tenant)
         };
         let first = next(served);
         successors(first, move |tenant| next(tenant).filter(|next| Some(*next) != first))
@@ -113,7 +113,11 @@ mod tests {
         let mut queues = Queues::default();
         let queue = Queue { kind: "a".into(), is_retry: false };
         for (turn, tenant) in (0..).zip([Some("b"), None, Some("a"), Some("b")]) {
-            queues.insert(queue.clone(), Spot { tenant: tenant.map(Arc::from), turn }, turn.to_string().into());
+            queues.insert(
+                queue.clone(),
+                QueuePosition { tenant: tenant.map(Arc::from), turn },
+                turn.to_string().into(),
+            );
         }
         let after = |served: Option<&str>| -> Vec<_> {
             queues.tenants_after(&queue, &served.map(Arc::from)).map(Option::as_deref).collect()

@@ -87,7 +87,7 @@ pub enum Failure {
 
 /// A try that has had no effect.
 #[derive(Clone, Debug)]
-pub struct Setback {
+pub struct FailedTry {
     /// Whose fault it was.
     pub failure: Failure,
     /// The error, for operators.
@@ -98,14 +98,14 @@ pub struct Setback {
     pub is_outage: bool,
 }
 
-impl Setback {
+impl FailedTry {
     /// Returns one that has taken no time, outside of an outage.
     pub fn new(failure: Failure, reason: String) -> Self {
         Self { failure, reason, took: Duration::ZERO, is_outage: false }
     }
 }
 
-/// What the rules need to know about the moment of a setback.
+/// What the rules need to know about the moment of a failed try.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     pub(super) now: Time,
@@ -196,8 +196,8 @@ impl Tries {
     }
 
     /// Decides about an event that has had no effect.
-    pub(super) fn failed(&mut self, setback: &Setback, moment: Moment, retries: Retries) -> Next {
-        let &Setback { failure, took, is_outage, .. } = setback;
+    pub(super) fn failed(&mut self, failed_try: &FailedTry, moment: Moment, retries: Retries) -> Next {
+        let &FailedTry { failure, took, is_outage, .. } = failed_try;
         if let Some(pause) = self.excuse(failure, moment) {
             return Next::Again(pause);
         }
@@ -297,17 +297,17 @@ mod tests {
         Moment { now, succeeded, random: now.as_micros() as u16 }
     }
 
-    fn setback(failure: Failure) -> Setback {
-        Setback::new(failure, String::new())
+    fn failed_try(failure: Failure) -> FailedTry {
+        FailedTry::new(failure, String::new())
     }
 
-    /// Has the same setback until the event is a dead letter. Returns the pauses, and the time of the last try.
-    fn until_dead(setback: &Setback, retries: Retries) -> (Vec<Duration>, Time) {
+    /// Fails in the same way until the event is a dead letter. Returns the pauses, and the time of the last try.
+    fn until_dead(failed_try: &FailedTry, retries: Retries) -> (Vec<Duration>, Time) {
         let mut tries = Tries::default();
         let mut pauses = Vec::new();
         let mut now = Time::ZERO;
         loop {
-            match tries.failed(setback, at(now + setback.took, 0), retries) {
+            match tries.failed(failed_try, at(now + failed_try.took, 0), retries) {
                 Next::Again(pause) => pauses.push(pause),
                 Next::Store(pause) => {
                     pauses.push(pause);
@@ -315,7 +315,7 @@ mod tests {
                 }
                 Next::Dead => return (pauses, now),
             }
-            now += setback.took + pauses[pauses.len() - 1];
+            now += failed_try.took + pauses[pauses.len() - 1];
         }
     }
 
@@ -324,7 +324,7 @@ mod tests {
         let mut now = Time::ZERO;
         (0..times as u64)
             .map(|n| {
-                let next = tries.failed(&setback(failure), at(now, n * others), RETRIES);
+                let next = tries.failed(&failed_try(failure), at(now, n * others), RETRIES);
                 let was = now;
                 if let Next::Again(pause) | Next::Store(pause) = next {
                     now += pause;
@@ -362,7 +362,7 @@ mod tests {
     fn an_outage_is_no_attempt_however_long_it_is() {
         let mut tries = Tries::default();
         for n in 0..1000 {
-            let next = tries.failed(&setback(Failure::Server), at(Time::from_secs(10 * n), 7), RETRIES);
+            let next = tries.failed(&failed_try(Failure::Server), at(Time::from_secs(10 * n), 7), RETRIES);
             assert!(matches!(next, Next::Again(pause) if pause <= LONGEST_PAUSE));
         }
         assert_eq!(tries.record.attempts, 0);
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_rejected_event_is_a_dead_letter_at_once() {
-        assert_eq!(Tries::default().failed(&setback(Failure::Rejected), at(Time::ZERO, 0), RETRIES), Next::Dead);
+        assert_eq!(Tries::default().failed(&failed_try(Failure::Rejected), at(Time::ZERO, 0), RETRIES), Next::Dead);
     }
 
     #[test]
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn with_retry_for_the_pauses_have_jitter_and_are_at_most_five_minutes() {
-        let (pauses, last_try) = until_dead(&setback(Failure::Event), for_a_time(THREE_DAYS));
+        let (pauses, last_try) = until_dead(&failed_try(Failure::Event), for_a_time(THREE_DAYS));
         assert_eq!(last_try, THREE_DAYS);
         let late = &pauses[15..pauses.len() - 1];
         let shortest = late.iter().min().unwrap().as_secs();
@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn with_only_attempts_the_pauses_are_those_of_the_manual() {
-        let (pauses, _) = until_dead(&setback(Failure::Event), Retries { attempts: 18, ..RETRIES });
+        let (pauses, _) = until_dead(&failed_try(Failure::Event), Retries { attempts: 18, ..RETRIES });
         let quick = [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000].map(Duration::from_millis);
         let slow = [1, 2, 4, 8, 16, 32, 60, 60].map(|minutes| Duration::from_secs(60 * minutes));
         assert_eq!(pauses, [&quick[..], &slow[..]].concat());
@@ -406,7 +406,7 @@ mod tests {
     #[test]
     fn of_attempts_and_retry_for_the_first_that_ends_decides() {
         let tries = |attempts, seconds| {
-            until_dead(&setback(Failure::Event), Retries { attempts, ..for_a_time(Duration::from_secs(seconds)) })
+            until_dead(&failed_try(Failure::Event), Retries { attempts, ..for_a_time(Duration::from_secs(seconds)) })
         };
         assert_eq!(tries(3, 60).0.len(), 2);
         assert_eq!(tries(1000, 2).1, Duration::from_secs(2));
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn the_time_of_a_slow_handler_counts_for_retry_for() {
-        let slow = Setback { took: Duration::from_secs(30), ..setback(Failure::TimedOut) };
+        let slow = FailedTry { took: Duration::from_secs(30), ..failed_try(Failure::TimedOut) };
         assert_eq!(until_dead(&slow, for_a_time(Duration::from_secs(100))).0.len(), 3);
     }
 
@@ -422,13 +422,13 @@ mod tests {
     fn retry_later_is_no_attempt_but_retry_for_runs() {
         let after = Duration::from_secs(7);
         let retries = Retries { attempts: 1, ..for_a_time(Duration::from_secs(20)) };
-        let (pauses, _) = until_dead(&setback(Failure::RetryLater { after, pause: false }), retries);
+        let (pauses, _) = until_dead(&failed_try(Failure::RetryLater { after, pause: false }), retries);
         assert_eq!(pauses, [after; 3], "the last pause is not shortened either");
     }
 
     #[test]
     fn a_try_in_an_outage_is_an_attempt_but_retry_for_does_not_run() {
-        let outage = Setback { took: Duration::from_secs(1), is_outage: true, ..setback(Failure::Event) };
+        let outage = FailedTry { took: Duration::from_secs(1), is_outage: true, ..failed_try(Failure::Event) };
         assert_eq!(until_dead(&outage, Retries { attempts: 50, ..for_a_time(Duration::from_secs(1)) }).0.len(), 49);
     }
 
@@ -438,7 +438,7 @@ mod tests {
         let before = tries.record;
         let retries = Retries { attempts: 15, ..for_a_time(Duration::from_millis(1)) };
         assert!(tries.record.bring_forward(false));
-        assert!(matches!(tries.failed(&setback(Failure::Event), at(Time::ZERO, 0), retries), Next::Store(_)));
+        assert!(matches!(tries.failed(&failed_try(Failure::Event), at(Time::ZERO, 0), retries), Next::Store(_)));
         assert_eq!(tries.record, before);
         assert!(tries.record.bring_forward(true) && !tries.record.bring_forward(true), "only one outage does so");
     }

@@ -13,7 +13,7 @@ use waljet_engine::rules::{Arrived, Flow, Queue, Read};
 use self::intake::Intake;
 use super::clock::Beat;
 use super::handler::Handler;
-use super::request::Patience;
+use super::request::RetryPolicy;
 use super::workers::Workers;
 
 /// The beats between two readings of the declaration while no event waits or runs.
@@ -29,7 +29,7 @@ pub(super) struct Declared<M> {
     has_met_worker: bool,
     /// The attempts of the declaration. They count unless a worker has rules of its own.
     attempts: u32,
-    patience: Option<Patience>,
+    retry_policy: Option<RetryPolicy>,
     /// Whether a worker has asked for `fair`.
     is_fair: bool,
     /// Whether tenants take turns, because of `fair` or of a limit for each tenant.
@@ -44,7 +44,7 @@ impl<M> Declared<M> {
             late_types: BTreeSet::new(),
             has_met_worker: false,
             attempts,
-            patience: None,
+            retry_policy: None,
             is_fair: false,
             is_by_tenant: false,
         };
@@ -163,14 +163,14 @@ impl<M> Declared<M> {
         self.is_fair = workers.running().any(|worker| worker.options().is_fair);
         self.is_by_tenant = self.is_fair || has_limit_per_tenant;
         // During a deployment, an old worker must not make dead letters of events that a new one would still try.
-        self.patience = workers.running().filter_map(|worker| worker.options().patience).max();
+        self.retry_policy = workers.running().filter_map(|worker| worker.options().retry_policy).max();
         self.set_retries(flow);
     }
 
     fn set_retries(&self, flow: &mut Flow<M>) {
         let retries = &mut flow.limits.retries;
-        retries.retry_for = self.patience.map(|patience| patience.retry_for);
-        retries.attempts = self.patience.map_or(self.attempts, |patience| patience.attempts);
+        retries.retry_for = self.retry_policy.map(|retry_policy| retry_policy.retry_for);
+        retries.attempts = self.retry_policy.map_or(self.attempts, |retry_policy| retry_policy.attempts);
     }
 }
 
@@ -232,7 +232,7 @@ mod tests {
         let mut workers = Workers::default();
         for (address, seconds) in [("long", 60), ("short", 1)] {
             let mut request = Request::idle(1, &[]);
-            request.options.patience = Some(Patience { retry_for: Duration::from_secs(seconds), attempts: 9 });
+            request.options.retry_policy = Some(RetryPolicy { retry_for: Duration::from_secs(seconds), attempts: 9 });
             workers.hear(&address.into(), &request, 0);
         }
         for workers in [workers, Workers::default()] {

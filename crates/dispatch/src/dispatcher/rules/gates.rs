@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use waljet_engine::database::{HandlerReport, Hindrance, OperatorPauses};
-use waljet_engine::rules::{Flow, Hurry, Schedule, Tenant, Time};
+use waljet_engine::rules::{EarlyRetry, Flow, Schedule, Tenant, Time};
 use waljet_event::{matches_pattern, patterns_overlap};
 
 use self::gate::{CounterId, SETTLING};
@@ -146,9 +146,9 @@ impl Gates {
     }
 
     /// A task is done. If that ends an outage, it returns which failed events should be tried at once.
-    pub(super) fn succeeded(&mut self, pass: Pass) -> Option<Hurry> {
+    pub(super) fn succeeded(&mut self, pass: Pass) -> Option<EarlyRetry> {
         let gate = self.all.get_mut(&pass.gate)?;
-        gate.succeeded().then(|| Hurry { types: gate.types().to_vec(), is_after_outage: true })
+        gate.succeeded().then(|| EarlyRetry { types: gate.types().to_vec(), is_after_outage: true })
     }
 
     /// The database has refused the task with this number because of another one. The newest task is `last_task`.
@@ -208,19 +208,19 @@ impl Gates {
     }
 
     /// Returns which failed events should be tried at once, because their handlers have got a new worker.
-    pub(super) fn take_deployments(&mut self, now: Time) -> Option<Hurry> {
+    pub(super) fn take_deployments(&mut self, now: Time) -> Option<EarlyRetry> {
         let mut types = Vec::new();
         for gate in self.all.values_mut() {
             if gate.take_deployment(now) {
                 types.extend_from_slice(gate.types());
             }
         }
-        (!types.is_empty()).then_some(Hurry { types, is_after_outage: false })
+        (!types.is_empty()).then_some(EarlyRetry { types, is_after_outage: false })
     }
 
     /// Takes the pauses of operators. After a run of `waljet consumers resume`, it returns which failed events should be
     /// tried at once.
-    pub(super) fn follow_operator(&mut self, pauses: OperatorPauses) -> Option<Hurry> {
+    pub(super) fn follow_operator(&mut self, pauses: OperatorPauses) -> Option<EarlyRetry> {
         let OperatorPauses { paused_types, resumes, resumed_type } = pauses;
         self.paused_types = paused_types;
         if resumes == self.resumes {
@@ -232,7 +232,7 @@ impl Gates {
         let is_meant = |gate: &&mut Gate| gate.types().is_empty() || gate.types().iter().any(overlaps);
         self.all.values_mut().filter(is_meant).for_each(Gate::resume);
         self.resumes = resumes;
-        Some(Hurry { types: vec![resumed], is_after_outage: false })
+        Some(EarlyRetry { types: vec![resumed], is_after_outage: false })
     }
 }
 

@@ -12,7 +12,7 @@ mod trials;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::rules::{Flow, Queue, Schedule, Spot, Tenant, Time};
+use waljet_engine::rules::{Flow, Queue, QueuePosition, Schedule, Tenant, Time};
 
 use self::lookahead::Lookahead;
 pub(crate) use self::lookahead::{Progress, Sighting};
@@ -201,30 +201,30 @@ impl<M> Review<'_, M> {
             // These have failed just before the outage was noticed. Operators see only stored events.
             schedule.store_queue(queue);
         }
-        let spots = self.spots_to_load(schedule, queue, gate, queues);
-        schedule.prepare(queue, spots, route.is_some_and(|route| route.must_store));
+        let positions = self.positions_to_load(schedule, queue, gate, queues);
+        schedule.prepare(queue, positions, route.is_some_and(|route| route.must_store));
     }
 
-    fn spots_to_load(
+    fn positions_to_load(
         &mut self,
         schedule: &Schedule<'_, M>,
         queue: &Queue,
         gate: Option<GateId>,
         queues: usize,
-    ) -> Vec<Spot> {
+    ) -> Vec<QueuePosition> {
         let Some(gate) = gate.and_then(|id| self.gates.get_mut(id)) else {
             let stays_paused = self.gates.is_paused(&queue.kind) && self.declared.includes(&queue.kind);
             // Otherwise its type was dropped, or has no handler. That is decided for events in memory.
-            return if stays_paused { Vec::new() } else { schedule.next_spots(queue, queues, |_| true) };
+            return if stays_paused { Vec::new() } else { schedule.next_positions(queue, queues, |_| true) };
         };
         if gate.is_down() {
             let trial = gate.trial_lane().filter(|(chosen, _)| chosen == queue);
-            return trial.map(|(_, spot)| spot.clone()).into_iter().collect();
+            return trial.map(|(_, position)| position.clone()).into_iter().collect();
         }
         if !opens_soon(gate, None, self.now) {
             return Vec::new();
         }
-        schedule.next_spots(queue, queues, |tenant| {
+        schedule.next_positions(queue, queues, |tenant| {
             self.visited_tenants += 1;
             opens_soon(gate, Some(tenant), self.now)
         })

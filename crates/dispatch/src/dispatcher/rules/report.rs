@@ -1,6 +1,6 @@
 //! What a dispatcher tells operators. It only reads the parts.
 
-use waljet_engine::database::{Census, Report};
+use waljet_engine::database::{OwnerStatus, Report};
 use waljet_event::matches_pattern;
 
 use super::Dispatch;
@@ -8,13 +8,13 @@ use super::clock::Clock;
 
 impl<M> Dispatch<M> {
     /// Returns the workers and their results, and why events wait.
-    pub(crate) fn census(&self) -> Census {
+    pub(crate) fn status(&self) -> OwnerStatus {
         let Self { clock: Clock { now, beat }, tasks, declared, gates, workers, counts, .. } = self;
         // A pattern covers another one if it matches its text.
         let is_served = |declared: &str| workers.patterns().any(|pattern| matches_pattern(pattern, declared));
         // A declared pattern comes from the database, so it can be stored there again.
         let is_declared = |pattern: &str| declared.patterns().any(|declared| declared == pattern);
-        Census {
+        OwnerStatus {
             workers: workers.running().count(),
             idle_workers: workers.running().filter(|worker| worker.is_idle()).count(),
             tasks: tasks.unanswered(),

@@ -30,18 +30,18 @@ pub(crate) struct WorkerOptions {
     pub(crate) max_silence: Duration,
     pub(crate) is_fair: bool,
     /// Without it, the attempts of the declaration count.
-    pub(crate) patience: Option<Patience>,
+    pub(crate) retry_policy: Option<RetryPolicy>,
 }
 
 impl Default for WorkerOptions {
     fn default() -> Self {
-        Self { handlers: Vec::new(), max_silence: DEFAULT_SILENCE, is_fair: false, patience: None }
+        Self { handlers: Vec::new(), max_silence: DEFAULT_SILENCE, is_fair: false, retry_policy: None }
     }
 }
 
 /// For how long a worker wants failing events to be tried, and at most how often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Patience {
+pub(crate) struct RetryPolicy {
     pub(crate) retry_for: Duration,
     pub(crate) attempts: u32,
 }

@@ -208,8 +208,8 @@ fn admitted_lanes<'a, M>(
 ) -> impl Iterator<Item = &'a Arc<str>> {
     let is_open = inquiry.is_open();
     let trial = inquiry.gate().trial_lane().filter(|(its_queue, _)| is_open && its_queue == queue).cloned();
-    let trial = trial.filter(|(_, spot)| inquiry.is_open_for(&spot.tenant));
-    let trial = trial.and_then(|(_, spot)| schedule.ready_lane_at(queue, &spot));
+    let trial = trial.filter(|(_, position)| inquiry.is_open_for(&position.tenant));
+    let trial = trial.and_then(|(_, position)| schedule.ready_lane_at(queue, &position));
     let is_usual = is_open && !inquiry.gate().is_down();
     let usual = is_usual.then(move || schedule.ready_lanes_of(queue, move |tenant| inquiry.is_open_for(tenant)));
     trial.into_iter().chain(usual.into_iter().flatten())

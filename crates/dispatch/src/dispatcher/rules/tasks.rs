@@ -25,7 +25,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::rules::{Flow, Place, Time, Work};
+use waljet_engine::rules::{EventLocation, Flow, Time, Work};
 
 pub(super) use self::verdict::{Circumstances, FailedEvent, Verdict};
 use super::clock::{Beat, Clock, HEARTBEAT};
@@ -89,7 +89,7 @@ pub(super) struct Task {
 #[derive(Debug)]
 struct Run {
     key: Arc<str>,
-    places: Vec<Place>,
+    locations: Vec<EventLocation>,
     /// How many of them the database has as done. It is 0 until the verdict.
     done: usize,
 }
@@ -133,8 +133,8 @@ impl Tasks {
     ) -> Assignment<M> {
         let Offer { address, handler, timeout, has_groups, .. } = offer;
         let run = |events: &Vec<Work<M>>| {
-            let places = events.iter().map(|work| work.place).collect();
-            Some(Run { key: events.first()?.key.clone(), places, done: 0 })
+            let locations = events.iter().map(|work| work.location).collect();
+            Some(Run { key: events.first()?.key.clone(), locations, done: 0 })
         };
         let number = self.next_number();
         let task = Task {
@@ -184,7 +184,7 @@ impl Tasks {
         let Some(task) = self.open.get_mut(&answered.task).filter(|task| task.address == *address) else {
             return false;
         };
-        task.failed_event = answered.event.filter(|event| task.is_group && *event < task.places().count());
+        task.failed_event = answered.event.filter(|event| task.is_group && *event < task.locations().count());
         true
     }
 
@@ -224,31 +224,32 @@ impl Tasks {
         &mut self,
         beat: Beat,
         can_wait: impl FnOnce(&[(Task, Answer)]) -> bool,
-    ) -> Option<Vec<Place>> {
+    ) -> Option<Vec<EventLocation>> {
         if self.ended.is_empty() || !self.checking.is_empty() || (self.checked_at == beat && can_wait(&self.ended)) {
             return None;
         }
         self.checked_at = beat;
         self.checking = take(&mut self.ended);
-        let mut places = Vec::new();
+        let mut locations = Vec::new();
         for (task, answer) in &self.checking {
             match self.representative(task, answer) {
-                Some(one_for_all) => places.push(one_for_all),
-                None => places.extend(task.places()),
+                Some(one_for_all) => locations.push(one_for_all),
+                None => locations.extend(task.locations()),
             }
         }
-        Some(places)
+        Some(locations)
     }
 
     /// Decides which events are done. `committed` has those of [`Tasks::begin_check`] that the database has as done.
-    pub(super) fn finish_check(&mut self, committed: &HashSet<Place>) -> Vec<Verdict> {
+    pub(super) fn finish_check(&mut self, committed: &HashSet<EventLocation>) -> Vec<Verdict> {
         take(&mut self.checking).into_iter().map(|(task, answer)| self.judge(task, answer, committed)).collect()
     }
 
-    fn judge(&mut self, mut task: Task, answer: Answer, committed: &HashSet<Place>) -> Verdict {
+    fn judge(&mut self, mut task: Task, answer: Answer, committed: &HashSet<EventLocation>) -> Verdict {
         let stands_for_all = self.representative(&task, &answer).is_some_and(|one| committed.contains(&one));
         for run in &mut task.runs {
-            run.done = run.places.iter().take_while(|place| stands_for_all || committed.contains(place)).count();
+            run.done =
+                run.locations.iter().take_while(|location| stands_for_all || committed.contains(location)).count();
         }
         let verdict = Verdict::new(task, answer);
         let is_ticket_gone = match verdict.answer() {
@@ -266,10 +267,9 @@ impl Tasks {
     ///
     /// A task commits all its events or none. So one event tells about all, unless an earlier task for some of them can
     /// have committed late. That is ruled out only for events of the stream that were never given out twice.
-    fn representative(&self, task: &Task, answer: &Answer) -> Option<Place> {
-        let had_no_earlier_task =
-            |place| matches!(place, Place::Stream(position) if !self.may_be_claimed_late.contains(&position.sequence));
-        task.places().next().filter(|_| *answer == Answer::Done && task.places().all(had_no_earlier_task))
+    fn representative(&self, task: &Task, answer: &Answer) -> Option<EventLocation> {
+        let had_no_earlier_task = |location| matches!(location, EventLocation::Stream(position) if !self.may_be_claimed_late.contains(&position.sequence));
+        task.locations().next().filter(|_| *answer == Answer::Done && task.locations().all(had_no_earlier_task))
     }
 
     /// Remembers that the worker may still be at this task: it may claim its ticket late, or have a transaction open.
@@ -277,9 +277,9 @@ impl Tasks {
     /// [`Tasks::rows_to_keep`] then refuses a second effect, and [`Tasks::spared_from_ending`] has the transaction ended.
     fn remember_possibly_running(&mut self, task: &Task) {
         self.has_given_up = true;
-        for place in task.places() {
+        for location in task.locations() {
             // An event in a row needs no protection: the row is gone when it is done, and a claim needs that row.
-            if let Place::Stream(position) = place {
+            if let EventLocation::Stream(position) = location {
                 self.may_be_claimed_late.insert(position.sequence);
             }
         }
@@ -327,24 +327,24 @@ impl Tasks {
     /// Panics unless the tasks have exactly the running events of the flow.
     pub(super) fn check_invariants<M>(&self, flow: &Flow<M>) {
         let mut keys = HashSet::new();
-        for Run { key, places, .. } in self.all().flat_map(|task| &task.runs) {
+        for Run { key, locations, .. } in self.all().flat_map(|task| &task.runs) {
             assert!(keys.insert(key), "lane {key} is in two tasks");
-            let first_events = flow.events_of(key).take(places.len()).map(|event| event.place);
-            assert!(first_events.eq(places.iter().copied()), "a task does not have the first events of lane {key}");
+            let first_events = flow.events_of(key).take(locations.len()).map(|event| event.location);
+            assert!(first_events.eq(locations.iter().copied()), "a task does not have the first events of lane {key}");
         }
-        assert_eq!(self.all().flat_map(Task::places).count(), flow.running(), "the events in tasks");
+        assert_eq!(self.all().flat_map(Task::locations).count(), flow.running(), "the events in tasks");
     }
 }
 
 impl Task {
     /// Returns all its events.
-    fn places(&self) -> impl Iterator<Item = Place> {
-        self.runs.iter().flat_map(|run| &run.places).copied()
+    fn locations(&self) -> impl Iterator<Item = EventLocation> {
+        self.runs.iter().flat_map(|run| &run.locations).copied()
     }
 
     /// Returns what stands for its answer, if it will get none.
     fn overdue(&self, worker: &Worker, beat: Beat) -> Option<Answer> {
-        let calls = if self.is_group { self.places().count() as u32 } else { 1 };
+        let calls = if self.is_group { self.locations().count() as u32 } else { 1 };
         // The task may have spent a whole silence in its worker's socket.
         let longest = (self.timeout * (calls + 1)).as_secs() + MARGIN + worker.extra_silence();
         if worker.is_given_up(beat) {
@@ -365,17 +365,17 @@ mod tests {
     use super::*;
     use waljet_engine::rules::Position;
 
-    fn event(sequence: u64) -> Place {
-        Place::Stream(Position { sequence, stored_at: 0 })
+    fn event(sequence: u64) -> EventLocation {
+        EventLocation::Stream(Position { sequence, stored_at: 0 })
     }
 
     /// Opens a task for these events of one aggregate, and ends it. Returns what the database is asked.
-    fn run(tasks: &mut Tasks, sequences: &[u64], answer: Answer) -> Vec<Place> {
+    fn run(tasks: &mut Tasks, sequences: &[u64], answer: Answer) -> Vec<EventLocation> {
         let offer =
             Offer { address: "worker".into(), handler: 0, timeout: Duration::ZERO, batch: 9, has_groups: false };
         let work = |sequence: &u64| Work {
             key: "order".into(),
-            place: event(*sequence),
+            location: event(*sequence),
             kind: "paid".into(),
             attempt: 1,
             message: Arc::new(()),

@@ -107,7 +107,7 @@ fn a_group_has_one_tenant() {
 }
 
 #[test]
-fn aggregates_share_a_transaction_only_if_there_is_no_free_place_for_each() {
+fn aggregates_share_a_transaction_only_if_there_is_no_free_capacity_for_each() {
     for (aggregates, sizes) in [(4, [1, 1, 1, 1]), (10, [3, 3, 2, 2]), (40, [5, 5, 5, 5])] {
         let mut scene = scene(4, 5);
         scene.publish_for_one_tenant(0..aggregates);
@@ -124,7 +124,7 @@ fn each_event_of_a_group_has_the_whole_time_of_its_handler() {
     scene.pass(10 * 30);
     assert!(scene.given.is_empty(), "the group was given up");
     scene.pass(2 * 30);
-    // The worker has a free place again.
+    // The worker has free capacity again.
     scene.unanswered.clear();
     assert_eq!((group.events.len(), scene.take().events.len()), (10, 1));
 }

@@ -44,9 +44,9 @@ fn a_silent_worker_gets_no_tasks_and_does_not_count_until_it_is_back() {
     scene.pass(4);
     scene.publish([1]);
     scene.pass(40);
-    let census = scene.rules.census();
-    assert_eq!((scene.given.len(), census.workers, census.tasks), (0, 1, 1));
-    assert_eq!(census.unserved_types, ["*"]);
+    let status = scene.rules.status();
+    assert_eq!((scene.given.len(), status.workers, status.tasks), (0, 1, 1));
+    assert_eq!(status.unserved_types, ["*"]);
     scene.start("blocked");
     assert_eq!(events(&scene.take()), [(1, 1)]);
     scene.succeed(&task);

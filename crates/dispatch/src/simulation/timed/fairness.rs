@@ -97,13 +97,13 @@ fn beyond_the_limit_of_moved_events_the_rest_stays_in_the_stream_and_the_report_
     service.kill_dispatcher();
     service.publish("mail", None, 0..4000);
     service.publish("other", None, [OTHER]);
-    service.until(|service| service.owner.is_some() && service.census().report.is_move_limit_reached);
+    service.until(|service| service.owner.is_some() && service.status().report.is_move_limit_reached);
     service.finish();
     assert_eq!(service.most_stored, 500);
 }
 
 #[test]
-fn a_slow_handler_leaves_places_to_a_fast_one() {
+fn a_slow_handler_leaves_capacity_to_a_fast_one() {
     let provider = |call: &Call| (if call.message.kind == "mail" { seconds(2) } else { ms(10) }, None);
     let mut service = Service::new(&options(&[handler("mail"), handler("other")]), provider);
     service.publish("mail", None, 0..200);

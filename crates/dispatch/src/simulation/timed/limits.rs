@@ -6,14 +6,14 @@ use waljet_engine::database::Hindrance;
 use waljet_engine::rules::{Failure, Time};
 
 use super::{Call, Service, Task, handler, limited, ms, options, seconds};
-use crate::dispatcher::rules::{Handler, Patience, WorkerOptions};
+use crate::dispatcher::rules::{Handler, RetryPolicy, WorkerOptions};
 
 fn aggregate(call: &Call) -> usize {
     call.message.event.unwrap().0
 }
 
 fn hindrances(service: &Service) -> Vec<Hindrance> {
-    service.census().report.handlers.iter().filter_map(|handler| handler.hindrance).collect()
+    service.status().report.handlers.iter().filter_map(|handler| handler.hindrance).collect()
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_batch_is_one_call_and_has_one_tenant_if_the_limits_count_for_each() {
 #[test]
 fn retry_later_is_no_attempt_and_its_time_survives_a_takeover_and_a_deployment() {
     let later = Failure::RetryLater { after: seconds(5), pause: false };
-    let one_attempt = WorkerOptions { patience: None, ..options(&[handler("mail")]) };
+    let one_attempt = WorkerOptions { retry_policy: None, ..options(&[handler("mail")]) };
     let mut service = Service::new(&one_attempt, move |call| (ms(10), (call.at < seconds(20)).then_some(later)));
     service.database.attempts = 1;
     service.publish("mail", None, (0..20).chain(0..20));
@@ -125,13 +125,13 @@ fn retry_later_is_no_attempt_and_its_time_survives_a_takeover_and_a_deployment()
 
 #[test]
 fn retry_for_ends_a_handler_that_always_wants_a_later_try() {
-    let patience = Some(Patience { retry_for: seconds(12), attempts: u32::MAX });
+    let retry_policy = Some(RetryPolicy { retry_for: seconds(12), attempts: u32::MAX });
     let later = Failure::RetryLater { after: seconds(5), pause: false };
-    let short = WorkerOptions { patience, ..options(&[handler("mail")]) };
+    let short = WorkerOptions { retry_policy, ..options(&[handler("mail")]) };
     let mut service = Service::new(&short, move |_| (ms(10), Some(later)));
     service.publish("mail", None, [0]);
     service.until(|service| !service.database.dead_letters().is_empty());
-    assert_eq!((service.calls.len(), service.census().failures["mail"].dead_letters), (4, 1));
+    assert_eq!((service.calls.len(), service.status().failures["mail"].dead_letters), (4, 1));
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn an_operator_ends_the_pause_of_a_handler_with_any_pattern_that_shares_a_type_w
 #[test]
 fn conflicts_are_no_attempts_and_lower_the_concurrency_until_the_events_get_through() {
     let conflicts = |call: &Call| (ms(20), (call.running > 1).then_some(Failure::Conflict));
-    let mut service = Service::new(&WorkerOptions { patience: None, ..options(&[handler("count")]) }, conflicts);
+    let mut service = Service::new(&WorkerOptions { retry_policy: None, ..options(&[handler("count")]) }, conflicts);
     service.database.attempts = 1;
     service.publish("count", None, 0..300);
     service.pass(seconds(2));

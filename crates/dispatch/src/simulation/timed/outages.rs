@@ -7,14 +7,14 @@ use waljet_engine::database::Hindrance;
 use waljet_engine::rules::Failure;
 
 use super::{Call, Service, handler, ms, options, seconds};
-use crate::dispatcher::rules::{Patience, WorkerOptions};
+use crate::dispatcher::rules::{RetryPolicy, WorkerOptions};
 
 fn fails_if(fails: bool) -> (Duration, Option<Failure>) {
     (ms(10), fails.then_some(Failure::Event))
 }
 
 fn is_down(service: &Service) -> bool {
-    service.census().report.handlers.iter().any(|handler| handler.hindrance == Some(Hindrance::Down))
+    service.status().report.handlers.iter().any(|handler| handler.hindrance == Some(Hindrance::Down))
 }
 
 /// Returns a service whose only event has failed so often that its pauses take minutes.
@@ -29,8 +29,8 @@ fn with_a_long_pause() -> Service {
 #[test]
 fn a_provider_that_is_away_gets_few_calls_and_all_events_as_soon_as_it_is_back() {
     // The time of `retry_for` would be over many times, if it ran.
-    let patience = Some(Patience { retry_for: seconds(60), attempts: u32::MAX });
-    let short = WorkerOptions { patience, ..options(&[handler("mail")]) };
+    let retry_policy = Some(RetryPolicy { retry_for: seconds(60), attempts: u32::MAX });
+    let short = WorkerOptions { retry_policy, ..options(&[handler("mail")]) };
     let mut service = Service::new(&short, |call| fails_if(call.at < seconds(600)));
     service.publish("mail", None, (0..1000).chain(0..1000));
     service.pass(seconds(300));
@@ -140,8 +140,8 @@ fn workers_that_return_their_tasks_are_reported_until_one_runs() {
     let mut service = Service::new(&options(&[handler("mail")]), no_database);
     service.publish("mail", None, [0]);
     service.pass(seconds(20));
-    assert_eq!(service.census().report.returning.as_deref(), Some("it has failed"));
+    assert_eq!(service.status().report.returning.as_deref(), Some("it has failed"));
     service.finish();
     service.pass(seconds(1));
-    assert_eq!(service.census().report.returning, None);
+    assert_eq!(service.status().report.returning, None);
 }

@@ -1,8 +1,8 @@
 //! Whose turn it is, also among lanes that wait in the database.
 //!
-//! A lane that is moved out of the way keeps its spot in its queue, so it loses no time. Only its key stays in memory.
+//! A lane that is moved out of the way keeps its position in its queue, so it loses no time. Only its key stays in memory.
 //! Such keys are the *backlog*. The dispatcher knows which queues and tenants may start soon. It asks for their next
-//! spots, and [`Schedule::prepare`] loads their events. The other loaded events make room for them.
+//! positions, and [`Schedule::prepare`] loads their events. The other loaded events make room for them.
 //!
 //! ```text
 //! the turns in one queue:   1 2 3 4 5 6 7 8 9 10 11 12
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::lane::{Lane, State};
-use super::super::{Queue, Spot, Tenant};
+use super::super::{Queue, QueuePosition, Tenant};
 use super::loading::Cause;
 use super::{Amount, Flow, Schedule};
 
@@ -48,11 +48,11 @@ impl Turns {
     }
 
     /// Returns where a lane waits while it is ready.
-    pub(super) fn place_of<M>(&self, lane: &Lane<M>) -> Option<(Queue, Spot)> {
+    pub(super) fn position_of<M>(&self, lane: &Lane<M>) -> Option<(Queue, QueuePosition)> {
         let first = lane.events.front()?;
         let queue = Queue { kind: first.kind.clone(), is_retry: first.tries.record.is_retry() };
         let tenant = if self.is_by_tenant { first.tenant.clone() } else { None };
-        Some((queue, Spot { tenant, turn: lane.turn }))
+        Some((queue, QueuePosition { tenant, turn: lane.turn }))
     }
 
     fn served_tenant(&self, queue: &Queue) -> &Tenant {
@@ -69,11 +69,11 @@ impl<M> Flow<M> {
     /// Lets the next tenant follow the one whose lane starts.
     pub(super) fn note_start(&mut self, key: &str) {
         if self.turns.is_by_tenant
-            && let Some((queue, spot)) = self.lanes.get(key).and_then(|lane| self.turns.place_of(lane))
+            && let Some((queue, position)) = self.lanes.get(key).and_then(|lane| self.turns.position_of(lane))
         {
             let now = self.turns.last();
             self.turns.served.retain(|queue, _| self.waiting.has(queue));
-            self.turns.served.insert(queue, (now, spot.tenant));
+            self.turns.served.insert(queue, (now, position.tenant));
         }
     }
 
@@ -87,10 +87,10 @@ impl<M> Flow<M> {
         self.has_backlog() || self.loaded.events > 0 || !self.loads.is_empty()
     }
 
-    /// Takes the events of a ready lane out of memory. Its key keeps its spot.
+    /// Takes the events of a ready lane out of memory. Its key keeps its position in the queue.
     pub(super) fn move_to_backlog(&mut self, key: &Arc<str>) {
         let Some(lane) = self.lanes.get(key) else { return };
-        let Some((queue, spot)) = self.turns.place_of(lane) else { return };
+        let Some((queue, position)) = self.turns.position_of(lane) else { return };
         let is_single = lane.events.front().is_some_and(|first| first.is_single);
         if lane.is_loaded() {
             let amount = Amount::of_stored(&lane.events);
@@ -102,7 +102,7 @@ impl<M> Flow<M> {
         } else {
             self.set_aside(key, Some(Duration::ZERO));
         }
-        self.waiting.insert(queue, spot, key.clone());
+        self.waiting.insert(queue, position, key.clone());
         if let Some(held) = self.held.get_mut(key) {
             held.is_in_backlog = true;
             held.is_single = is_single;
@@ -132,9 +132,9 @@ impl<M> Schedule<'_, M> {
         self.waiting.of_tenant(queue, tenant).next().is_some()
     }
 
-    /// Returns whether a lane waits at a spot, in memory or in the database.
-    pub fn is_waiting_at(&self, queue: &Queue, spot: &Spot) -> bool {
-        self.waiting.get(queue, spot).is_some()
+    /// Returns whether a lane waits at a position of a queue, in memory or in the database.
+    pub fn is_waiting_at(&self, queue: &Queue, position: &QueuePosition) -> bool {
+        self.waiting.get(queue, position).is_some()
     }
 
     /// Returns a number that is lowest for the queue which should be served next.
@@ -143,7 +143,7 @@ impl<M> Schedule<'_, M> {
             // By the oldest lane, the backlog of one tenant would go before the events of another type and tenant.
             self.turns.served.get(queue).map_or(0, |(when, _)| *when)
         } else {
-            self.ready.all(queue).next().map_or(0, |(spot, _)| spot.turn)
+            self.ready.all(queue).next().map_or(0, |(position, _)| position.turn)
         }
     }
 
@@ -158,13 +158,18 @@ impl<M> Schedule<'_, M> {
         open.flat_map(|tenant| self.ready.of_tenant(queue, tenant)).map(|(_, key)| key)
     }
 
-    /// Returns the lane at a spot, if it is in memory.
-    pub fn ready_lane_at(&self, queue: &Queue, spot: &Spot) -> Option<&Arc<str>> {
-        self.ready.get(queue, spot)
+    /// Returns the lane at a position of a queue, if it is in memory.
+    pub fn ready_lane_at(&self, queue: &Queue, position: &QueuePosition) -> Option<&Arc<str>> {
+        self.ready.get(queue, position)
     }
 
-    /// Returns the spots of a queue whose turn is near, if so many queues share the memory.
-    pub fn next_spots(&self, queue: &Queue, queues: usize, mut is_open: impl FnMut(&Tenant) -> bool) -> Vec<Spot> {
+    /// Returns the positions of a queue whose turn is near, if so many queues share the memory.
+    pub fn next_positions(
+        &self,
+        queue: &Queue,
+        queues: usize,
+        mut is_open: impl FnMut(&Tenant) -> bool,
+    ) -> Vec<QueuePosition> {
         // Half of the room stays free for lanes that continue, or become due.
         let room = self.room_for_loaded();
         let lanes = room.events.min(room.bytes / self.loads.usual_size.max(1)) / 2;
@@ -172,21 +177,21 @@ impl<M> Schedule<'_, M> {
         let tenants = self.waiting.tenants_after(queue, self.turns.served_tenant(queue));
         let tenants: Vec<_> = tenants.filter(|tenant| is_open(tenant)).take(share).collect();
         let of_tenant = |tenant: &&Tenant| self.waiting.of_tenant(queue, tenant).take(share / tenants.len());
-        tenants.iter().flat_map(of_tenant).map(|(spot, _)| spot.clone()).collect()
+        tenants.iter().flat_map(of_tenant).map(|(position, _)| position.clone()).collect()
     }
 
-    /// Returns the spots of the oldest and of the newest lane of each open tenant in a queue.
+    /// Returns the positions of the oldest and of the newest lane of each open tenant in a queue.
     pub fn ends<'a>(
         &'a self,
         queue: &'a Queue,
         mut is_open: impl FnMut(&Tenant) -> bool,
-    ) -> impl Iterator<Item = &'a Spot> {
+    ) -> impl Iterator<Item = &'a QueuePosition> {
         let tenants = self.waiting.tenants_after(queue, &None).filter(move |tenant| is_open(tenant));
         let ends = |tenant| {
             let mut lanes = self.waiting.of_tenant(queue, tenant);
             [lanes.next(), lanes.next_back()]
         };
-        tenants.flat_map(ends).flatten().map(|(spot, _)| spot)
+        tenants.flat_map(ends).flatten().map(|(position, _)| position)
     }
 
     /// Returns whether loaded events that are not needed soon should make room.
@@ -200,28 +205,28 @@ impl<M> Schedule<'_, M> {
         take(&mut self.flow.has_changed)
     }
 
-    /// Brings the events at these spots of a queue into memory. With `must_store`, they have to come from the database.
-    pub fn prepare(&mut self, queue: &Queue, mut spots: Vec<Spot>, must_store: bool) {
-        for spot in &spots {
-            let Some(key) = self.waiting.get(queue, spot).cloned() else { continue };
+    /// Brings the events at these positions of a queue into memory. With `must_store`, they have to come from the database.
+    pub fn prepare(&mut self, queue: &Queue, mut positions: Vec<QueuePosition>, must_store: bool) {
+        for position in &positions {
+            let Some(key) = self.waiting.get(queue, position).cloned() else { continue };
             if must_store && self.lanes.get(&key).is_some_and(|lane| !lane.is_loaded()) {
                 self.flow.move_to_backlog(&key);
             }
             if self.held.get(&key).is_some_and(|held| held.is_in_backlog && !held.loading) {
-                self.flow.load(&key, Cause::Turn(queue.clone(), spot.clone()));
+                self.flow.load(&key, Cause::Turn(queue.clone(), position.clone()));
             }
         }
         if self.has_loaded_much() {
-            spots.sort_unstable();
-            let is_spare = |(spot, key): &(&Spot, &Arc<str>)| {
-                self.lanes.get(*key).is_some_and(Lane::is_loaded) && spots.binary_search(spot).is_err()
+            positions.sort_unstable();
+            let is_spare = |(position, key): &(&QueuePosition, &Arc<str>)| {
+                self.lanes.get(*key).is_some_and(Lane::is_loaded) && positions.binary_search(position).is_err()
             };
             let spare: Vec<_> = self.ready.all(queue).filter(is_spare).map(|(_, key)| key.clone()).collect();
             spare.iter().for_each(|key| self.flow.move_to_backlog(key));
         }
     }
 
-    /// Stores the ready lanes of a queue that come from the stream. They keep their spots.
+    /// Stores the ready lanes of a queue that come from the stream. They keep their positions in the queue.
     pub fn store_queue(&mut self, queue: &Queue) {
         let keys = self.ready.all(queue).map(|(_, key)| key);
         let from_stream = keys.filter(|key| self.lanes.get(*key).is_some_and(|lane| !lane.is_loaded()));

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::super::Place;
+use super::super::EventLocation;
 use super::super::lane::{Lane, State};
 use super::{Amount, Flow};
 
@@ -27,7 +27,7 @@ impl<M> Flow<M> {
             // Otherwise, an event of the stream could overtake a stored one.
             let is_held = self.held.contains_key(key);
             assert!(lane.events.iter().all(|event| event.is_stored() == is_held), "lane {key} has a wrong source");
-            assert!(lane.events.iter().map(|event| event.place).is_sorted(), "lane {key} is out of order");
+            assert!(lane.events.iter().map(|event| event.location).is_sorted(), "lane {key} is out of order");
         }
     }
 
@@ -50,9 +50,9 @@ impl<M> Flow<M> {
             if let State::Paused(until) = lane.state {
                 assert!(self.paused.contains(&(until, key.clone())), "the pause of lane {key} will not end");
                 paused += 1;
-            } else if let (State::Ready, Some((queue, spot))) = (lane.state, self.turns.place_of(lane)) {
-                assert_eq!(self.ready.get(&queue, &spot), Some(key), "a ready lane is not in its queue");
-                assert_eq!(self.waiting.get(&queue, &spot), Some(key), "a ready lane is not a waiting one");
+            } else if let (State::Ready, Some((queue, position))) = (lane.state, self.turns.position_of(lane)) {
+                assert_eq!(self.ready.get(&queue, &position), Some(key), "a ready lane is not in its queue");
+                assert_eq!(self.waiting.get(&queue, &position), Some(key), "a ready lane is not a waiting one");
                 ready += 1;
             }
         }
@@ -72,8 +72,9 @@ impl<M> Flow<M> {
 
     /// The position must not pass an event that is neither done nor stored.
     fn check_window(&self) {
-        let sequence = |place| if let Place::Stream(position) = place { Some(position.sequence) } else { None };
-        let in_lanes = self.lanes.values().flat_map(|lane| &lane.events).filter_map(|event| sequence(event.place));
+        let sequence =
+            |location| if let EventLocation::Stream(position) = location { Some(position.sequence) } else { None };
+        let in_lanes = self.lanes.values().flat_map(|lane| &lane.events).filter_map(|event| sequence(event.location));
         let to_store = self.to_store.iter().map(|event| event.position.sequence);
         for sequence in in_lanes.chain(to_store).chain(self.storing.iter().map(|(sequence, _)| *sequence)) {
             assert!(self.window.is_unfinished(sequence), "the position can pass message {sequence}");

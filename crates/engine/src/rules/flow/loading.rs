@@ -5,7 +5,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use super::super::lane::{Item, Lane};
-use super::super::{Loaded, Place, Queue, Spot, StoredEvent, Tries};
+use super::super::{EventLocation, Loaded, Queue, QueuePosition, StoredEvent, Tries};
 use super::{Amount, Command, Flow};
 
 /// For how many keys of each of the two lists events are read at once, and how many events for one key.
@@ -19,8 +19,8 @@ pub(super) enum Cause {
     Next,
     /// The database says that the time of the first one has come.
     Due,
-    /// The key waits at this spot, and its turn is near.
-    Turn(Queue, Spot),
+    /// The key waits at this position of this queue, and its turn is near.
+    Turn(Queue, QueuePosition),
 }
 
 /// The keys whose events are to be loaded.
@@ -119,9 +119,9 @@ impl<M> Flow<M> {
             held.load_again = !held.is_in_backlog;
             return;
         }
-        if let Cause::Turn(queue, spot) = cause {
+        if let Cause::Turn(queue, position) = cause {
             held.is_in_backlog = false;
-            self.waiting.remove(queue, spot);
+            self.waiting.remove(queue, position);
         }
         let was_single = take(&mut held.is_single);
         match loaded {
@@ -129,7 +129,7 @@ impl<M> Flow<M> {
             Loaded::Nothing => drop(self.held.remove(key)),
             Loaded::Events(events) => {
                 let mut lane = Lane::new(match cause {
-                    Cause::Turn(_, spot) => spot.turn,
+                    Cause::Turn(_, position) => position.turn,
                     Cause::Due if events.iter().all(|event| !event.record.is_retry()) => self.turns.early(),
                     Cause::Due | Cause::Next => self.turns.last(),
                 });
@@ -147,6 +147,6 @@ impl<M> Flow<M> {
 }
 
 fn item<M>(StoredEvent { row, record, kind, tenant, size, message }: StoredEvent<M>) -> Item<M> {
-    let untried = Item::new(Place::Stored(row), kind, tenant, size, message);
+    let untried = Item::new(EventLocation::Stored(row), kind, tenant, size, message);
     Item { tries: Tries::stored(record), is_single: record.attempts > 0, ..untried }
 }

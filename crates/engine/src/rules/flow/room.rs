@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use super::super::lane::{Item, State};
 use super::super::retry::LONGEST_PAUSE;
-use super::super::{Place, Time};
+use super::super::{EventLocation, Time};
 use super::{Flow, QUEUED_BYTES};
 
 /// The time between two searches for lanes that are stuck, and for events that were loaded too early.
@@ -133,7 +133,7 @@ impl<M> Flow<M> {
     }
 
     /// Returns the first unfinished event, if the window is full because of it.
-    fn holding_back_the_window(&self) -> Option<Place> {
-        self.window.first().filter(|_| self.window.len() >= self.limits.window).map(Place::Stream)
+    fn holding_back_the_window(&self) -> Option<EventLocation> {
+        self.window.first().filter(|_| self.window.len() >= self.limits.window).map(EventLocation::Stream)
     }
 }

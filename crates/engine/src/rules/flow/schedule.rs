@@ -8,7 +8,7 @@ use waljet_schema::waiting::{is_no_handler_reason, no_handler_reason};
 
 use super::super::lane::{Item, State};
 use super::super::{Queue, Time};
-use super::{Amount, Command, Flow, Hurry, Work};
+use super::{Amount, Command, EarlyRetry, Flow, Work};
 
 /// The pause of an event that waits for a worker, unless it is woken.
 const WITHOUT_HANDLER: Duration = Duration::from_secs(3600);
@@ -47,7 +47,7 @@ impl<M> Schedule<'_, M> {
         let Some(lane) = self.flow.make_idle(key) else { return Vec::new() };
         let work = |item: &Item<M>| Work {
             key: key.clone(),
-            place: item.place,
+            location: item.location,
             kind: item.kind.clone(),
             attempt: item.tries.record.attempts + 1,
             message: item.message.clone(),
@@ -61,15 +61,15 @@ impl<M> Schedule<'_, M> {
     }
 
     /// Ends the pauses of failed events, in memory and in the database. Their next try is no attempt.
-    pub fn hurry(&mut self, hurry: Hurry) {
+    pub fn retry_early(&mut self, early_retry: EarlyRetry) {
         for (_, key) in self.paused.clone() {
-            let first = self.flow.first_mut(&key).filter(|first| hurry.includes(&first.kind));
-            if first.is_some_and(|first| first.tries.record.bring_forward(hurry.is_after_outage)) {
+            let first = self.flow.first_mut(&key).filter(|first| early_retry.includes(&first.kind));
+            if first.is_some_and(|first| first.tries.record.bring_forward(early_retry.is_after_outage)) {
                 self.flow.end_pause(&key);
             }
         }
         if self.has_stored() {
-            self.flow.commands.push_back(Command::Hurry(hurry));
+            self.flow.commands.push_back(Command::RetryEarly(early_retry));
         }
     }
 

@@ -3,7 +3,7 @@
 //! That is only in memory. An event that loses it, by a takeover or on its way into the database, may share a
 //! transaction again.
 
-use super::super::Setback;
+use super::super::FailedTry;
 use super::super::lane::{Item, Lane, State};
 use super::Flow;
 
@@ -26,7 +26,7 @@ impl<M> Flow<M> {
     }
 
     /// Gives one of the running events of a lane a transaction of its own, perhaps only after a postponement.
-    pub fn single_out(&mut self, key: &str, index: usize, postponement: Option<Setback>) {
+    pub fn single_out(&mut self, key: &str, index: usize, postponement: Option<FailedTry>) {
         if let Some(item) = self.running_events(key).nth(index) {
             item.is_single = true;
             item.postponement = postponement.map(Box::new);
@@ -34,8 +34,8 @@ impl<M> Flow<M> {
     }
 
     /// Returns the postponement of [`Flow::single_out`], once its event is the first of the lane.
-    pub fn take_postponement(&mut self, key: &str) -> Option<Setback> {
-        self.first_mut(key)?.postponement.take().map(|setback| *setback)
+    pub fn take_postponement(&mut self, key: &str) -> Option<FailedTry> {
+        self.first_mut(key)?.postponement.take().map(|failed_try| *failed_try)
     }
 
     fn running_events(&mut self, key: &str) -> impl Iterator<Item = &mut Item<M>> + use<'_, M> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use waljet_event::matches_pattern;
 
 use super::super::lane::Item;
-use super::super::{Place, Tried, Waiting};
+use super::super::{EventLocation, Tried, Waiting};
 use super::{Amount, Flow};
 
 /// How many events are stored at once, and how many bytes.
@@ -33,19 +33,19 @@ pub enum Command<M> {
     /// Let the events that wait for a worker be due now.
     Wake,
     /// Let failed events be due now, as [`Record::bring_forward`](super::super::Record::bring_forward) does.
-    Hurry(Hurry),
+    RetryEarly(EarlyRetry),
 }
 
 /// Which failed events are tried before their time.
 #[derive(Clone, Debug)]
-pub struct Hurry {
+pub struct EarlyRetry {
     /// The patterns of their types.
     pub types: Vec<String>,
     /// Whether the reason is the end of an outage.
     pub is_after_outage: bool,
 }
 
-impl Hurry {
+impl EarlyRetry {
     /// Returns whether the events of a type are among them.
     pub fn includes(&self, kind: &str) -> bool {
         self.types.iter().any(|pattern| matches_pattern(pattern, kind))
@@ -60,7 +60,7 @@ impl<M> Flow<M> {
 
     /// Removes the first event of a lane that is ready, without an effect.
     pub fn discard_first(&mut self, key: &Arc<str>) {
-        if let Some(Place::Stored(row)) = self.first(key).map(|first| first.place) {
+        if let Some(EventLocation::Stored(row)) = self.first(key).map(|first| first.location) {
             self.commands.push_back(Command::Delete(row));
         }
         self.remove_first(key, 1);
@@ -135,16 +135,16 @@ impl<M> Flow<M> {
             reason: first.reason.take(),
         });
         self.loaded -= Amount::of_stored(&lane.events);
-        for Item { place, size, message, .. } in lane.events {
-            match place {
-                Place::Stream(position) => {
+        for Item { location, size, message, .. } in lane.events {
+            match location {
+                EventLocation::Stream(position) => {
                     held.unstored += 1;
                     self.stored_events += 1;
                     let waiting = Waiting { position, key: key.clone(), size, message, tried: tried.take() };
                     self.to_store.push_back(waiting);
                 }
                 // The others of the database are there still.
-                Place::Stored(row) => {
+                EventLocation::Stored(row) => {
                     self.events -= 1;
                     self.bytes -= size;
                     self.commands.extend(tried.take().map(|tried| Command::Postpone(row, tried)));

@@ -64,7 +64,7 @@ impl<M> Intake<M> {
     pub(super) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) -> Read {
         let read = flow.admit(&arrived);
         if read == Read::New {
-            self.place(flow, arrived, committed);
+            self.enqueue_or_hold(flow, arrived, committed);
         }
         read
     }
@@ -86,20 +86,20 @@ impl<M> Intake<M> {
                 |declared: &&DeclaredType| declared.is_unsure && matches_pattern(&declared.pattern, &arrived.kind);
             if let Some(declared) = self.types.iter().find(|declared| is_unwanted && is_unsure(declared)) {
                 self.unsure = Some(declared.clone());
-                self.place(flow, arrived, committed);
+                self.enqueue_or_hold(flow, arrived, committed);
             } else if is_unwanted {
                 let added = self.types.iter().filter(|declared| Some(declared.since) > oldest);
                 let matching = added.filter(|declared| matches_pattern(&declared.pattern, &arrived.kind));
                 late.extend(matching.map(|declared| declared.pattern.clone()));
                 flow.pass_over(arrived.position);
             } else {
-                self.place(flow, arrived, committed);
+                self.enqueue_or_hold(flow, arrived, committed);
             }
         }
         late
     }
 
-    fn place(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) {
+    fn enqueue_or_hold(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) {
         let is_wanted = self.is_wanted(&arrived.kind, committed);
         let is_behind = std::iter::once(&arrived.key).chain(&arrived.short_key).any(|key| self.keys.contains(key));
         if is_wanted && !is_behind {

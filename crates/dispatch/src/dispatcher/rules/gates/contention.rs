@@ -42,7 +42,7 @@ impl Contention {
         self.since_change += 1;
         self.since_conflict += 1;
         if self.since_change >= *limit * SUCCESSES_FOR_EACH {
-            *limit = *limit + 1;
+            *limit += 1;
             self.since_change = 0;
         }
         if self.since_conflict >= CALM {

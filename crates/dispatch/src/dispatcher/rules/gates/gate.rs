@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waljet_engine::database::{HandlerReport, Hindrance};
-use waljet_engine::rules::{Queue, Spot, Tenant, Time};
+use waljet_engine::rules::{Queue, QueuePosition, Tenant, Time};
 
 use super::super::clock::HEARTBEAT;
 use super::super::handler::{GateId, Label, Quota, stable_hash};
@@ -176,11 +176,11 @@ impl Gate {
     }
 
     /// Returns the lane that was chosen for the next trial.
-    pub(crate) fn trial_lane(&self) -> Option<&(Queue, Spot)> {
+    pub(crate) fn trial_lane(&self) -> Option<&(Queue, QueuePosition)> {
         self.outage.candidate.as_ref()
     }
 
-    pub(crate) fn set_trial_lane(&mut self, lane: Option<(Queue, Spot)>) {
+    pub(crate) fn set_trial_lane(&mut self, lane: Option<(Queue, QueuePosition)>) {
         self.outage.candidate = lane;
     }
 }

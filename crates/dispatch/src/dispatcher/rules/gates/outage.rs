@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::rules::{Queue, Spot, Time};
+use waljet_engine::rules::{Queue, QueuePosition, Time};
 
 /// A handler is down when the first attempt has failed for so many aggregates in a row.
 const AGGREGATES: usize = 10;
@@ -38,7 +38,7 @@ pub(crate) struct Outage {
     next_trial: Time,
     has_running_trial: bool,
     /// The lane that was chosen for the next trial.
-    pub(crate) candidate: Option<(Queue, Spot)>,
+    pub(crate) candidate: Option<(Queue, QueuePosition)>,
 }
 
 impl Outage {

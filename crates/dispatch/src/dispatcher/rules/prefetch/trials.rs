@@ -1,6 +1,6 @@
 //! Which lane shows whether a handler that is down works again.
 
-use waljet_engine::rules::{Queue, Schedule, Spot, Tenant, Time};
+use waljet_engine::rules::{Queue, QueuePosition, Schedule, Tenant, Time};
 
 use super::super::gates::{Gate, Trial};
 use super::super::handler::GateId;
@@ -23,8 +23,8 @@ pub(super) fn choose_lane<M>(
         gate.earliest_start(Some(tenant), now) <= now.max(trial_time)
     };
     // A choice stays. Its event may need a while to be loaded, and newer ones can keep coming.
-    let stays = chosen.is_some_and(|(queue, spot)| {
-        queues.contains(&&queue) && schedule.is_waiting_at(&queue, &spot) && is_open(&spot.tenant)
+    let stays = chosen.is_some_and(|(queue, position)| {
+        queues.contains(&&queue) && schedule.is_waiting_at(&queue, &position) && is_open(&position.tenant)
     });
     if !stays {
         let lane = find_lane(schedule, trial, &queues, is_open);
@@ -39,16 +39,17 @@ fn find_lane<M>(
     trial: Trial,
     queues: &[&Queue],
     mut is_open: impl FnMut(&Tenant) -> bool,
-) -> Option<(Queue, Spot)> {
+) -> Option<(Queue, QueuePosition)> {
     let mut find = |wanted: Trial| {
         let mut ends = Vec::new();
         for queue in queues.iter().filter(|queue| queue.is_retry == (wanted == Trial::Repeated)) {
-            ends.extend(schedule.ends(queue, &mut is_open).map(|spot| (*queue, spot)));
+            ends.extend(schedule.ends(queue, &mut is_open).map(|position| (*queue, position)));
         }
-        let by_turn = |(_, spot): &(&Queue, &Spot)| spot.turn;
+        let by_turn = |(_, position): &(&Queue, &QueuePosition)| position.turn;
         let ends = ends.into_iter();
-        let (queue, spot) = if wanted == Trial::Newest { ends.max_by_key(by_turn) } else { ends.min_by_key(by_turn) }?;
-        Some((queue.clone(), spot.clone()))
+        let (queue, position) =
+            if wanted == Trial::Newest { ends.max_by_key(by_turn) } else { ends.min_by_key(by_turn) }?;
+        Some((queue.clone(), position.clone()))
     };
     let second_choice = if trial == Trial::Repeated { Trial::Oldest } else { Trial::Repeated };
     find(trial).or_else(|| find(second_choice))

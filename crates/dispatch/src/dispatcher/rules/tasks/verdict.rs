@@ -19,7 +19,7 @@
 
 use std::sync::Arc;
 
-use waljet_engine::rules::{Failure, Flow, Setback, Time};
+use waljet_engine::rules::{FailedTry, Failure, Flow, Time};
 
 use super::super::blame::{Blame, Suspects};
 use super::super::request::Answer;
@@ -70,7 +70,7 @@ impl Verdict {
 
     /// Returns whether all events of the task are done.
     pub(crate) fn is_done(&self) -> bool {
-        self.task.runs.iter().all(|run| run.done == run.places.len())
+        self.task.runs.iter().all(|run| run.done == run.locations.len())
     }
 
     /// Returns how many of them are done.
@@ -97,13 +97,13 @@ impl Verdict {
     ) -> Vec<FailedEvent> {
         let Self { task, answer } = &self;
         let mut consequences = Consequences { task, answer, flow, blame, circumstances, failed: Vec::new() };
-        let is_batch = task.places().nth(1).is_some();
+        let is_batch = task.locations().nth(1).is_some();
         let blames_no_event =
             matches!(answer, Answer::Failed(Failure::Worker | Failure::Conflict | Failure::RetryLater { .. }, _));
         // The index of the event at which a group has failed, counted from the first event of the current run.
         let mut culprit = task.failed_event.filter(|_| is_batch && matches!(answer, Answer::Failed(..)));
         let has_culprit = culprit.is_some();
-        for Run { key, places, done } in &task.runs {
+        for Run { key, locations, done } in &task.runs {
             if *done > 0 {
                 consequences.finish(key, *done);
             } else if matches!(answer, Answer::Returned | Answer::Lost) {
@@ -116,7 +116,7 @@ impl Verdict {
             } else {
                 consequences.fail(key);
             }
-            culprit = culprit.and_then(|index| index.checked_sub(places.len()));
+            culprit = culprit.and_then(|index| index.checked_sub(locations.len()));
         }
         consequences.failed
     }
@@ -148,7 +148,9 @@ impl<M> Consequences<'_, M> {
     fn regroup(&mut self, key: &Arc<str>, culprit: Option<usize>) {
         if let Some(index) = culprit {
             let postponement = match self.answer {
-                Answer::Failed(wish @ Failure::RetryLater { .. }, reason) => Some(Setback::new(*wish, reason.clone())),
+                Answer::Failed(wish @ Failure::RetryLater { .. }, reason) => {
+                    Some(FailedTry::new(*wish, reason.clone()))
+                }
                 _ => None,
             };
             self.flow.note_rollback(key, index);
@@ -187,8 +189,8 @@ impl<M> Consequences<'_, M> {
             // Each new worker brings the event forward. If it ends each of them, that has to count.
             self.flow.schedule().set_early(key, false);
         }
-        let setback = Setback { failure, reason, took: self.task.took, is_outage: self.circumstances.is_outage };
-        let Some(failed) = self.plan_next_try(key, setback) else { return };
+        let failed_try = FailedTry { failure, reason, took: self.task.took, is_outage: self.circumstances.is_outage };
+        let Some(failed) = self.plan_next_try(key, failed_try) else { return };
         let has_handler_failed =
             matches!(self.answer, Answer::Done | Answer::Failed(Failure::Event | Failure::TimedOut, _));
         let is_first_failure_of_handler = has_handler_failed && attempts == 0;
@@ -196,9 +198,9 @@ impl<M> Consequences<'_, M> {
     }
 
     /// Lets the flow plan the next try of a lane's first event, or make a dead letter of it.
-    fn plan_next_try(&mut self, key: &Arc<str>, setback: Setback) -> Option<FailedEvent> {
+    fn plan_next_try(&mut self, key: &Arc<str>, failed_try: FailedTry) -> Option<FailedEvent> {
         let kind = self.flow.first(key)?.kind.clone();
-        let is_dead = self.flow.failed(key, setback, self.circumstances.now);
+        let is_dead = self.flow.failed(key, failed_try, self.circumstances.now);
         if is_dead {
             // If an operator retries the event, it begins without a history.
             self.blame.forget(key);
