@@ -161,6 +161,7 @@ pub fn error_text(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Looks at the server's error, not at the driver's around it: `anyhow` hides the type of the outermost error.
+#[cfg_attr(not(any(feature = "sqlx", feature = "tokio-postgres")), allow(unused, reason = "there is no driver"))]
 fn state(error: &(dyn Error + 'static)) -> Option<String> {
     #[cfg(feature = "sqlx")]
     if let Some(error) = error.downcast_ref::<Box<dyn ::sqlx::error::DatabaseError>>() {
@@ -173,6 +174,7 @@ fn state(error: &(dyn Error + 'static)) -> Option<String> {
     None
 }
 
+#[cfg_attr(not(any(feature = "sqlx", feature = "tokio-postgres")), allow(unused, reason = "there is no driver"))]
 fn is_disconnected(error: &(dyn Error + 'static)) -> bool {
     #[cfg(feature = "sqlx")]
     if let Some(error) = error.downcast_ref::<::sqlx::Error>() {
