@@ -14,11 +14,20 @@ fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
 }
 
-/// Returns the files below a folder that end in `extension`.
+/// The folder of builds, at the top of the tree. Some clones have it, so no result may depend on it.
+const BUILT: &str = "target";
+
+/// The same for the folders of installed packages, which may be anywhere.
+const INSTALLED: [&str; 2] = ["node_modules", ".venv"];
+
+/// Returns the files below a folder that end in `extension`, without those of installed packages.
 fn files(folder: &Path, extension: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
         let path = entry?.path();
+        if INSTALLED.iter().any(|name| path.ends_with(name)) {
+            continue;
+        }
         if path.is_dir() {
             found.extend(files(&path, extension)?);
         } else if path.extension().is_some_and(|ending| ending == extension) {
@@ -285,14 +294,20 @@ fn alternatives(pattern: &str) -> Vec<String> {
     }
 }
 
+/// Returns whether a span of code is a path that begins with a folder of the sources in `tree`.
+fn is_path_of_sources(tree: &Path, span: &str) -> bool {
+    let Some((first, _)) = span.split_once('/') else { return false };
+    let is_generated = first == BUILT || INSTALLED.contains(&first);
+    !span.contains(' ') && !first.is_empty() && !is_generated && tree.join(first).is_dir()
+}
+
 #[test]
 fn every_path_that_a_page_names_exists() -> Result<()> {
     let mut wrong = Vec::new();
     let mut count = 0;
     for page in pages()? {
         for span in spans(&read(&page)?) {
-            let first = span.split('/').next().unwrap_or_default();
-            if !span.contains('/') || span.contains(' ') || first.is_empty() || !root().join(first).is_dir() {
+            if !is_path_of_sources(&root(), &span) {
                 continue;
             }
             count += 1;
@@ -365,4 +380,19 @@ fn broken_pages_are_found() {
     assert_eq!(spans("a `b` c `d`"), ["b", "d"]);
     assert_eq!(alternatives("a/{b,c}/d"), ["a/b/d", "a/c/d"]);
     assert!(anchors(page).contains("a-title-or-two") && anchors(page).contains("a-title-or-two-1"));
+}
+
+#[test]
+fn what_builds_and_installers_leave_in_a_clone_is_not_checked() -> Result<()> {
+    let tree = std::env::temp_dir().join(format!("waljet-clone-{}", std::process::id()));
+    for folder in ["target", ".venv", "examples/shop", "examples/shop/node_modules"] {
+        std::fs::create_dir_all(tree.join(folder))?;
+        std::fs::write(tree.join(folder).join("page.md"), "")?;
+    }
+    let pages = files(&tree.join("examples"), "md");
+    let are_checked = ["examples/missing", "target/missing", ".venv/bin"].map(|span| is_path_of_sources(&tree, span));
+    std::fs::remove_dir_all(&tree)?;
+    assert_eq!(pages?, [tree.join("examples/shop/page.md")]);
+    assert_eq!(are_checked, [true, false, false]);
+    Ok(())
 }

@@ -8,7 +8,9 @@ SELECT format('relation %s: %s', name, (relkind, relpersistence, relowner::regro
 FROM relation
 UNION ALL
 SELECT format('column %s of %s: %s', attnum, name, (attname, format_type(atttypid, atttypmod), attnotnull,
-    attcollation::regcollation, attidentity, attgenerated, attstorage, attcompression, attstattarget, attoptions,
+    attcollation::regcollation, attidentity, attgenerated, attstorage, attcompression, attstattarget,
+    -- Some releases of PostgreSQL, such as 15.20, add the option pg_attver, whose value differs in each run.
+    ARRAY(SELECT setting FROM unnest(attoptions) setting WHERE NOT starts_with(setting, 'pg_attver=')),
     pg_get_expr(adbin, adrelid), ARRAY(SELECT unnest(attacl)::text ORDER BY 1), col_description(attrelid, attnum)))
 FROM relation r JOIN pg_attribute ON attrelid = r.oid AND attnum > 0
     LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
