@@ -1,5 +1,6 @@
 import { describe } from "./errors.js";
-import { checkLimit } from "./limits.js";
+import { checkLimit, checkSwitch } from "./limits.js";
+import { checkPatterns } from "./names.js";
 import { checkRate, type Rate } from "./rate.js";
 import { checkSchema, type Schema } from "./schema.js";
 
@@ -42,9 +43,6 @@ export interface Handler {
   run(input: unknown, tx?: unknown): unknown;
 }
 
-/** What the workers of job queues emit. As a type, it would be declared for good, and its handler would never run. */
-const EMITTER_EVENTS = new Set("error failed completed ready close closed active stalled drained".split(" "));
-
 /** The handlers of a worker. An event goes to the one with exactly its type, or else to the first that matches. */
 export class Handlers {
   readonly #exact: Handler[] = [];
@@ -53,16 +51,8 @@ export class Handlers {
   add(types: readonly string[], run: Handler["run"], options: HandlerOptions & { timeout: number }): void {
     const { timeout, transaction = true, batch, schema, rate = null, maxRunning = null, per = null } = options;
     const group = options.group ?? null;
-    if (types.length === 0 || types.some((type) => typeof type !== "string" || type === "")) {
-      throw new TypeError(`the types are ${JSON.stringify(types)}, expected one such as "order.created" or "order.*"`);
-    }
-    const emitted = types.find((type) => EMITTER_EVENTS.has(type));
-    if (emitted) {
-      throw new TypeError(
-        `"${emitted}" is not a type of event such as "order.created", and a worker is not an event emitter: ` +
-          "to see each call and its error, use worker.around()",
-      );
-    }
+    checkPatterns(types);
+    checkSwitch("transaction", transaction);
     if (typeof run !== "function") throw new TypeError(`the handler of ${types} is no function: options come last`);
     if (batch !== undefined && !transaction) throw new TypeError(`a batch of ${types} needs a transaction`);
     if (per !== null && per !== "tenant") throw new TypeError(`option per is ${describe(per)}, expected "tenant"`);

@@ -38,3 +38,9 @@ export function checkLimit(option: keyof typeof LIMITS, value: number): number {
   if (Number.isInteger(value) && value >= least && value <= most) return value;
   throw new RangeError(`option ${option} is ${describe(value)}, expected ${what} from ${least} to ${most}`);
 }
+
+/** For a flag that plain JavaScript may give any value. A text comes from a variable, and "false" would mean true. */
+export function checkSwitch(option: string, value: unknown): void {
+  if (typeof value !== "string" || /^(?:|1|true|yes|on)$/i.test(value)) return;
+  throw new TypeError(`option ${option} is ${describe(value)}, expected true or false`);
+}

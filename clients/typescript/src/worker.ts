@@ -7,8 +7,9 @@ import type { Database } from "./database.js";
 import { describe } from "./errors.js";
 import type { ActiveEvent, EventWithoutTransaction } from "./event.js";
 import { type HandlerOptions, Handlers } from "./handlers.js";
-import { checkLimit, checkStream } from "./limits.js";
+import { checkLimit, checkStream, checkSwitch } from "./limits.js";
 import { Log, type Logger } from "./log.js";
+import { checkConsumer } from "./names.js";
 import { connectionOptions } from "./nats.js";
 import { warnOfUnknownOption } from "./options.js";
 import { joinPool } from "./pools.js";
@@ -67,7 +68,7 @@ export class Worker<Tx> {
 
   /** @param name The consumer's name. Workers with the same name and database share its events. */
   constructor(name: string, database: Database<Tx>, options: WorkerOptions = {}) {
-    if (typeof name !== "string" || name === "") throw new TypeError('expected a name such as "billing" first');
+    checkConsumer(name);
     if (typeof database?.transaction !== "function" || "select" in database) {
       throw new TypeError('expected an adapter as the second argument, such as database(pool) of "waljet/pg"');
     }
@@ -78,6 +79,10 @@ export class Worker<Tx> {
     if (options.stream !== undefined && options.stream !== null) checkStream(options.stream);
     if (typeof (options.fair ?? false) !== "boolean") {
       throw new TypeError(`option fair is ${describe(options.fair)}, expected true or false`);
+    }
+    checkSwitch("inbox", options.inbox);
+    if (options.start !== undefined && !["first", "new"].includes(options.start)) {
+      throw new TypeError(`option start is ${describe(options.start)}, expected "first" or "new"`);
     }
     warnOfUnknownOption("Worker", options, OPTIONS);
     this.#name = name;

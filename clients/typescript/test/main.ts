@@ -6,6 +6,7 @@ import "./adapters.js";
 import "./other-libraries.js";
 import "./publish.js";
 import "./options.js";
+import "./shared-options.js";
 import "./nats.js";
 import "./testing.js";
 import "./timers.js";

@@ -10,7 +10,7 @@ NOT_IN_A_STREAM_NAME = re.compile(r"[\s\x00-\x1f\x7f-\x9f.*>/\\]")
 
 
 def check_text(what: str, value: object, most: int) -> None:
-    if not isinstance(value, str) or not 1 <= len(value.encode()) <= most or "\0" in value:
+    if not isinstance(value, str) or not 1 <= len(value.encode()) <= most:
         raise ValueError(f"{what} is {value!r:.80}; expected a string of 1 to {most} bytes")
 
 
@@ -29,7 +29,7 @@ def check_count(what: str, value: object, most: int) -> None:
 
 
 def check_seconds(what: str, value: object, least: float, most: float) -> None:
-    if not isinstance(value, int | float) or not least <= value <= most:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most:
         raise ValueError(f"{what} is {value!r}; expected seconds, from {least:g} to {most:.0f}")
 
 
@@ -44,3 +44,9 @@ def duration(what: str, value: object, least: float, most: float) -> float:
 def check_flag(what: str, value: object) -> None:
     if not isinstance(value, bool):
         raise ValueError(f"{what} is {value!r:.80}; expected True or False")
+
+
+def check_switch(what: str, value: object) -> None:
+    """For a flag that also takes 0, 1 and None. A text comes from a variable, and "false" would mean True."""
+    if isinstance(value, str) and value.lower() not in ("", "1", "true", "yes", "on"):
+        check_flag(what, value)

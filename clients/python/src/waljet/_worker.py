@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from ._adapter import Adapter
-from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_stream, check_text
+from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_stream, check_switch
 from ._errors import WorkerError, describe
 from ._handler import Handler, is_asynchronous, takes
 from ._limits import Limits, Retries
 from ._log import log
+from ._names import check_consumer, check_pattern
 from ._payload import parser
 from ._session import Session
 from ._settings import DEFAULT_SILENCE, Settings
@@ -23,9 +24,6 @@ from ._signals import stopping_on_signals
 from ._wrapping import with_parser, with_wrapper
 
 Function = TypeVar("Function", bound=Callable[..., Any])
-
-# With the workers of job queues, `on` adds a listener for these. Here it would declare a type that never comes.
-LISTENER_NAMES = {"error", "failed", "completed", "ready", "close", "closed", "active", "stalled", "drained"}
 
 
 class Worker:
@@ -68,11 +66,12 @@ class Worker:
         max_silence: float = DEFAULT_SILENCE,
         alive_file: str | os.PathLike[str] | None = None,
     ) -> None:
-        check_text("the name of the consumer", name, 200)
+        check_consumer(name)
         if stream is not None:
             check_stream(stream)
         check_count("concurrency", concurrency, 1000)
         check_flag("fair", fair)
+        check_switch("inbox", inbox)
         check_seconds("timeout", timeout, 0.001, DAY)
         check_seconds("max_silence", max_silence, DEFAULT_SILENCE, HOUR)
         if start not in ("first", "new"):
@@ -133,12 +132,8 @@ class Worker:
         if not types or callable(types[0]):
             raise TypeError('on() needs a type, as in @worker.on("order.created")')
         for pattern in types:
-            check_text("the type", pattern, 255)
-            if pattern in LISTENER_NAMES:
-                raise ValueError(
-                    f'on() takes a type of events, such as "order.created", and not {pattern!r}; '
-                    "to see the errors of all handlers, use @worker.around"
-                )
+            check_pattern(pattern)
+        check_switch("transaction", transaction)
         if batch is not None:
             check_count("batch", batch, 1000)
         seconds = self._timeout if timeout is None else timeout

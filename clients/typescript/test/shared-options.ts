@@ -1,0 +1,118 @@
+/** The library takes and refuses what clients/conformance/options.json says, as those of the other languages do. */
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { pathToFileURL } from "node:url";
+import { Worker } from "waljet";
+import { PACKAGE } from "./servers.js";
+
+type Option = { name: string; of: "worker" | "handler"; revision: number } & (
+  | { kind: "count" | "milliseconds"; least: number; most: number }
+  | { kind: "choice"; choices: string[] }
+  | { kind: "flag" | "rate" | "stream" }
+);
+
+interface Examples<Accepted = string> {
+  accepted: Accepted[];
+  refused: { text: string; rule: string }[];
+}
+
+const SHARED: Record<"patterns" | "names" | "streams", Examples> & {
+  options: Option[];
+  rates: Examples<{ text: string; calls: number; seconds: number }>;
+} = JSON.parse(readFileSync(join(PACKAGE, "../conformance/options.json"), "utf8"));
+
+const ONLY_IN_TYPESCRIPT = { worker: ["nats", "logger", "signals"], handler: ["schema"] };
+/** What the message says for each rule of the file. */
+const WORDS: Record<string, RegExp> = {
+  length: /bytes|such as/,
+  control: /control character/,
+  space: /white space/,
+  wildcard: /as the wildcard/,
+  list: /as an array/,
+  part: /both sides/,
+};
+
+const database = { transaction: () => new Promise<never>(() => {}) };
+const internal = (file: string) => import(pathToFileURL(join(PACKAGE, "dist", file)).href);
+const camelCase = (name: string) => name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
+const texts = (examples: { text: string }[]) => examples.map(({ text }) => text);
+
+function workerWith(of: Option["of"], options: object): Worker<never> {
+  const worker = new Worker<never>("billing", database, of === "worker" ? options : {});
+  return worker.on("a.b", () => {}, of === "handler" ? options : {});
+}
+
+/** The last accepted value is not the default. */
+function examples(option: Option): { accepted: unknown[]; refused: unknown[] } {
+  switch (option.kind) {
+    case "count":
+    case "milliseconds":
+      return { accepted: [option.least, option.most], refused: [option.least - 1, option.most + 1, 1.5, "10", true] };
+    case "flag":
+      return { accepted: [false, true], refused: ["false"] };
+    case "choice":
+      return { accepted: option.choices, refused: ["other", option.choices[0]?.toUpperCase()] };
+    case "rate":
+      return { accepted: texts(SHARED.rates.accepted), refused: texts(SHARED.rates.refused) };
+    case "stream":
+      return { accepted: SHARED.streams.accepted, refused: texts(SHARED.streams.refused) };
+  }
+}
+
+test("options.json has each option", (t) => {
+  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+  for (const of of ["worker", "handler"] as const) {
+    workerWith(of, { notInTheFile: true });
+    const known = String(warnings.calls.at(-1)?.arguments[0]).split("expected only ")[1]?.split(", ");
+    const listed = SHARED.options.filter((option) => option.of === of).map(({ name }) => camelCase(name));
+    assert.deepEqual(new Set(known), new Set([...listed, ...ONLY_IN_TYPESCRIPT[of]]));
+  }
+});
+
+test("each option has the range of options.json", () => {
+  for (const option of SHARED.options) {
+    const name = camelCase(option.name);
+    const { accepted, refused } = examples(option);
+    for (const value of accepted) workerWith(option.of, { [name]: value });
+    for (const value of refused) {
+      assert.throws(() => workerWith(option.of, { [name]: value }), RegExp(`option ${name} is`), `${name}: ${value}`);
+    }
+  }
+});
+
+test("each option needs the revision of options.json", async () => {
+  const { Revisions } = await internal("revisions.js");
+  for (const option of SHARED.options) {
+    const name = camelCase(option.name);
+    const given = { [name]: examples(option).accepted.at(-1) };
+    const log = { warn() {} };
+    const revisions = option.of === "worker" ? new Revisions(given, [], log) : new Revisions({}, [given], log);
+    assert.equal(revisions.refusal({ revision: option.revision }), undefined);
+    for (let revision = 1; revision < option.revision; revision++) {
+      assert.match(String(revisions.refusal({ revision })), RegExp(`option ${name} needs`));
+    }
+  }
+});
+
+test("patterns and names are taken and refused as in options.json", () => {
+  const uses = new Map<Examples, (text: string) => unknown>([
+    [SHARED.patterns, (text) => new Worker("billing", database).on(text, () => {})],
+    [SHARED.names, (text) => new Worker(text, database)],
+  ]);
+  for (const [{ accepted, refused }, use] of uses) {
+    for (const text of accepted) use(text);
+    for (const { text, rule } of refused) assert.throws(() => use(text), WORDS[rule] ?? assert.fail(rule), text);
+  }
+});
+
+test("a rate of options.json keeps its meaning", async () => {
+  const { checkRate } = await internal("rate.js");
+  const units: Record<string, number> = { s: 1, m: 60, min: 60, h: 3600 };
+  for (const { text, calls, seconds } of SHARED.rates.accepted) {
+    const [count, unit] = checkRate(text).split("/");
+    assert.deepEqual([Number(count), units[unit]], [calls, seconds]);
+  }
+});
