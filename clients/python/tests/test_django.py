@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psycopg
 import pytest
 
 import waljet
@@ -27,6 +28,10 @@ def manage(url: str, *arguments: str, status: int = 0, **variables: str) -> str:
 def test_the_app_migrates_and_then_has_no_changes(empty_url: str) -> None:
     assert "hint: run the service's migrations" in manage(empty_url, "waljet_worker", status=1)
     assert "waljet.0001_initial... OK" in manage(empty_url, "migrate")
+    declare = "from billing.workers import worker; worker.declare(); print('declared')"
+    assert "declared" in manage(empty_url, "shell", "--command", declare)
+    with psycopg.connect(empty_url) as connection:
+        assert connection.execute("SELECT FROM waljet.consumer_type").fetchall()
     assert "No changes detected" in manage(empty_url, "makemigrations", "--check")
     assert "expected a waljet.Worker" in manage(empty_url, "waljet_worker", "billing.workers.bill", status=1)
 

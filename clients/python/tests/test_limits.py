@@ -224,8 +224,11 @@ def test_the_programs_of_the_page_on_calling_services(url: str, monkeypatch: pyt
     monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(mail=SimpleNamespace(send=send)))
     monkeypatch.setenv("DATABASE_URL", url)
     page = {"provider": SimpleNamespace(charge=lambda total, idempotency_key: SimpleNamespace(id=f"paid {total}"))}
+    workers = []
     for file, handler in ("calling-services.md", "def welcome"), ("workers.md", "def charge"):
         exec(block_of(f"../docs/{file}", handler).replace("worker.run()", ""), page)
+        workers.append(page["worker"])
+    assert [worker._settings.start for worker in workers] == ["new", "new"]
 
     with psycopg.connect(url) as tx:
         tx.execute(
@@ -236,7 +239,7 @@ def test_the_programs_of_the_page_on_calling_services(url: str, monkeypatch: pyt
         waljet.publish(tx, "order.created", 1)
         for error in RetryLater, waljet.Rejected:
             with pytest.raises(error):
-                outbox.deliver(page["worker"])
-        outbox.deliver(page["worker"])
+                outbox.deliver(*workers)
+        outbox.deliver(*workers)
         assert keys == [ids[0], *ids]
         assert tx.execute("SELECT * FROM payment").fetchall() == [("paid 99", "1")]

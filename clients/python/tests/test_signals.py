@@ -65,7 +65,7 @@ def child(inherited):
 
 def act():
     worker_of_parent = worker._session
-    while not worker_of_parent.has_started.is_set():
+    while not worker_of_parent.is_declared.is_set():
         time.sleep(0.01)
     process = multiprocessing.get_context("fork").Process(target=child, args=[{backend(), backend()}])
     process.start()

@@ -139,17 +139,67 @@ def change(session) -> None:
         lambda session: session.delete(session.get(Invoice, "old")),
         lambda session: (kept := session.get(Invoice, "old"), change(session), session.remove(), kept),
         change,
+        lambda session: waljet.publish(session, "order.overdue", 1, delay=60),
+        lambda session: (waljet.cancel(session, "order.overdue", "old"), session.remove()),
+        lambda session: session.execute(sa.text("TRUNCATE waljet.timer")),
+        lambda session: session.execute(sa.text("SELECT pg_logical_emit_message(true, 'waljet', 'an event')")),
+        lambda session: session.connection().connection.cursor().execute("DELETE FROM invoice"),
     ],
 )
 def test_writes_that_another_session_does_not_commit_fail_the_attempt(url: str, write) -> None:
     engine = engine_for(url)
     with engine.begin() as connection:
         connection.execute(sa.insert(Invoice).values(order_id="old"))
+        waljet.publish(connection, "order.overdue", "old", delay=60)
     scoped, worker = scoped_session(sessionmaker(engine)), waljet.Worker("billing", Database(engine))
     worker.on("order.*")(lambda event, tx: write(scoped))
     with pytest.raises(RuntimeError, match="another session than its own"):
         deliver(worker, engine)
     assert not scoped().in_transaction()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_so_does_a_timer_in_an_asynchronous_session(url: str, driver: str) -> None:
+    async def play() -> None:
+        engine = create_async_engine(url.replace("://", f"+{driver}://"), poolclass=sa.NullPool)
+        other, worker = async_sessionmaker(engine)(), waljet.Worker("billing", Database(engine))
+
+        @worker.on("order.*")
+        async def remind(event, tx):
+            await other.execute(sa.select(Invoice))
+            if event.type == "order.created":
+                await waljet.publish(other, "order.overdue", 1, delay=60)
+
+        async with engine.connect() as connection:
+            outbox = await AsyncOutbox.create(connection)
+            await waljet.publish(connection, "order.viewed", 1)
+            await outbox.deliver(worker)
+            await waljet.publish(connection, "order.created", 1)
+            with pytest.raises(RuntimeError, match="another session than its own"):
+                await outbox.deliver(worker)
+
+    asyncio.run(play())
+
+
+def test_another_session_may_read_lock_and_commit(url: str) -> None:
+    engine = engine_for(url)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("INSERT INTO invoice VALUES ('old'); CREATE SEQUENCE number")
+    scoped, worker = scoped_session(sessionmaker(engine)), waljet.Worker("billing", Database(engine))
+
+    @worker.on("order.*")
+    def bill(event, tx):
+        waljet.publish(scoped, "order.overdue", 1, delay=60)
+        scoped.commit()
+        for statement in (
+            "SET LOCAL lock_timeout = 1000",
+            "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
+            "SELECT 'insert into invoice', nextval('number')",
+            "SELECT * FROM invoice FOR UPDATE",
+        ):
+            scoped.execute(sa.text(statement))
+
+    assert deliver(worker, engine) == ["old"]
 
 
 def test_so_they_do_before_the_answer_of_a_handler_is_committed(url: str) -> None:

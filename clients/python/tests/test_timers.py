@@ -77,7 +77,7 @@ def test_each_library_sets_replaces_and_cancels_timers_in_its_transaction(url: s
             [event] = await result(outbox.advance(0.5))
             assert (event.id, event.type, event.aggregate_id) == (first, "order.overdue", "42")
             assert (event.data, event.tenant_id, event.schema_version) == ({"name": "Zoë"}, "7", 2)
-            assert event.headers == details["headers"]
+            assert event.headers.items() >= details["headers"].items()
             assert await result(waljet.cancel(tx, "order.overdue", 42)) is False
             assert await result(waljet.cancel(tx, "order.overdue", 42, key="50% :last")) is True
             await result(waljet.publish(tx, "order.overdue", "rolled back", delay=0))

@@ -105,6 +105,11 @@ class Adapter:
     async def close(self) -> None:
         """Closes connections that the adapter has opened. The last worker that uses it calls this at its end."""
 
+    @asynccontextmanager
+    async def _apart(self) -> AsyncIterator["Adapter"]:
+        """For `Worker.declare`: an adapter whose connections reach no other event loop, and no forked process."""
+        yield self
+
 
 @contextmanager
 def _claim(database: Adapter, sql: str) -> Iterator[Any]:

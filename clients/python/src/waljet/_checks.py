@@ -1,6 +1,7 @@
 """Refuses the values of options that cannot work. Durations are in seconds."""
 
 import re
+import time
 from datetime import timedelta
 
 HOUR = 60 * 60
@@ -39,6 +40,12 @@ def duration(what: str, value: object, least: float, most: float) -> float:
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds <= most:
         raise ValueError(f"{what} is {value!r:.80}; expected seconds or a timedelta, from {least:g} to {most:.0f} s")
     return float(seconds)
+
+
+def is_timestamp(seconds: float) -> bool:
+    """Returns whether a length of time is rather a point in time, in seconds since 1970."""
+    # A test may have set its clock to 1970.
+    return seconds >= 1e9 and -365 * DAY <= seconds - time.time() <= 20 * 365 * DAY
 
 
 def check_flag(what: str, value: object) -> None:

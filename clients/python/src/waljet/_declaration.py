@@ -2,17 +2,25 @@
 
 import asyncio
 import contextvars
+import logging
 import re
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 
 from . import _watch
 from ._access import Access, complete
 from ._adapter import literal
 from ._errors import WorkerError, describe, sqlstate
 from ._handler import Handler
+from ._log import log
+from ._old_events import warning_about_old_events
 from ._settings import Settings
 from ._task import DATABASE_PATIENCE
 from ._threads import Threads
+
+# Seconds between two calls.
+DECLARE_EVERY = 2.0
 
 INSTALL = "run the service's migrations, or: waljet init --consumer"
 LOGIN = "correct the role and the password of the worker's database URL, or the server's pg_hba.conf"
@@ -54,32 +62,76 @@ NOT_SHARED = (
 )
 
 
+class _RolledBack(Exception):
+    """Makes an adapter roll a transaction back."""
+
+
 class Declaration:
     def __init__(self, access: Access, settings: Settings, handlers: Sequence[Handler]) -> None:
         types = ", ".join(literal(handler.pattern) for handler in handlers)
         attempts = str(settings.retries.declared_attempts)
-        values = [literal(settings.name), f"ARRAY[{types}]", literal(settings.start), attempts]
+        values = [literal(settings.name), f"ARRAY[{types}]", literal(settings.start or "first"), attempts]
         if settings.stream is not None:
             values.append(literal(settings.stream))
         self._sql = f"SELECT waljet.add_consumer({', '.join(values)})"
         self._hints = HINTS if settings.stream is None else HINTS_WITH_STREAM
-        self._access, self._name = access, settings.name
+        self._access, self._name, self._stream = access, settings.name, settings.stream
+        # The handlers that call other services, unless the user has chosen where a new consumer begins.
+        self._callers = [handler.pattern for handler in handlers if not handler.transaction and settings.start is None]
+        self._trial_subject: str | None = None
 
-    def hint_for(self, error: Exception) -> str | None:
-        """Returns what to do if the error is a mistake of the set-up."""
-        text = describe(error)
-        code = sqlstate(error) or next((code for code, words in LOGIN_ERRORS.items() if words.search(text)), "")
-        return self._hints.get(code)
+    def explain(self, error: Exception, *, is_first: bool) -> str:
+        """Returns a line for the log. Before the first success, a mistake of the set-up raises `WorkerError`."""
+        reason = describe(error)
+        code = sqlstate(error) or next((code for code, words in LOGIN_ERRORS.items() if words.search(reason)), "")
+        text, hint = f"could not call waljet.add_consumer: {reason}", self._hints.get(code)
+        if hint and is_first:
+            raise WorkerError(f"{self._name}: {text}\nhint: {hint}") from error
+        return f"{text}; {hint or 'trying again'}"
+
+    async def send_until_declared(self) -> None:
+        """For a worker that does not run."""
+        threads, logged = Threads(f"waljet-{self._name}", 1), ""
+        try:
+            while True:
+                try:
+                    await self.send(threads)
+                    return
+                except WorkerError:
+                    raise
+                except Exception as error:
+                    line = self.explain(error, is_first=True)
+                if line != logged:
+                    log(logging.WARNING, self._name, line)
+                logged = line
+                await asyncio.sleep(DECLARE_EVERY)
+        finally:
+            threads.close()
 
     async def send(self, threads: Threads) -> str:
         """Returns the subject for the worker's requests."""
+        # A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets
+        # another one after a rollback.
+        if self._callers and self._trial_subject is None:
+            self._trial_subject = str(await self._ask(threads, self._sql, commit=False))
+        subject = str(await self._ask(threads, self._sql))
+        callers, self._callers = self._callers, []
+        if callers and subject != self._trial_subject:
+            warning = await warning_about_old_events(partial(self._ask, threads), callers, self._stream)
+            if warning:
+                log(logging.WARNING, self._name, warning)
+        return subject
+
+    async def _ask(self, threads: Threads, sql: str, *, commit: bool = True) -> object:
+        """Runs a statement in a transaction of its own, with a time limit, and returns its value."""
         watch = _watch.Watch()
+        steps = partial(self._transact, watch, sql, commit)
         if self._access.asynchronous:
-            outcome: asyncio.Future[str | Exception] = asyncio.create_task(self._declare(watch))
+            outcome: asyncio.Future[object] = asyncio.create_task(steps())
         else:
             outcome, context = asyncio.get_running_loop().create_future(), contextvars.copy_context()
             threads.start(
-                lambda: context.run(complete, self._declare(watch)),
+                lambda: context.run(complete, steps()),
                 lambda result: None if outcome.done() else outcome.set_result(result),
             )
         try:
@@ -92,20 +144,26 @@ class Declaration:
             raise result
         return result
 
-    async def _declare(self, watch: _watch.Watch) -> str | Exception:
+    async def _transact(self, watch: _watch.Watch, sql: str, commit: bool) -> object:
+        """Returns an error instead of raising it."""
         _watch.begin(watch)
         refusal: Exception | None = None
+        result: object = None
         try:
-            async with self._access.transaction() as tx:
-                await self._access.execute(tx, SET_MARK)
-                if not await self._access.execute(tx, READ_MARK):
-                    raise WorkerError(f"{self._name}: {NOT_SHARED}")
-                try:
-                    return str(await self._access.execute(tx, self._sql))
-                except Exception as error:
-                    # The connection may lead to a former primary, so the next try needs another one.
-                    refusal = error
-                    watch.interrupt()
-                    raise
+            with suppress(_RolledBack):
+                async with self._access.transaction() as tx:
+                    await self._access.execute(tx, SET_MARK)
+                    if not await self._access.execute(tx, READ_MARK):
+                        raise WorkerError(f"{self._name}: {NOT_SHARED}")
+                    try:
+                        result = await self._access.execute(tx, sql)
+                    except Exception as error:
+                        # The connection may lead to a former primary, so the next try needs another one.
+                        refusal = error
+                        watch.interrupt()
+                        raise
+                    if not commit:
+                        raise _RolledBack
         except Exception as error:
             return refusal or error
+        return result

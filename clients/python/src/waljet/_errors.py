@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 
+from ._misfits import is_of_pydantic, problems_of
 from ._retry_later import RetryLater
 
 ENDED = "the handler has ended its transaction; remove that, the worker commits when the handler returns"
@@ -70,7 +71,9 @@ def describe(error: BaseException) -> str:
     with suppress(BaseException):
         # The text of a group says only how many errors it has.
         error = next(_members(error))
-        text = " ".join(str(error)[: 4 * LONGEST_REASON].replace("\0", " ").split())
+        # A handler has checked the payload itself. Pydantic's own text quotes the values.
+        whole = problems_of(error) if is_of_pydantic(error) else str(error)
+        text = " ".join(whole[: 4 * LONGEST_REASON].replace("\0", " ").split())
     if not issubclass(type(error), Rejected | RetryLater | ConnectionLost) or not text:
         text = f"{type(error).__name__}: {text}".removesuffix(": ")
     return text[:LONGEST_REASON].encode(errors="replace").decode()

@@ -8,6 +8,7 @@ import asyncio
 import re
 import threading
 from collections.abc import Callable
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,6 +17,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import greenlet_spawn
 
+from . import _driver
 from ._handler import is_asynchronous
 from ._watch import current_task
 
@@ -26,6 +28,17 @@ LOST_WRITES = (
     "the handler has written through another session than its own, such as a scoped_session or Flask's db.session, and "
     "these writes were not committed; use the session that the handler gets, or give the scoped_session to Database()"
 )
+
+# A transaction gets an id with its first write, also with one inside a function. But so it does by locking a row, or
+# at times by `nextval`. Those lose nothing, and its locks tell them apart. `waljet.emit` takes no lock at all.
+HAS_WRITTEN = """SELECT CASE WHEN pg_catalog.txid_current_if_assigned() IS NULL THEN false ELSE (
+    SELECT coalesce(bool_or(l.mode <> 'RowShareLock' AND c.relkind IS DISTINCT FROM 'S'), true)
+    FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation
+    WHERE l.pid = pg_catalog.pg_backend_pid() AND l.locktype = 'relation' AND l.mode <> 'AccessShareLock'
+) END"""
+# A query after these would take the transaction's snapshot earlier than their author wants.
+BEFORE_THE_SNAPSHOT = re.compile(r"\s*(set|lock|show|begin)\b[^;]*;?\s*", re.IGNORECASE)
+# For a session of another database than PostgreSQL.
 WRITING_SQL = re.compile(r"\b(insert\s+into|delete\s+from|merge\s+into|update\s.+?\sset)\b", re.IGNORECASE | re.DOTALL)
 
 
@@ -40,6 +53,8 @@ class _Use:
     # It is on the handler's connection, or in autocommit mode. So what it flushes is not lost.
     needs_no_commit: bool = False
     shares_connection: bool = False
+    # Those to PostgreSQL whose writes need a commit of this session.
+    connections: list[sa.Connection] = field(default_factory=list)
 
     @property
     def is_over(self) -> bool:
@@ -73,7 +88,8 @@ def checked(handler: Callable[..., Any]) -> Callable[..., Any]:
         _uses.set({})
         try:
             result = await handler(*arguments)
-            check()
+            if _uses.get():
+                await greenlet_spawn(check)
             return result
         finally:
             for session in _left_open():
@@ -85,8 +101,25 @@ def checked(handler: Callable[..., Any]) -> Callable[..., Any]:
 def check() -> None:
     """Raises if the running handler has writes in another session that are not committed."""
     for session, use in _finished_uses():
+        # What the handler has sent through the driver itself, such as COPY, has passed no listener.
+        if use.thread == threading.get_ident() and not use.has_writes:
+            # asyncpg does not tell whether the transaction has failed.
+            with suppress(Exception):
+                use.has_writes = any(map(_has_written, use.connections))
         if use.has_writes or session.deleted or any(session.is_modified(changed) for changed in session.dirty):
             raise RuntimeError(LOST_WRITES)
+
+
+def _has_written(connection: sa.Connection) -> bool:
+    if connection.closed or connection.invalidated:
+        return False
+    if _driver.transaction_state(connection.connection.driver_connection) not in (None, _driver.IN_TRANSACTION):
+        return False
+    # With a cursor of the driver, no listener is called, neither ours nor the user's.
+    with closing(connection.connection.cursor()) as cursor:
+        cursor.execute(HAS_WRITTEN)
+        [row] = cursor.fetchall()
+    return bool(row[0])
 
 
 def _left_open() -> list[Session]:
@@ -137,11 +170,22 @@ def _on_connection(session: Session, transaction: SessionTransaction, connection
     use.shares_connection = OWN in connection.get_execution_options()
     use.needs_no_commit = use.shares_connection or getattr(connection.connection.dbapi_connection, "autocommit", False)
 
-    def on_statement(connection: object, cursor: object, statement: str, *_: object) -> None:
-        use.has_writes |= bool(WRITING_SQL.search(statement))
+    if use.needs_no_commit:
+        return
+    is_postgres = connection.dialect.name == "postgresql"
 
-    if not use.needs_no_commit:
-        sa.event.listen(connection, "after_cursor_execute", on_statement)
+    # It cannot wait for the end of the handler, which may close the session before.
+    def on_statement(_: object, cursor: object, statement: str, *more: object) -> None:
+        if use.has_writes:
+            return
+        if is_postgres:
+            use.has_writes = not BEFORE_THE_SNAPSHOT.fullmatch(statement) and _has_written(connection)
+        else:
+            use.has_writes = bool(WRITING_SQL.search(statement))
+
+    sa.event.listen(connection, "after_cursor_execute", on_statement)
+    if is_postgres:
+        use.connections.append(connection)
 
 
 def _on_new_object(session: Session, instance: object) -> None:

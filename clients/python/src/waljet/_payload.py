@@ -12,8 +12,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from . import _aliases
 from ._errors import Rejected
 from ._event import Event
+from ._misfits import at, is_of_pydantic, problems_of, within, words_of
 
 Parser = Callable[[Event], object]
 
@@ -39,7 +41,7 @@ class _Misfit(Exception):
     """Its text has no value of the payload, because reasons appear in logs."""
 
     def __init__(self, place: str, problem: str) -> None:
-        super().__init__(f"{place}: {problem}" if place else problem)
+        super().__init__(at(place, problem))
 
 
 def parser(data: Any) -> Parser:
@@ -53,27 +55,23 @@ def parser(data: Any) -> Parser:
             return convert(event.data, "") if convert else _validate(data, event.payload)
         except _Misfit as misfit:
             raise Rejected(f"the payload is no {data.__name__}: {misfit}") from None
+        except (AssertionError, LookupError, TypeError) as error:
+            # That may be a mistake in the class, so the event is tried again. Only the log gets the error's own text.
+            raise RuntimeError(f"could not make a {data.__name__} of the payload: {words_of(error)}") from error
 
     return parse
 
 
 def _validate(model: Any, payload: bytes) -> object:
     try:
-        return model.model_validate_json(payload or b"null")
+        return model.model_validate_json(_aliases.readable(model, payload or b"null"))
     except ValueError as error:
         raise _misfit_of(error, "") from None
 
 
 def _misfit_of(error: ValueError, place: str) -> _Misfit:
     """Pydantic's error lists its fields. Any other comes from a dataclass's `__post_init__`."""
-    if not hasattr(error, "errors"):
-        return _Misfit(place, str(error))
-    misfits = (_Misfit(_within(place, *entry["loc"]), entry["msg"]) for entry in error.errors())
-    return _Misfit("", "; ".join(map(str, misfits)))
-
-
-def _within(place: str, *names: object) -> str:
-    return ".".join(map(str, [place, *names] if place else names))
+    return _Misfit("", problems_of(error, place)) if is_of_pydantic(error) else _Misfit(place, words_of(error))
 
 
 def _expect(value: object, kind: type, place: str, name: str) -> None:
@@ -111,13 +109,13 @@ class _Converters:
 
     def _union(self, members: tuple[Any, ...]) -> Converter:
         is_optional = types.NoneType in members
-        converters = [self.of(member) for member in members if member is not types.NoneType]
+        choices = [(member, self.of(member)) for member in members if member is not types.NoneType]
 
         def convert(value: Any, place: str) -> object:
             if value is None and is_optional:
                 return None
             misfits = []
-            for converter in converters:
+            for _, converter in sorted(choices, key=lambda choice: _dropped_members(choice[0], value)):
                 try:
                     return converter(value, place)
                 except _Misfit as misfit:
@@ -136,18 +134,38 @@ class _Converters:
             values = {}
             for field in fields:
                 if field.name in value:
-                    values[field.name] = converters[field.name](value[field.name], _within(place, field.name))
+                    values[field.name] = converters[field.name](value[field.name], within(place, field.name))
                 elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
-                    raise _Misfit(_within(place, field.name), "it is missing")
+                    raise _Misfit(within(place, field.name), "it is missing")
             try:
-                return model(**values)
+                result = model(**_aliases.arguments_for(model, values))
             except ValueError as error:
                 raise _misfit_of(error, place) from None
+            # `publish` has written these, too. A default such as the present time would differ from them.
+            for name in converters.keys() & value.keys() - values.keys():
+                with suppress(_Misfit):
+                    object.__setattr__(result, name, converters[name](value[name], place))
+            return result
 
         self._known[model] = convert
         annotations = typing.get_type_hints(model, localns={model.__name__: model})
         converters.update({field.name: self.of(annotations[field.name]) for field in fields})
+        for field in dataclasses.fields(model):
+            if not field.init:
+                known = dict(self._known)
+                try:
+                    converters[field.name] = self.of(annotations[field.name])
+                except TypeError:
+                    # The class has to fill this field itself. Converters that were left half done must not be used.
+                    self._known = known
         return convert
+
+
+def _dropped_members(annotation: Any, value: object) -> int:
+    """In a union, an object also fits a dataclass that has only some of its members."""
+    if not isinstance(value, dict) or not dataclasses.is_dataclass(annotation):
+        return 0
+    return len(value.keys() - {field.name for field in dataclasses.fields(annotation)})
 
 
 def _scalar(name: str, accepted: tuple[type, ...], build: Callable[[Any], object]) -> Converter:
@@ -176,7 +194,7 @@ def _choice(choices: list[tuple[object, object]]) -> Converter:
 def _array(convert_item: Converter, collect: Callable[[Any], object]) -> Converter:
     def convert(value: Any, place: str) -> object:
         _expect(value, list, place, "an array")
-        return collect(convert_item(item, _within(place, index)) for index, item in enumerate(value))
+        return collect(convert_item(item, within(place, index)) for index, item in enumerate(value))
 
     return convert
 
@@ -184,6 +202,6 @@ def _array(convert_item: Converter, collect: Callable[[Any], object]) -> Convert
 def _object(convert_member: Converter) -> Converter:
     def convert(value: Any, place: str) -> object:
         _expect(value, dict, place, "an object")
-        return {name: convert_member(member, _within(place, name)) for name, member in value.items()}
+        return {name: convert_member(member, within(place, name)) for name, member in value.items()}
 
     return convert

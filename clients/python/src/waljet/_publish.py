@@ -12,7 +12,8 @@ from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
 from . import _timer, _watch
 from ._errors import PublishedAloneWarning
-from ._row import Details, Identifier, NewEvent, checked_aggregate, row
+from ._identifier import Identifier
+from ._row import Details, NewEvent, checked_aggregate, row
 from ._statement import AsyncTransaction, Callback, Rows, Values, connection_of, execute
 from ._timer import Timing
 

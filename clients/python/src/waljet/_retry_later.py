@@ -6,7 +6,7 @@ import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-from ._checks import DAY, check_flag
+from ._checks import DAY, check_flag, is_timestamp
 
 LONGEST_DELAY = 30 * DAY
 
@@ -51,10 +51,16 @@ def _seconds_of(value: object) -> float:
     if isinstance(value, datetime) and value.utcoffset() is not None:
         return (value - datetime.now(UTC)).total_seconds()
     if isinstance(value, str) and NUMBER.fullmatch(value):
-        return float(value)
+        return _seconds_of(float(value))
     if isinstance(value, str) and (date := _http_date(value)):
         return _seconds_of(date)
     if type(value) is int or (isinstance(value, float) and not math.isnan(value)):
+        # Some providers name the end of a limit in this way. The event would wait for 30 days.
+        if abs(value) < 2**63 and is_timestamp(value):
+            raise ValueError(
+                f"RetryLater got {value!r}, which looks like a timestamp; expected the seconds from now. "
+                "For a point in time, pass datetime.fromtimestamp(…, UTC)"
+            )
         return value
     error = ValueError if isinstance(value, str | float | datetime) else TypeError
     hint = "; if the provider names no time, choose one, as in RetryLater(header or 60)" if value in (None, "") else ""

@@ -13,8 +13,8 @@ from . import _protocol, _sharing
 from ._access import Access
 from ._broker import Broker
 from ._claims import ClaimHealth
-from ._declaration import Declaration
-from ._errors import WorkerError, describe
+from ._declaration import DECLARE_EVERY, Declaration
+from ._errors import WorkerError
 from ._handler import Handler
 from ._log import log
 from ._revisions import Revisions
@@ -27,7 +27,6 @@ from ._threads import Threads
 TICK = 0.2
 EARLY_TIMER = 0.02
 REQUEST_EVERY = 1.0
-DECLARE_EVERY = 2.0
 SILENCE = 5.0
 DEAD_AFTER = 30.0
 
@@ -38,8 +37,7 @@ ANSWERS_IN_A_REQUEST = 80
 class Session:
     def __init__(self, settings: Settings, handlers: Sequence[Handler]) -> None:
         self.pid = os.getpid()
-        self.has_started = asyncio.Event()
-        """Set when the first declaration has succeeded, or has failed for a reason that can pass."""
+        self.is_declared = asyncio.Event()
         self._settings, self._handlers, self._name = settings, handlers, settings.name
         claims, loop = ClaimHealth(self._name), asyncio.get_running_loop()
         self._consumer = Consumer(self._name, settings.database, settings.inbox, claims, loop)
@@ -178,20 +176,15 @@ class Session:
                 except WorkerError:
                     raise
                 except Exception as error:
-                    self._report_declaration(error)
+                    line = self._declaration.explain(error, is_first=not self._subject)
+                    self._change(line, logging.WARNING, line)
                 else:
                     self._must_declare = False
+                    self.is_declared.set()
                     self._due.set()
                     if silent and self._broker.connected and time.monotonic() - self._heard_at > SILENCE:
                         self._change("alone", logging.WARNING, _nobody_answers(self._settings.stream))
-            self.has_started.set()
             await asyncio.sleep(DECLARE_EVERY)
-
-    def _report_declaration(self, error: Exception) -> None:
-        text, hint = f"could not call waljet.add_consumer: {describe(error)}", self._declaration.hint_for(error)
-        if hint and not self._subject:
-            raise WorkerError(f"{self._name}: {text}\nhint: {hint}") from error
-        self._change(text, logging.WARNING, f"{text}; {hint or 'trying again'}")
 
     def _change(self, state: str, level: int, message: str) -> None:
         """Logs a state once, however long it lasts."""

@@ -20,7 +20,7 @@ class Settings:
     concurrency: int
     retries: Retries
     fair: bool
-    start: str
+    start: str | None
     inbox: bool
     max_silence: float
     nats: str | Mapping[str, Any] | None

@@ -4,7 +4,7 @@ import asyncio
 import contextvars
 import json
 from collections.abc import Coroutine, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ._access import complete
@@ -12,6 +12,7 @@ from ._checks import duration
 from ._clock import Clock, Timer
 from ._deliveries import Call, Deliveries
 from ._event import Event
+from ._message_headers import headers_of
 from ._publish import quoted_table
 from ._statement import Rows, execute, execute_async
 from ._timer import LONGEST_DELAY, with_hints
@@ -21,7 +22,9 @@ FIELDS = """CAST(id AS text), aggregate_type, aggregate_id, event_type, tenant_i
     CAST(payload AS text), CAST(headers AS text)"""
 
 START = "SELECT coalesce(max(seq), 0), CAST(extract(epoch FROM clock_timestamp()) AS text) FROM {table}"
-EVENTS = f"SELECT {FIELDS}, created_at FROM {{table}} WHERE seq > %(last)s ORDER BY seq"
+# The time as a text, since Django without USE_TZ drops its time zone.
+EVENTS = f"""SELECT {FIELDS}, CAST(extract(epoch FROM created_at) AS text), seq
+FROM {{table}} WHERE seq > %(last)s ORDER BY seq"""
 TIMERS = f"""SELECT {FIELDS}, key, due_at, due_at - set_at FROM waljet.timer
 WHERE extract(epoch FROM set_at) >= CAST(CAST(%(since)s AS text) AS numeric) ORDER BY set_at"""
 FIRE = """WITH due AS (DELETE FROM waljet.timer WHERE id = CAST(CAST(%(id)s AS text) AS uuid) RETURNING *)
@@ -42,12 +45,12 @@ class Steps:
         [(self._last, self._since)] = await self._query(START)
 
     async def events(self) -> list[Event]:
-        return [Event(**_fields(row), committed_at=row[-1]) for row in await self._query(EVENTS, last=self._last)]
+        return [_event(row) for row in await self._query(EVENTS, last=self._last)]
 
     async def timers(self) -> list[Timer]:
         with with_hints():
             rows = await self._query(TIMERS, since=self._since)
-        return self._clock.in_order([Timer(**_fields(row), key=row[-3], due_at=row[-2], _wait=row[-1]) for row in rows])
+        return self._clock.in_order([_timer(row) for row in rows])
 
     async def deliver(self, workers: Sequence[Worker]) -> list[Event]:
         delivered: list[Event] = []
@@ -89,8 +92,36 @@ class Steps:
         return rows
 
 
+def _event(row: Sequence[Any]) -> Event:
+    id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, payload, own, created_at, number = row
+    committed_at = _in_utc(created_at)
+    headers = headers_of(
+        own,
+        id=id,
+        aggregate_type=aggregate_type,
+        aggregate_id=aggregate_id,
+        event_type=event_type,
+        tenant_id=tenant_id,
+        schema_version=schema_version,
+        has_payload=payload is not None,
+        committed_at=committed_at,
+        number=number,
+    )
+    return Event(**_fields(row), headers=headers, committed_at=committed_at)
+
+
+def _timer(row: Sequence[Any]) -> Timer:
+    *_, headers, key, due_at, wait = row
+    return Timer(**_fields(row), headers=json.loads(headers or "{}"), key=key, due_at=due_at, _wait=wait)
+
+
+def _in_utc(seconds: str) -> datetime:
+    whole, _, fraction = seconds.partition(".")
+    return datetime.fromtimestamp(int(whole), UTC).replace(microsecond=int(fraction.ljust(6, "0")[:6]))
+
+
 def _fields(row: Sequence[Any]) -> dict[str, Any]:
-    id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, payload, headers, *_ = row
+    id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, payload, *_ = row
     # The dispatcher has the same rule.
     has_prefix = event_type.lower().startswith(f"{aggregate_type.lower()}.")
     return {
@@ -98,8 +129,7 @@ def _fields(row: Sequence[Any]) -> dict[str, Any]:
         "type": event_type if has_prefix else f"{aggregate_type}.{event_type}",
         "aggregate_type": aggregate_type,
         "aggregate_id": aggregate_id,
-        "tenant_id": tenant_id,
+        "tenant_id": tenant_id or None,
         "schema_version": schema_version,
         "payload": (payload or "").encode(),
-        "headers": json.loads(headers or "{}"),
     }

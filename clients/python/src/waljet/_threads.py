@@ -6,10 +6,12 @@ worker alive. It also wakes the event loop once for each result.
 
 import asyncio
 import contextlib
+import contextvars
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -66,3 +68,19 @@ class Threads:
         while self._idle > self._keep:
             self._idle -= 1
             self._jobs.put(None)
+
+
+def run_in_own_loop(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Unlike `asyncio.run`, it leaves the caller's event loop alone, and also works if that one is running."""
+    outcome: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            asyncio.run(function())
+        except BaseException as error:
+            outcome.set_exception(error)
+        else:
+            outcome.set_result(None)
+
+    threading.Thread(target=contextvars.copy_context().run, args=[run], name="waljet", daemon=True).start()
+    outcome.result()

@@ -1,13 +1,14 @@
 """The statements that set and cancel a timer, and the checks of their arguments."""
 
+import enum
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TypedDict
 
-from ._checks import DAY, check_flag, duration
+from ._checks import DAY, check_flag, duration, is_timestamp
 from ._errors import sqlstate
-from ._row import Identifier, identifier
+from ._identifier import Identifier, identifier
 
 LONGEST_DELAY = 36_525 * DAY
 
@@ -56,7 +57,7 @@ def timing(type: str, delay: object, at: object, key: object, replace: object) -
     if replace is not None:
         check_flag("replace", replace)
     return {
-        "delay": None if delay is None else repr(duration(f"the delay of {type}", delay, 0, LONGEST_DELAY)),
+        "delay": None if delay is None else repr(_delay(type, delay)),
         "at": None if at is None else _moment(type, at),
         "key": checked_key(type, key),
         "replace": "false" if replace is False else "true",
@@ -64,6 +65,9 @@ def timing(type: str, delay: object, at: object, key: object, replace: object) -
 
 
 def checked_key(type: str, key: object) -> str:
+    # No handler sees a key, so the name of an enum's member serves as well as its value.
+    if isinstance(key, enum.Enum) and not isinstance(key, str | int):
+        key = str(key)
     return "" if key is None else identifier(key, f"the key of {type}")
 
 
@@ -79,10 +83,22 @@ def with_hints() -> Iterator[None]:
         raise
 
 
+def _delay(type: str, delay: object) -> float:
+    seconds = duration(f"the delay of {type}", delay, 0, LONGEST_DELAY)
+    if not isinstance(delay, timedelta) and is_timestamp(seconds):
+        raise ValueError(
+            f"the delay of {type} is {delay!r}, which looks like a timestamp; expected the seconds from now. For a "
+            "point in time, pass at=datetime.fromtimestamp(…, UTC). If you mean so many years, pass a timedelta"
+        )
+    return seconds
+
+
 def _moment(type: str, at: object) -> str:
     expected = "expected a datetime with a time zone, such as datetime.now(UTC) + timedelta(days=1)"
     if not isinstance(at, datetime):
         raise TypeError(f"the time of {type} is {at!r:.80}; {expected}")
     if at.utcoffset() is None:
         raise ValueError(f"the time of {type}, {at}, has no time zone; {expected}")
+    if datetime(1970, 1, 1, tzinfo=UTC) < at < datetime(1971, 1, 1, tzinfo=UTC) < datetime.now(UTC):
+        raise ValueError(f"the time of {type}, {at}, is in 1970, so its timestamp had the wrong unit; {expected}")
     return at.isoformat()

@@ -10,8 +10,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from ._access import Access
 from ._adapter import Adapter
 from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_stream, check_switch
+from ._declaration import Declaration
 from ._errors import WorkerError, describe
 from ._handler import Handler, is_asynchronous, takes
 from ._limits import Limits, Retries
@@ -21,6 +23,7 @@ from ._payload import parser
 from ._session import Session
 from ._settings import DEFAULT_SILENCE, Settings
 from ._signals import stopping_on_signals
+from ._threads import run_in_own_loop
 from ._wrapping import with_parser, with_wrapper
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -42,7 +45,8 @@ class Worker:
         attempts: After so many failures an event is a dead letter. With `retry_for`, the first that ends decides.
         fair: Tenants take turns, so that the backlog of one does not delay the events of another.
         timeout: Seconds after which a handler has failed.
-        start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones.
+        start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones. The
+            default is "first", with a warning if a handler without a transaction is about to get old events.
         inbox: Also remembers each event's id, so that an event which the stream gets again has no second effect.
         max_silence: Seconds after which the dispatcher takes a silent worker for dead, from 6 to 3,600. Raise it if a
             handler keeps the GIL or blocks the event loop for longer.
@@ -61,7 +65,7 @@ class Worker:
         attempts: int | None = None,
         fair: bool = False,
         timeout: float = 30,
-        start: Literal["first", "new"] = "first",
+        start: Literal["first", "new"] | None = None,
         inbox: bool = False,
         max_silence: float = DEFAULT_SILENCE,
         alive_file: str | os.PathLike[str] | None = None,
@@ -74,7 +78,7 @@ class Worker:
         check_switch("inbox", inbox)
         check_seconds("timeout", timeout, 0.001, DAY)
         check_seconds("max_silence", max_silence, DEFAULT_SILENCE, HOUR)
-        if start not in ("first", "new"):
+        if start not in (None, "first", "new"):
             raise ValueError(f"start is {start!r}; expected 'first' or 'new'")
         if not isinstance(database, Adapter):
             raise TypeError(f"database is a {type(database).__name__}; expected one like waljet.psycopg.Database(url)")
@@ -182,6 +186,36 @@ class Worker:
         self._wrappers.append(wrapper)
         return wrapper
 
+    def declare(self) -> None:
+        """Returns when the worker's types are declared. A program that also publishes calls it first.
+
+        An existing consumer skips the events of a type that were committed before that type was declared. The call
+        starts no handler and needs no NATS. It waits while the database is away.
+
+        Raises:
+            WorkerError: The database lacks waljet's functions, or the options cannot work.
+        """
+        is_unknown = type(self._settings.database)._apart is Adapter._apart
+        if is_unknown and self._prepared_handlers_to_run()[0].asynchronous:
+            raise TypeError(
+                f"the connections of {type(self._settings.database).__name__} belong to your event loop; "
+                "use `await worker.declare_async()` in that loop"
+            )
+        run_in_own_loop(self.declare_async)
+
+    async def declare_async(self) -> None:
+        """Like `declare`, without blocking your event loop."""
+        handlers = self._prepared_handlers_to_run()
+        # A running worker declares itself, perhaps in the loop of another thread.
+        while session := self._own_session():
+            if session.is_declared.is_set():
+                return
+            await asyncio.sleep(0.01)
+        self._settings.database.on_worker_start()
+        async with self._settings.database._apart() as database:
+            access = Access(database, handlers[0].asynchronous)
+            await Declaration(access, self._settings, handlers).send_until_declared()
+
     def run(self) -> None:
         """Works until SIGTERM, SIGINT or `stop()`. Running handlers may finish; a second signal ends the process.
 
@@ -200,11 +234,12 @@ class Worker:
     async def running(self) -> AsyncIterator[None]:
         """Works in the background during an `async with` block, such as the lifespan of FastAPI.
 
-        A mistake of the set-up raises `WorkerError` before the block. At its end, the running handlers may finish.
+        The block begins when the types are declared, as after `declare`. A mistake of the set-up raises `WorkerError`
+        instead. At the end of the block, the running handlers may finish.
         """
         session = self._begin()
         work = asyncio.create_task(self._run(session))
-        started = asyncio.create_task(session.has_started.wait())
+        started = asyncio.create_task(session.is_declared.wait())
         try:
             await asyncio.wait([work, started], return_when=asyncio.FIRST_COMPLETED)
             if work.done():
@@ -232,11 +267,9 @@ class Worker:
         return session is not None and session.alive()
 
     def _begin(self) -> Session:
-        if not self._handlers:
-            raise WorkerError(f'worker {self.name} has no handler; add one with @worker.on("order.created")')
         if self._own_session():
             raise WorkerError(f"worker {self.name} runs already")
-        handlers = self._prepared_handlers()
+        handlers = self._prepared_handlers_to_run()
         # Before `alive()` is true: from then on, other threads may rely on connections of this process.
         self._settings.database.on_worker_start()
         self._session = Session(self._settings, handlers)
@@ -265,6 +298,11 @@ class Worker:
 
     def _wrapper_for(self, asynchronous: bool) -> Callable[..., Any] | None:
         return next((wrapper for wrapper in self._wrappers if is_asynchronous(wrapper) == asynchronous), None)
+
+    def _prepared_handlers_to_run(self) -> list[Handler]:
+        if not self._handlers:
+            raise WorkerError(f'worker {self.name} has no handler; add one with @worker.on("order.created")')
+        return self._prepared_handlers()
 
     def _prepared_handlers(self) -> list[Handler]:
         return [self._prepare(handler) for handler in self._handlers]

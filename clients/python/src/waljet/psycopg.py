@@ -1,5 +1,6 @@
 """Workers with psycopg 3. `tx` is a `psycopg.Connection`, or in an `async def` a `psycopg.AsyncConnection`."""
 
+import copy
 import os
 import re
 from collections.abc import AsyncIterator, Iterator
@@ -97,6 +98,15 @@ class Database(Adapter):
 
     async def close(self) -> None:
         self._close_idle_connections()
+
+    @asynccontextmanager
+    async def _apart(self) -> AsyncIterator[Adapter]:
+        apart = copy.copy(self)
+        apart._idle, apart._idle_async = [], []
+        try:
+            yield apart
+        finally:
+            apart._close_idle_connections()
 
     @contextmanager
     def _transaction(self, first: str, last: str) -> Iterator[Connection[Any]]:

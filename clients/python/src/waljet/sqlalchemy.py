@@ -1,5 +1,6 @@
 """Workers with SQLAlchemy, and the outbox for Alembic. `tx` is a `Session`, or in an `async def` an `AsyncSession`."""
 
+import copy
 import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -165,9 +166,22 @@ class Database(Adapter):
                 source.core.dispose(close=False)
 
     async def close(self) -> None:
-        if self._url and False in self._sources:
+        if self._url:
+            await self._dispose()
+
+    @asynccontextmanager
+    async def _apart(self) -> AsyncIterator[Adapter]:
+        apart = copy.copy(self)
+        apart._sources = {asynchronous: source.with_own_pool() for asynchronous, source in self._sources.items()}
+        try:
+            yield apart
+        finally:
+            await apart._dispose()
+
+    async def _dispose(self) -> None:
+        if False in self._sources:
             self._sources[False].engine.dispose()
-        if self._url and True in self._sources:
+        if True in self._sources:
             await self._sources[True].engine.dispose()
 
     def _create_engine(self, asynchronous: bool) -> object:
@@ -218,6 +232,12 @@ class _Source:
     core: sa.Engine
     sessions: Any
     scoped: Any
+
+    def with_own_pool(self) -> "_Source":
+        core = sa.Engine(self.core.pool.recreate(), self.core.dialect, self.core.url)
+        core.update_execution_options(**self.core.get_execution_options())
+        _listen_to(core)
+        return _Source(core if self.engine is self.core else type(self.engine)(core), core, self.sessions, None)
 
     def session_on(self, connection: Any, **options: object) -> Any:
         # Without expiry, the objects of `event.read()` can be used after its block.

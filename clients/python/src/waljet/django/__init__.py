@@ -3,10 +3,11 @@
 A handler uses the ORM as usual. It runs inside `transaction.atomic`, and `tx` is that database's connection.
 """
 
+import copy
 import os
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -140,6 +141,15 @@ class Database(Adapter):
             # A handler that has timed out may still use its connection.
             if _driver.is_outside_of_transaction(driver):
                 _driver.cut(driver)
+
+    @asynccontextmanager
+    async def _apart(self) -> AsyncIterator[Adapter]:
+        apart = copy.copy(self)
+        apart._drivers = WeakSet()
+        try:
+            yield apart
+        finally:
+            await Database.close(apart)
 
     def _check_other_connections_when_used(self) -> None:
         """The server may have closed one while it was idle. The claim finds that out only for its own connection."""

@@ -1,0 +1,81 @@
+"""Makes the text of an aggregate's id, a tenant or a timer's key."""
+
+import decimal
+import enum
+import math
+import re
+import uuid
+from collections.abc import Collection
+
+from ._names import CONTROL_CHARACTER
+
+Identifier = str | int | uuid.UUID
+
+# Above it, a float has lost digits.
+LARGEST_EXACT_FLOAT = 2**53 - 1
+
+# Objects with one of these have a text of their own, but it is not the id that was meant: models of Pydantic, Django
+# and SQLAlchemy, columns and expressions of SQLAlchemy and Django, a secret, and a future.
+MARKS_OF_OTHER_THINGS = (
+    "model_dump",
+    "_meta",
+    "_sa_instance_state",
+    "__clause_element__",
+    "compile",
+    "resolve_expression",
+    "get_secret_value",
+    "__await__",
+)
+ADDRESS_IN_MEMORY = re.compile(" at 0x[0-9a-fA-F]+>")
+
+
+def identifier(value: object, what: str) -> str:
+    """Takes any object with a text of its own, such as an ObjectId, but not one that is clearly something else."""
+    if problem := _problem(value):
+        raise TypeError(
+            f"{what} is {problem}; expected a string, a number or a UUID, "
+            'as in publish(tx, "order.created", order.id, data)'
+        )
+    text = _text(value)
+    check_header_value(text, what)
+    return text
+
+
+def check_header_value(text: str, what: str) -> None:
+    if CONTROL_CHARACTER.search(text):
+        raise ValueError(f"{what} has a line break or another control character, which no header of a message can hold")
+
+
+def _text(value: object) -> str:
+    # The member of such an enum equals its value, but `str` can give its name.
+    if isinstance(value, enum.Enum) and isinstance(value, str | int):
+        return str(value.value)
+    # Otherwise 42.0 and 42 would be two aggregates.
+    if isinstance(value, float) and value.is_integer():
+        return str(int(value))
+    return str(value)
+
+
+def _problem(value: object) -> str | None:
+    kind = f"a {type(value).__name__}"
+    if isinstance(value, bool):
+        return kind
+    if isinstance(value, str | int | uuid.UUID):
+        return None
+    if isinstance(value, float):
+        return None if math.isfinite(value) and abs(value) <= LARGEST_EXACT_FLOAT else f"the float {value}"
+    if isinstance(value, decimal.Decimal):
+        return None if value.is_finite() else f"the Decimal {value}"
+    if isinstance(value, enum.Enum):
+        return f"{kind}, whose name and value differ (pass its .value)"
+    if isinstance(value, tuple):
+        # Several values are a composite key. One is the result of `fetchone()`.
+        if len(value) < 2:
+            return f"a row or a tuple with {len(value)} values (pass the value itself)"
+        return f"{kind} of objects without a text" if ADDRESS_IN_MEMORY.search(str(value)) else None
+    # The lazy texts of Django have the methods of a string.
+    is_data = isinstance(value, bytes | bytearray) or (isinstance(value, Collection) and not hasattr(value, "casefold"))
+    has_text = value.__class__.__str__ is not object.__str__ and not isinstance(value, type | BaseException)
+    if is_data or not has_text or any(hasattr(value, mark) for mark in MARKS_OF_OTHER_THINGS):
+        return kind
+    return kind if ADDRESS_IN_MEMORY.search(str(value)) else None
