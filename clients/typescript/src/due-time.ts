@@ -34,10 +34,31 @@ export function dueTime(options: TimerOptions): DueTime {
   if (delay === undefined) {
     throw new TypeError(`option ${timerOption(options)} is only for a timer, expected delay or at beside it`);
   }
-  return {
-    sql: "clock_timestamp() + $1::text::float8 * interval '1 ms'",
-    value: String(checkDelay("option delay", delay)),
-  };
+  if (isTimestamp(checkDelay("option delay", delay))) {
+    throw new RangeError(
+      `option delay is ${delay}, which looks like a timestamp, expected the milliseconds from now: ` +
+        "for a point in time, set at: new Date(…)",
+    );
+  }
+  return { sql: "clock_timestamp() + $1::text::float8 * interval '1 ms'", value: String(delay) };
+}
+
+const YEAR = 365 * 24 * 3600 * 1000;
+
+/** Whether a length of time is rather a point in time, in milliseconds since 1970. */
+export function isTimestamp(milliseconds: number): boolean {
+  const ahead = milliseconds - Date.now();
+  // A test may have set its clock to 1970.
+  return milliseconds >= 1e12 && ahead >= -YEAR && ahead <= 20 * YEAR;
+}
+
+/** The clocks of the database and of this machine can differ by so many milliseconds. */
+const CLOCK_SKEW = 5000;
+
+/** Whether the event would be published at once, although these values ask for a later time if they are options. */
+export function asksForLater({ delay, at }: { delay?: unknown; at?: unknown }): boolean {
+  const time = isDate(at) || typeof at === "string" ? new Date(at).getTime() : at;
+  return (typeof delay === "number" && delay > 0) || (typeof time === "number" && time > Date.now() + CLOCK_SKEW);
 }
 
 const LONGEST_DELAY = 100 * 365.25 * 24 * 3600 * 1000;
@@ -58,9 +79,16 @@ function timeText(at: unknown): string {
   const text: unknown = isDate(at) ? at.toJSON() : at;
   const day = typeof text === "string" ? MOMENT.exec(text)?.[1] : undefined;
   // JavaScript would take February 30 for a day in March.
-  if (day && new Date(day).toJSON()?.startsWith(day)) return text as string;
+  if (day && new Date(day).toJSON()?.startsWith(day)) return refuseWrongUnit(text as string);
   throw new RangeError(
     `option at is ${describe(at)}, expected a valid Date before the year 10000, or a time with its time zone, ` +
       'such as "2030-01-05T10:00:00Z" or "2030-01-05T11:00:00+01:00"',
   );
+}
+
+/** A Date that was made of seconds is in January 1970. */
+function refuseWrongUnit(text: string): string {
+  const time = Date.parse(text);
+  if (!(time > 0 && time < YEAR && Date.now() > YEAR)) return text;
+  throw new RangeError(`option at is ${text}, so its timestamp had the wrong unit, expected new Date(milliseconds)`);
 }

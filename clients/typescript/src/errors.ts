@@ -1,6 +1,7 @@
 /** Our errors, and what the worker reads from those of others. No function here throws, whatever it is given. */
 
 import { inspect } from "node:util";
+import { describeIssues, type Issue, issuesOf } from "./misfits.js";
 
 /** Marks our errors. `instanceof` would fail if a program has the package twice, as an ES module and as CommonJS. */
 const KIND: unique symbol = Symbol.for("waljet.error");
@@ -91,6 +92,8 @@ interface Link {
   message: string;
   stack: string;
   code: unknown;
+  /** Set if a schema has thrown the error. Its message can then quote the payload. */
+  issues: readonly Issue[] | undefined;
   /** Its cause, and the members of a group. */
   inner: unknown[];
 }
@@ -106,6 +109,7 @@ function read(error: unknown): Link | undefined {
       message: typeof message === "string" && typeof stack === "string" ? message : "",
       stack: typeof stack === "string" ? stack : "",
       code: originalCode ?? (severity ? code : meta?.code),
+      issues: issuesOf(error),
       inner: [cause ?? meta?.driverAdapterError, ...(Array.isArray(errors) ? errors : [])].filter(Boolean),
     };
   } catch {
@@ -162,15 +166,23 @@ export function isPoolTimeout(error: unknown): boolean {
 
 const REASON_LENGTH = 1000;
 
-/** Describes an error and its causes in one line. */
-export function reason(error: unknown): string {
-  const messages = chain(error).flatMap(({ message }) => message || []);
+/** Describes an error and its causes in one line. What a schema has said about `payloads` gets none of their values. */
+export function reason(error: unknown, payloads?: unknown): string {
+  const messages = chain(error).flatMap((link) => messageOf(link, payloads) || []);
   // Each gets its share, because Drizzle puts the whole statement before the server's message.
   const share = Math.floor(REASON_LENGTH / Math.max(messages.length, 1)) - 2;
   const parts = [...new Set(messages.length > 0 ? messages : [describe(error)])];
   const text = parts.map((part) => shorten(part.replace(/[\s\0]+/g, " ").trim(), share)).join(": ");
   // The cut can leave half of a character, which is not valid in JSON.
   return Buffer.from(text).toString();
+}
+
+function messageOf({ message, issues }: Link, payloads: unknown): string {
+  try {
+    return issues ? `a schema has refused a value: ${describeIssues(issues, payloads)}` : message;
+  } catch {
+    return "a schema has refused a value";
+  }
 }
 
 /** Keeps both ends of a text, because Prisma quotes the caller's code before it says what is wrong. */

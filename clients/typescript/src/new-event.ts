@@ -1,6 +1,8 @@
 /** Turns an event into a row of the outbox. It refuses what the relay would make a dead letter of. */
 
 import { randomUUID } from "node:crypto";
+import { isThenable, payloadOf } from "./json.js";
+import { SPACE_AT_AN_END } from "./names.js";
 
 export type Id = string | number | bigint;
 
@@ -19,7 +21,7 @@ export interface NewEvent extends EventDetails {
   type: string;
   /** Which one it is. The events of one aggregate keep their order. */
   aggregateId: Id;
-  /** The content, as `JSON.stringify` takes it. */
+  /** The content, as `JSON.stringify` takes it. What that would lose, such as a Map or a Promise, is refused. */
   data?: unknown;
 }
 
@@ -31,10 +33,15 @@ export type OutboxRow = [id: string, ...others: (string | null)[]];
 export function toRow(event: NewEvent, traceHeaders: Record<string, string>): OutboxRow {
   const { type, data, tenantId = null, schemaVersion, headers } = event;
   const { aggregateType, eventType, aggregateId } = checkAddress(type, event.aggregateId);
+  // Only here, since `cancel` has to reach every timer that waits.
+  if (SPACE_AT_AN_END.test(type)) {
+    throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected one without white space at its ends`);
+  }
+  if (/^ +$/.test(aggregateId)) throw new TypeError("aggregateId is only blanks, expected a string or a number");
   const tenant = tenantId === null ? null : checkText("tenantId", idText("tenantId", tenantId));
   const allHeaders = { ...traceHeaders, ...checkHeaders(headers ?? {}) };
   checkSize([type, aggregateId, tenant, ...Object.entries(allHeaders).flat()]);
-  const [payload, version] = [JSON.stringify(data) ?? null, String(schemaVersion ?? 1)];
+  const [payload, version] = [payloadOf(data), String(schemaVersion ?? 1)];
   return [randomUUID(), aggregateType, eventType, aggregateId, payload, JSON.stringify(allHeaders), tenant, version];
 }
 
@@ -50,11 +57,15 @@ export function checkAddress(type: string, id: Id): { aggregateType: string; eve
 
 function checkText(name: string, text: string): string {
   if (/\p{Cc}/u.test(text)) throw new TypeError(`${name} has a control character such as a line break`);
+  if (/\p{Cs}/u.test(text)) throw new TypeError(`${name} has half of a character, expected valid Unicode`);
   return text;
 }
 
 /** Refuses what would put all events under one id, such as "undefined" or "[object Object]". */
 function idText(name: string, id: unknown): string {
+  if (typeof id === "number" && Number.isFinite(id) && Math.abs(id) > Number.MAX_SAFE_INTEGER) {
+    throw new RangeError(`${name} is ${id}, which has lost digits as a number, expected a string or a bigint`);
+  }
   if ((typeof id === "string" && id !== "") || typeof id === "bigint" || Number.isFinite(id)) return String(id);
   if (typeof id === "object" && id !== null) {
     throw new TypeError(`${name} is an object, expected a string or a number: publish(tx, type, aggregateId, data)`);
@@ -68,7 +79,7 @@ const RESERVED_NAME = /^(?:nats-|waljet-|(?:status|description|kv-operation)$)/i
 
 function checkHeaders(headers: Record<string, unknown>): Record<string, unknown> {
   // The members of a Map or of the class Headers would be lost without a word.
-  if (typeof headers !== "object" || Symbol.iterator in headers) {
+  if (typeof headers !== "object" || Symbol.iterator in headers || isThenable(headers)) {
     throw new TypeError('headers is not a plain object, expected one such as { "Correlation-Id": "7" }');
   }
   for (const [name, value] of Object.entries(headers)) {
@@ -85,6 +96,7 @@ function headerProblem(name: string, value: unknown): string | undefined {
   }
   // A Date is an object, but a string in JSON.
   const sent: unknown = JSON.parse(JSON.stringify(value) ?? "null");
+  if (sent === null && value !== null && value !== undefined) return "has no value in JSON, expected a string";
   if (typeof sent === "object" && sent !== null) return "is an object or an array, expected a string";
   if (typeof sent === "string" && /\p{Cc}/u.test(sent)) {
     return "has a control character such as a line break: put that text into the data";

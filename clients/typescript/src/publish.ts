@@ -1,6 +1,9 @@
 import { channel } from "node:diagnostics_channel";
+import { isDate } from "node:util/types";
 import { warnOfPublishingAlone } from "./alone.js";
-import { TIMER_OPTIONS, type TimerOptions, timerOption } from "./due-time.js";
+import { asksForLater, TIMER_OPTIONS, type TimerOptions, timerOption } from "./due-time.js";
+import { describe } from "./errors.js";
+import { isThenable } from "./json.js";
 import { COLUMNS, type EventDetails, type Id, type NewEvent, toRow } from "./new-event.js";
 import { unknownMember, warnOfUnknownOption } from "./options.js";
 import { type Queryable, query, senderOf } from "./sql.js";
@@ -45,15 +48,17 @@ const MANY_ROWS = `
  * @param tx The transaction that changes the data: a client of pg, or a transaction of another library.
  * @param type The kind of aggregate and what has happened to it, such as `order.created`.
  * @param aggregateId Which one it is. The events of one aggregate keep their order.
- * @param data The content, as `JSON.stringify` takes it.
+ * @param data The content, as `JSON.stringify` takes it. What that would lose, such as a Map or a Promise, is refused.
+ *   For a timer without data, pass `null`.
  */
 export async function publish(
   tx: Queryable,
   type: string,
   aggregateId: Id,
   data?: unknown,
-  options: PublishOptions = {},
+  given?: PublishOptions,
 ): Promise<string> {
+  const options = optionsOf(given, data);
   // Nothing is awaited before the insert. If the caller forgets `await`, its COMMIT would otherwise come first.
   const [sender, table] = [senderOf(tx), quoteTable(options.table)];
   warnOfUnknownOption("publish", options, OPTIONS);
@@ -87,6 +92,28 @@ export async function publishMany(
   const ids = rows.map(([id]) => id);
   publications.publish({ table, ids } satisfies Publication);
   return ids;
+}
+
+/** Refuses the calls whose author has meant a timer, and whose event would be published at once. */
+function optionsOf(given: PublishOptions | undefined, data: unknown): PublishOptions {
+  if (given === undefined && isOptionsOfTimer(data)) {
+    throw new TypeError(
+      "the data of the event looks like the options of a timer, expected them after the data, as in " +
+        "publish(tx, type, id, null, { delay }); if it is the data, add {} as the last argument",
+    );
+  }
+  if (given === undefined) return {};
+  if (typeof given === "object" && given && !isDate(given) && !isThenable(given) && !(Symbol.iterator in given)) {
+    return given;
+  }
+  throw new TypeError(
+    `the last argument of publish is ${describe(given).slice(0, 80)}, expected options such as { delay } or { at }`,
+  );
+}
+
+function isOptionsOfTimer(data: unknown): boolean {
+  if (typeof data !== "object" || data === null) return false;
+  return asksForLater(data) && Object.keys(data).every((name) => OPTIONS.includes(name));
 }
 
 /** A mere warning would send the events at once. */

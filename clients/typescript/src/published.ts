@@ -2,6 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { type Event, parsePayload } from "./event.js";
+import { headersOf, type StoredRow } from "./message-headers.js";
 import { type Publication, publications } from "./publish.js";
 import { type Queryable, query, senderOf } from "./sql.js";
 
@@ -16,8 +17,10 @@ publications.subscribe((publication) => {
 const select = (table: string) => `
   SELECT json_build_object(
     'id', id, 'aggregateType', aggregate_type, 'eventType', event_type, 'aggregateId', aggregate_id,
-    'tenantId', tenant_id, 'schemaVersion', schema_version, 'payload', payload::text, 'headers', headers,
-    'createdAt', created_at)::text AS event
+    'tenantId', tenant_id, 'schemaVersion', schema_version, 'payload', payload::text,
+    'headers', (SELECT json_object_agg(key, value) FROM jsonb_each_text(headers) WHERE value IS NOT NULL),
+    'createdAt', to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
+    'number', upper(to_hex(seq)))::text AS event
   FROM ${table} WHERE id = ANY (string_to_array($1, ',')::uuid[]) ORDER BY seq`;
 
 /**
@@ -34,12 +37,25 @@ export async function published<Data = unknown>(db: Queryable, action: () => unk
   for (const table of new Set(recording.map((publication) => publication.table))) {
     rows.push(...(await query(senderOf(db), select(table), [ids])));
   }
-  return rows.map((row) => {
-    const { eventType, createdAt, payload: text, ...columns } = JSON.parse(row.event as string);
-    const payload = Buffer.from(text ?? "");
-    // The rule of the dispatcher: an event type that begins with the aggregate type does not get it twice.
-    const prefix = `${columns.aggregateType}.`;
-    const type = eventType.toLowerCase().startsWith(prefix.toLowerCase()) ? eventType : prefix + eventType;
-    return { ...columns, type, data: parsePayload(payload), payload, committedAt: new Date(createdAt), attempt: 1 };
-  });
+  return rows.map((row) => eventOf(JSON.parse(row.event as string)) as Event<Data>);
+}
+
+function eventOf(row: StoredRow): Event {
+  const { id, aggregateType, eventType, aggregateId, tenantId, schemaVersion } = row;
+  const payload = Buffer.from(row.payload ?? "");
+  // The rule of the dispatcher: an event type that begins with the aggregate type does not get it twice.
+  const prefix = `${aggregateType}.`;
+  return {
+    id,
+    type: eventType.toLowerCase().startsWith(prefix.toLowerCase()) ? eventType : prefix + eventType,
+    aggregateType,
+    aggregateId,
+    tenantId: tenantId || null,
+    schemaVersion,
+    data: parsePayload(payload),
+    payload,
+    headers: headersOf(row),
+    committedAt: new Date(row.createdAt),
+    attempt: 1,
+  };
 }

@@ -1,4 +1,5 @@
 import { isDate } from "node:util/types";
+import { isTimestamp } from "./due-time.js";
 import { describe, findCause, mark } from "./errors.js";
 
 export interface RetryLaterOptions {
@@ -24,7 +25,15 @@ export class RetryLater extends Error {
    * date. A time in the past means now, and more than 30 days mean 30 days.
    */
   constructor(after: number | string | Date, { pause = false }: RetryLaterOptions = {}) {
-    const delay = Math.min(Math.max(Math.ceil(milliseconds(after)), 0), LONGEST_DELAY);
+    const wanted = milliseconds(after);
+    // Some providers name the end of a limit in this way. The event would wait for 30 days.
+    if (isTimestamp(wanted) && !isDate(after) && !HTTP_DATE.test(String(after))) {
+      throw new RangeError(
+        `the time of RetryLater is ${describe(after)}, which looks like a timestamp, expected the time from now: ` +
+          "for a point in time, pass a Date",
+      );
+    }
+    const delay = Math.min(Math.max(Math.ceil(wanted), 0), LONGEST_DELAY);
     if (Number.isNaN(delay)) {
       throw new TypeError(
         `the time of RetryLater is ${describe(after)}, expected milliseconds, a Date, or the text of a header ` +

@@ -1,7 +1,8 @@
 /** Typed payloads, with any library that implements Standard Schema (standardschema.dev). */
 
 import { Rejected } from "./errors.js";
-import type { ActiveEvent } from "./event.js";
+import { type ActiveEvent, parsePayload } from "./event.js";
+import { describeIssues, type Issue } from "./misfits.js";
 
 /** What a worker uses of a schema of zod, valibot, ArkType or a similar library. */
 export interface Schema<Data = unknown> {
@@ -11,11 +12,6 @@ export interface Schema<Data = unknown> {
 }
 
 type Verdict<Data> = { readonly value: Data; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
-
-interface Issue {
-  readonly message: string;
-  readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
-}
 
 export function checkSchema(schema: Schema): Schema {
   if (typeof schema?.["~standard"]?.validate === "function") return schema;
@@ -32,15 +28,12 @@ export function checkPayloads(schema: Schema, input: ActiveEvent | ActiveEvent[]
 async function check(schema: Schema, event: ActiveEvent): Promise<ActiveEvent> {
   const verdict = await schema["~standard"].validate(event.data);
   if (verdict.issues) {
-    const problem = event.data === undefined ? "it is not JSON" : verdict.issues.map(describe).join("; ");
+    // A schema may have changed `event.data`, and may quote either form.
+    const forms = [event.data, parsePayload(event.payload)];
+    const problem = event.data === undefined ? "it is not JSON" : describeIssues(verdict.issues, forms);
     throw new Rejected(`the payload does not fit the handler's schema: ${problem}`);
   }
   // A spread would lose the signal.
   const members = { ...Object.getOwnPropertyDescriptors(event), data: { value: verdict.value, enumerable: true } };
   return Object.defineProperties({}, members) as ActiveEvent;
-}
-
-function describe({ message, path = [] }: Issue): string {
-  const keys = path.map((step) => String(typeof step === "object" ? step.key : step));
-  return `${["data", ...keys].join(".")}: ${message}`;
 }

@@ -6,6 +6,7 @@ import type { Database, GiveUpSignal, Work } from "./database.js";
 import { isConnectionLost, reason, SQLSTATE, sqlstate } from "./errors.js";
 import type { Log } from "./log.js";
 import { connectNats, isLoginRefused } from "./nats.js";
+import { warningAboutOldEvents } from "./old-events.js";
 import { type Declaration, declareStatement } from "./protocol.js";
 import { findSender, query } from "./sql.js";
 import { notOpened, OPEN_LIMIT, TimeLimit } from "./time-limit.js";
@@ -20,6 +21,9 @@ const READ_MARK = "SELECT coalesce(current_setting('waljet.mark', true), '') AS 
 const NOT_SHARED =
   "the statements of tx do not run in the transaction that has run plan.first, so an event could be lost or take " +
   "effect twice\nhint: the adapter has to open one transaction, and run plan.first and all of tx on its connection";
+
+/** Makes an adapter roll a trial back. */
+const END_OF_TRIAL = new Error("waljet has only tried the declaration");
 
 export interface Declared {
   subject: string;
@@ -40,19 +44,24 @@ export class Start<Tx> {
     this.#stop = stop;
   }
 
-  /** Returns nothing if the worker is stopped meanwhile. */
-  async reachDatabase(): Promise<Declared | undefined> {
+  /**
+   * Returns nothing if the worker is stopped meanwhile.
+   *
+   * @param callers The types for which a new consumer warns of old events.
+   */
+  async reachDatabase(callers: readonly string[]): Promise<Declared | undefined> {
     const hintFor = (error: unknown) => setupHint(error, this.#declaration);
     const retry = <T>(action: () => Promise<T>) => this.#retry("call waljet.add_consumer", action, hintFor);
     const sharing = await retry(() => this.#transact(SET_MARK, (tx, _, beforeCommit) => trySharing(tx, beforeCommit)));
     const refusal = sharing === "separate" ? NOT_SHARED : await retry(() => this.#checkClient());
     if (refusal) throw new Error(`${this.#declaration.name}: ${refusal}`);
+    const trialSubject = callers.length > 0 ? await retry(() => this.#tryDeclaration()) : undefined;
     const subject = await retry(() => this.declare());
     if (subject === undefined) return undefined;
 
-    if (sharing === "unknown") {
-      this.#log.warn("cannot keep a handler from committing tx: the adapter should pass beforeCommit to work()");
-    }
+    // A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets
+    // another one after a rollback.
+    if (trialSubject !== undefined && trialSubject !== subject) await this.#warnOfOldEvents(callers);
     return { subject, usesGuard: sharing === "shared" };
   }
 
@@ -65,6 +74,24 @@ export class Start<Tx> {
   /** Declares the consumer, and returns its subject. */
   declare(): Promise<string> {
     return this.#transact(declareStatement(this.#declaration), async (_, [row]) => String(row?.subject));
+  }
+
+  /** Returns the subject of a declaration that is rolled back. */
+  async #tryDeclaration(): Promise<string> {
+    let subject: string | undefined;
+    await this.#transact(declareStatement(this.#declaration), (_, [row]) => {
+      subject = String(row?.subject);
+      return Promise.reject(END_OF_TRIAL);
+    }).catch((error) => {
+      if (subject === undefined) throw error;
+    });
+    return String(subject);
+  }
+
+  async #warnOfOldEvents(callers: readonly string[]): Promise<void> {
+    const ask = (statement: string) => this.#transact(statement, async (_, [row]) => row);
+    const warning = await warningAboutOldEvents(ask, callers, this.#declaration.stream);
+    if (warning) this.#log.warn(warning);
   }
 
   #checkClient(): Promise<string | undefined> {

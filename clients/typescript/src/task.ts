@@ -51,7 +51,8 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
 }
 
 function answerFor(task: Task, error: unknown): Answer {
-  const answer = { task: task.id, outcome: outcome(error), reason: reason(error) };
+  const payloads = task.events.map(({ data }) => data);
+  const answer = { task: task.id, outcome: outcome(error), reason: reason(error, payloads) };
   const later = answer.outcome === "retry_later" && findRetryLater(error);
   if (later) return { ...answer, retry_after_ms: later.delay, pause: later.pause };
   const code = sqlstate(error);

@@ -73,7 +73,7 @@ export async function schedule(sender: Sender, timer: NewTimer): Promise<string>
 }
 
 function checkKey(key: unknown = ""): string {
-  if (typeof key === "string" && !/\p{Cc}/u.test(key)) return key;
+  if (typeof key === "string" && !/[\p{Cc}\p{Cs}]/u.test(key)) return key;
   throw new TypeError(`option key is ${describe(key)}, expected a string without control characters`);
 }
 

@@ -15,7 +15,7 @@ import { warnOfUnknownOption } from "./options.js";
 import { joinPool } from "./pools.js";
 import { Session } from "./session.js";
 import { listenForSignals } from "./signals.js";
-import { Start } from "./start.js";
+import { type Declared, Start } from "./start.js";
 import { runTask } from "./task.js";
 
 export interface WorkerOptions {
@@ -35,7 +35,10 @@ export interface WorkerOptions {
   timeout?: number | undefined;
   /** For how many milliseconds the event loop may be blocked before the worker loses its events. Default: 6,000. */
   maxSilence?: number | undefined;
-  /** Whether a new consumer begins with the stream's first event, or with new ones. Default: `"first"`. */
+  /**
+   * Whether a new consumer begins with the stream's first event, or with new ones. Default: `"first"`, with a warning
+   * if a handler without a transaction is about to get old events.
+   */
   start?: "first" | "new" | undefined;
   /** Also records each event's id, so that an event which the stream has twice takes effect once. Default: false. */
   inbox?: boolean | undefined;
@@ -65,6 +68,10 @@ export class Worker<Tx> {
   readonly #log: Log;
   #run: { stop: AbortController; ended: Promise<void> } | undefined;
   #session: Session | undefined;
+  /** The first declaration of the present run. */
+  #declared: Promise<Declared | undefined> | undefined;
+  /** Each ends a call of `declare` that has no run. */
+  readonly #declaring = new Set<AbortController>();
 
   /** @param name The consumer's name. Workers with the same name and database share its events. */
   constructor(name: string, database: Database<Tx>, options: WorkerOptions = {}) {
@@ -134,19 +141,33 @@ export class Worker<Tx> {
   }
 
   /**
+   * Resolves when the worker's types are declared. A program that also publishes calls it first, since an existing
+   * consumer skips the events of a type that were committed before that type was declared.
+   *
+   * It starts no handler and needs no NATS. It waits while the database is down. It throws for a wrong setup, as `run`
+   * does, and if `stop()` comes first.
+   */
+  async declare(): Promise<void> {
+    this.#requireHandler();
+    if (!(await (this.#declared ?? this.#declareAlone()))) {
+      throw new Error(`the worker of ${this.#name} was stopped before its types were declared`);
+    }
+  }
+
+  /**
    * Declares the consumer, and handles its events until a signal or `stop()`. It waits for servers that are down.
    * It throws if the setup is wrong: a login, a privilege, or a database without `waljet init --consumer`.
    */
   async run(): Promise<void> {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running already`);
-    if (this.handlers.list().length === 0) throw new Error(`the worker of ${this.#name} has no handler: call on()`);
+    this.#requireHandler();
     const stop = new AbortController();
     const { signals = ["SIGTERM", "SIGINT"] } = this.#options;
     const afterStop = listenForSignals(signals, stop);
     const ended = this.#work(stop.signal).finally(async () => {
       stop.abort();
       await this.database.closeIdle?.().catch(() => {});
-      this.#run = this.#session = undefined;
+      this.#run = this.#session = this.#declared = undefined;
       afterStop();
     });
     this.#run = { stop, ended };
@@ -155,6 +176,7 @@ export class Worker<Tx> {
 
   /** Takes no more events, and resolves when the running handlers have finished. */
   async stop(): Promise<void> {
+    for (const declaring of this.#declaring) declaring.abort();
     this.#run?.stop.abort();
     // The caller of run() gets the error.
     await this.#run?.ended.catch(() => {});
@@ -168,16 +190,47 @@ export class Worker<Tx> {
     return this.#run !== undefined && !this.#session?.isStuck;
   }
 
+  #requireHandler(): void {
+    if (this.handlers.list().length === 0) throw new Error(`the worker of ${this.#name} has no handler: call on()`);
+  }
+
+  async #declareAlone(): Promise<Declared | undefined> {
+    const stop = new AbortController();
+    this.#declaring.add(stop);
+    try {
+      return await this.#newStart(stop.signal).reachDatabase(this.#callers());
+    } finally {
+      this.#declaring.delete(stop);
+      if (!this.#run) await this.database.closeIdle?.().catch(() => {});
+    }
+  }
+
+  #newStart(stop: AbortSignal): Start<Tx> {
+    const { start = "first", attempts, stream } = this.#options;
+    const declaration = { name: this.#name, types: this.handlers.types(), start, attempts, stream };
+    return new Start(this.database, declaration, this.#log, stop);
+  }
+
+  /** Returns the types of the handlers that call other services, unless the user has chosen where to begin. */
+  #callers(): string[] {
+    if (this.#options.start) return [];
+    return this.handlers.list().flatMap(({ transaction, types }) => (transaction ? [] : types));
+  }
+
   async #work(stop: AbortSignal): Promise<void> {
-    const { concurrency = 8, start: position = "first", attempts, retryFor, fair, inbox, maxSilence } = this.#options;
+    const { concurrency = 8, attempts, retryFor, fair, inbox, maxSilence } = this.#options;
     const { nats: servers, stream } = this.#options;
     const { database, wrapper, handlers } = this;
     const [name, log, stopped] = [this.#name, this.#log, once(stop, "abort")];
     const natsOptions = { name: `waljet worker ${name}`, ...connectionOptions(servers, log) };
     const context = new AsyncResource("waljet.worker");
 
-    const start = new Start(database, { name, types: handlers.types(), start: position, attempts, stream }, log, stop);
-    const declared = await start.reachDatabase();
+    const start = this.#newStart(stop);
+    this.#declared = start.reachDatabase(this.#callers());
+    const declared = await this.#declared;
+    if (declared && !declared.usesGuard) {
+      log.warn("cannot keep a handler from committing tx: the adapter should pass beforeCommit to work()");
+    }
     // Only now, since the adapter for Prisma finds its pool with the first transaction.
     const warning = joinPool({ name, concurrency, database }, stop);
     if (warning) log.warn(warning);

@@ -7,6 +7,8 @@ import "./other-libraries.js";
 import "./publish.js";
 import "./options.js";
 import "./shared-options.js";
+import "./values.js";
+import "./declare.js";
 import "./nats.js";
 import "./testing.js";
 import "./timers.js";

@@ -60,7 +60,7 @@ testEach("a timer is set, replaced, kept and cancelled with the caller's transac
     await set({ at: new Date(0), ...details }, "due");
     assert.deepEqual(await sql(url, "TABLE outbox"), []);
     const fired = (await clock.advance(0)).map(({ data, tenantId, schemaVersion, headers }) => {
-      return { data, tenantId, schemaVersion, headers };
+      return { data, tenantId, schemaVersion, headers: { From: headers.From } };
     });
     assert.deepEqual([fired, await remove()], [[{ data: "due", ...details }], false]);
   });

@@ -22,7 +22,7 @@ test("a trace continues from the producer through the handler into the next even
   const checkout = () => library.transaction((tx) => publish(tx, "order.created", 1));
   const [event] = await published(library.db, () => context.with(trace.setSpan(context.active(), span), checkout));
   const headers = { traceparent: `00-${traceId}-${spanId}-01` };
-  assert.deepEqual(event?.headers, headers);
+  assert.equal(event?.headers.traceparent, headers.traceparent);
   const remind = () => library.transaction((tx) => publish(tx, "order.overdue", 1, null, { delay: 0 }));
   await context.with(trace.setSpan(context.active(), span), remind);
   assert.deepEqual(await sql(library.url, "SELECT headers FROM waljet.timer"), [{ headers }]);
