@@ -1,6 +1,7 @@
 """The library for Go: its own tests, which need these servers, and the programs and commands of docs/go.md."""
 
 import re
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ from rig.service import Service
 import waljet
 
 PAGE = (CLIENTS.parent / "docs/go.md").read_text()
+ORMS = CLIENTS / "go/conformance/orms"
 ROLE = "go_shop"
 TABLES = "CREATE TABLE invoice (order_id text, total integer); CREATE TABLE payment (id text, order_id text);"
 
@@ -80,11 +82,13 @@ def role(service: Service) -> Iterator[None]:
     service.sql("DELETE FROM waljet.consumer_declaration WHERE name = 'billing' OR name LIKE 'example-%'")
 
 
-def module_for(folder: Path, service: Service, url: str) -> Module:
+def module_for(folder: Path, service: Service, url: str, *, has_vendor: bool = False) -> Module:
     subprocess.run([CLIENTS.parent / "deploy/libraries", folder, "go"], check=True)
     variables = {"DATABASE_URL": f"{url}?sslmode=disable", "NATS_URL": service.nats.url, "LIBRARIES": str(folder)}
     module = Module(folder / "shop", variables)
     module.write_files_of(PAGE)
+    if has_vendor:
+        (module.folder / "vendor").mkdir()
     module.run(commands_with("go mod edit"))
     return module
 
@@ -108,6 +112,48 @@ def test_the_unit_tests_and_the_examples_pass(service: Service, request: pytest.
 
 def test_the_module_has_the_programs_schema(service: Service) -> None:
     assert (CLIENTS / "go/schema.sql").read_text() == service.waljet("schema"), "waljet schema >clients/go/schema.sql"
+
+
+def test_the_page_on_orms_shows_the_files_that_are_tested() -> None:
+    shown = re.findall(r"```go\n// (\S+)\n(.*?)```", (CLIENTS.parent / "docs/go-orms.md").read_text(), re.DOTALL)
+    files = [*ORMS.glob("with*/*.go"), ORMS / "ent/waljet.go"]
+    assert dict(shown) == {str(file.relative_to(ORMS)): file.read_text() for file in files}
+
+
+@pytest.mark.long
+def test_the_shops_with_orms_publish_and_bill_an_order(service: Service) -> None:
+    if obstacle := registered()["go-gorm"].obstacle():
+        pytest.skip(f"go-gorm: {obstacle}")
+    variables = environment() | {"DATABASE_URL": f"{service.postgres.url(ROLE)}?sslmode=disable"}
+    command = [CLIENTS / "go/run", "go", "test", "-count=1", "-vet=off", "."]
+    assert subprocess.run(command, cwd=ORMS, env=variables).returncode == 0
+
+
+@pytest.mark.long
+def test_the_commands_of_the_page_work_with_a_folder_vendor(service: Service, tmp_path: Path) -> None:
+    shop = module_for(tmp_path, service, service.postgres.url(ROLE), has_vendor=True)
+    shop.run("mkdir migrations\n" + commands_with("2_waljet.up.sql") + "go vet .")
+    assert (shop.folder / "migrations/2_waljet.up.sql").read_text().strip() == service.waljet("schema").strip()
+
+
+@pytest.mark.long
+def test_the_steps_of_the_dockerfile_build_the_program(service: Service, tmp_path: Path) -> None:
+    """An empty folder plays the image, so the test needs no Docker."""
+    shop = module_for(tmp_path, service, service.postgres.url(ROLE))
+    image = tmp_path / "image"
+    image.mkdir()
+    [dockerfile] = re.findall(r"```dockerfile\n(.*?)```", PAGE, re.DOTALL)
+    for instruction, *words in map(str.split, dockerfile.splitlines()):
+        if instruction == "RUN":
+            shop.run(f"cd {image}; {' '.join(words)}")
+        elif instruction == "COPY":
+            (target := image / words.pop()).mkdir(exist_ok=True)
+            for source in (shop.folder / word for word in words):
+                if source.is_dir():
+                    shutil.copytree(source, target, dirs_exist_ok=True)
+                else:
+                    shutil.copy(source, target)
+    assert (image / "shop").is_file()
 
 
 @pytest.mark.long

@@ -43,7 +43,7 @@ func (db *Access[Tx]) Read(read func(tx Tx) error) error {
 	if err := recovering(func() error { return read(tx.Tx()) }); err != nil {
 		return db.attempt.rollBack(tx, err)
 	}
-	tx.Rollback()
+	tx.Rollback(nil)
 	return nil
 }
 

@@ -106,7 +106,7 @@ func (a *attempt[Tx]) runWithoutTx(ctx context.Context) error {
 		return a.commit(trial)
 	}
 	stop := a.awaitDatabase(databasePatience, errClaimIsLate)
-	isLost := trial.Rollback()
+	isLost := trial.Rollback(nil)
 	stop()
 	if isLost || ctx.Err() != nil {
 		return &claimError{errors.New("the connection was lost after the claim")}
@@ -173,7 +173,7 @@ func (a *attempt[Tx]) claim(ctx context.Context) (adapter.Transaction[Tx], []Env
 	}
 	events, err := a.newEvents(ctx, tx.Tx())
 	if err != nil {
-		tx.Rollback()
+		tx.Rollback(nil)
 		return nil, nil, &claimError{err}
 	}
 	a.consumer.health.claimSucceeded()
@@ -215,11 +215,14 @@ func (a *attempt[Tx]) commit(tx adapter.Transaction[Tx]) error {
 // rollBack returns the handler's error. Only the rollback tells whether a lost connection is behind that error.
 func (a *attempt[Tx]) rollBack(tx adapter.Transaction[Tx], err error) error {
 	defer a.awaitDatabase(databasePatience, err)()
-	isLost := tx.Rollback()
+	isLost := tx.Rollback(err)
 	// Drivers close the connection of a statement whose context ends. That is the handler's own doing.
 	isCanceled := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) ||
 		errors.Is(err, errHandlerIsLate) || adapter.SQLState(err) == statementCanceled
 	switch {
+	case errors.As(err, new(*RejectedError)) || longestPostponement(err) != nil:
+		// The handler has said what is to happen, whatever has become of its connection.
+		return err
 	case isLost && !isCanceled:
 		return &adapter.LostError{Err: err}
 	case adapter.SQLState(err) == commitRefused:

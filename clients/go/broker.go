@@ -2,11 +2,14 @@ package waljet
 
 import (
 	"cmp"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net/url"
 	"os"
+	"regexp"
+	"strings"
 	"sync"
 	"time"
 
@@ -14,6 +17,8 @@ import (
 )
 
 const flushPatience = 2 * time.Second
+
+var digits = regexp.MustCompile(`[0-9]+`)
 
 // A broker is the connection to NATS, which comes back by itself.
 type broker struct {
@@ -26,18 +31,20 @@ type broker struct {
 	inbox string
 
 	// The client reports errors in a goroutine of its own.
-	mu        sync.Mutex
-	lastError string
+	mu       sync.Mutex
+	reported map[string]bool
 }
 
 func newBroker(settings workerSettings, log *slog.Logger) *broker {
 	b := &broker{
-		urls: chooseURLs(settings.natsURLs, log),
-		log:  log,
+		urls:     chooseURLs(settings.natsURLs, log),
+		log:      log,
+		reported: map[string]bool{},
 		// If it overflows, the dispatcher notices the lost tasks and sends them again.
 		replies: make(chan *nats.Msg, 4096),
 	}
 	report := func(_ *nats.Conn, err error) { b.report(err) }
+	recovered := func(*nats.Conn) { b.report(nil) }
 	b.options = append([]nats.Option{
 		nats.Name(settings.name),
 		nats.RetryOnFailedConnect(true), nats.MaxReconnects(-1), nats.ReconnectWait(500 * time.Millisecond),
@@ -48,7 +55,7 @@ func newBroker(settings workerSettings, log *slog.Logger) *broker {
 		nats.PingInterval(3 * time.Second), nats.FlusherTimeout(5 * time.Second),
 		nats.DisconnectErrHandler(report), nats.ReconnectErrHandler(report),
 		nats.ErrorHandler(func(_ *nats.Conn, _ *nats.Subscription, err error) { b.report(err) }),
-		nats.ReconnectHandler(func(*nats.Conn) { b.report(nil) }),
+		nats.ConnectHandler(recovered), nats.ReconnectHandler(recovered),
 	}, settings.natsOptions...)
 	return b
 }
@@ -72,7 +79,7 @@ func (b *broker) open() error {
 	}
 	conn, err := nats.Connect(b.urls, b.options...)
 	if err != nil {
-		return fmt.Errorf("the URLs or options for NATS do not work: %w", withoutURL(err))
+		return &InvalidError{fmt.Errorf("the URLs or options for NATS do not work: %w", withoutURL(err))}
 	}
 	b.conn, b.inbox = conn, conn.NewInbox()
 	if _, err := conn.ChanSubscribe(b.inbox, b.replies); err != nil {
@@ -80,6 +87,14 @@ func (b *broker) open() error {
 		return fmt.Errorf("could not subscribe to an inbox of NATS: %w", err)
 	}
 	return nil
+}
+
+// reportRefusal logs why a server that answers does not let the worker in. The client calls no handler for a refused
+// certificate, and none for a refused login before its first connection.
+func (b *broker) reportRefusal() {
+	if err := b.conn.LastError(); err != nil && b.conn.IsReconnecting() {
+		b.report(err)
+	}
 }
 
 func (b *broker) isConnected() bool {
@@ -105,16 +120,28 @@ func (b *broker) close() {
 
 // report logs an error once, however often it repeats. nil says that the trouble is over.
 func (b *broker) report(err error) {
-	text := ""
-	if err != nil {
-		text = err.Error()
-	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if text != "" && text != b.lastError {
-		b.log.Warn("NATS has failed; trying again", "reason", text)
+	if err == nil {
+		clear(b.reported)
+		return
 	}
-	b.lastError = text
+	// The text can have a local port or the current time, and the client spells a refusal in two ways.
+	kind := strings.ToLower(digits.ReplaceAllString(err.Error(), ""))
+	if !b.reported[kind] {
+		b.reported[kind] = true
+		b.log.Warn("NATS has failed; trying again"+hintForNATS(err), "reason", err.Error())
+	}
+}
+
+func hintForNATS(err error) string {
+	switch {
+	case errors.Is(err, nats.ErrAuthorization):
+		return "; check the login in NATS_URL, or in the options of waljet.NATS"
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		return `; to trust the server's certificate, pass waljet.NATS("", nats.RootCAs(FILE))`
+	}
+	return ""
 }
 
 // withoutURL removes a URL that could not be read from its error, since that URL may have a password.

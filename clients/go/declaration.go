@@ -55,10 +55,16 @@ func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any) (
 	return text, tx.Commit()
 }
 
-// explainDeclaration adds what to do if the error is a mistake of the set-up, which waiting does not fix.
-func explainDeclaration(err error, stream string) (isMistake bool, explained error) {
+// explainDeclaration returns a [SetupError] or an [InvalidError] if waiting does not fix the error.
+func explainDeclaration(err error, stream string) error {
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = errors.New("the database did not answer in time")
+	}
+	switch {
+	case errors.Is(err, adapter.ErrNoPool), errors.Is(err, adapter.ErrWrongAdapter):
+		return &InvalidError{err}
+	case errors.Is(err, adapter.ErrUnreadableDriver):
+		return &SetupError{err, "use the driver of pgx, lib/pq or bun; a wrapper around it has to wrap its errors with %w"}
 	}
 	err = fmt.Errorf("could not call waljet.add_consumer: %w", err)
 	var hint string
@@ -78,9 +84,12 @@ func explainDeclaration(err error, stream string) (isMistake bool, explained err
 		hint = "correct the worker's options"
 	case "WJ004", "WJ005", "WJ006":
 		// The server's message ends with its hint.
-		return true, err
 	default:
-		return errors.Is(err, adapter.ErrNoPool), err
+		return err
 	}
-	return true, fmt.Errorf("%w\nhint: %s", err, hint)
+	return &SetupError{err, hint}
+}
+
+func isMistake(err error) bool {
+	return errors.As(err, new(*SetupError)) || errors.As(err, new(*InvalidError))
 }

@@ -122,23 +122,24 @@ func (l *lines) count(part string) int {
 	return strings.Count(l.text.String(), part)
 }
 
-type noTx struct{}
+type noTx struct{ isLost bool }
 
-func (noTx) Tx() noTx       { return noTx{} }
-func (noTx) Discard()       {}
-func (noTx) Commit() error  { return nil }
-func (noTx) Rollback() bool { return false }
+func (noTx) Tx() noTx               { return noTx{} }
+func (noTx) Discard()               {}
+func (noTx) Commit() error          { return nil }
+func (tx noTx) Rollback(error) bool { return tx.isLost }
 
 type fakeDatabase struct {
-	mu      sync.Mutex
-	subject string
-	refusal error
+	mu               sync.Mutex
+	subject          string
+	refusal          error
+	losesConnections bool
 	// declared has the arguments of the latest declaration.
 	declared []any
 }
 
-func (*fakeDatabase) Begin(context.Context, adapter.Plan) (adapter.Transaction[noTx], error) {
-	return noTx{}, nil
+func (d *fakeDatabase) Begin(context.Context, adapter.Plan) (adapter.Transaction[noTx], error) {
+	return noTx{d.losesConnections}, nil
 }
 func (*fakeDatabase) Lend(tx noTx, _ *slog.Logger) (noTx, func() error)  { return tx, tx.Commit }
 func (*fakeDatabase) Share(tx noTx, _ *slog.Logger) (noTx, func() error) { return tx, tx.Commit }

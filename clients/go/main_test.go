@@ -5,6 +5,7 @@ package waljet_test
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"os"
 	"reflect"
@@ -109,4 +110,13 @@ func wantError(t *testing.T, err error, parts ...string) {
 			t.Errorf("got the error %v; want one with %q", err, part)
 		}
 	}
+}
+
+// wantType returns err for further checks.
+func wantType[E error](t *testing.T, err error) error {
+	t.Helper()
+	if !errors.As(err, new(E)) {
+		t.Errorf("got the error %v; want a %v", err, reflect.TypeFor[E]())
+	}
+	return err
 }

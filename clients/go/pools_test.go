@@ -22,11 +22,8 @@ func withBothPools(t *testing.T, withPgx func(*testing.T, waljet.Database[pgx.Tx
 		defer pool.Close()
 		withPgx(t, waljetpgx.Database(pool))
 	})
-	t.Run("sql", func(t *testing.T) {
-		db := must(sql.Open("pgx", os.Getenv("DATABASE_URL")))
-		defer db.Close()
-		withSQL(t, waljetsql.Database(db))
-	})
+	t.Run("sql", func(t *testing.T) { withSQL(t, waljetsql.Database(openSQL(t))) })
+	t.Run("sql on a pool of pgx", func(t *testing.T) { withSQL(t, waljetsql.Database(openFromPool(t))) })
 }
 
 func TestADeclarationLeavesAFormerPrimary(t *testing.T) {

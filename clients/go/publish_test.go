@@ -100,7 +100,7 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 		messages := []waljet.Message{{Type: "order.created", AggregateID: "1"}, {Type: "order.created", AggregateID: "1"}}
 		spoil(&messages[1])
 		_, err := s.publishMany(t.Context(), s.tx, messages)
-		wantError(t, err, reason)
+		wantError(t, wantType[*waljet.InvalidError](t, err), reason)
 	}
 	_, err := s.publishMany(t.Context(), s.tx, []waljet.Message{{Type: "a.b", AggregateID: "1", Table: `a"; --`}})
 	wantError(t, err, "without quotes")
@@ -116,7 +116,7 @@ func TestTimersThatCannotWorkAreRefusedAtTheCall(t *testing.T) {
 		"the key":           {Key: "\x00"},
 	} {
 		_, err := s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, timing)
-		wantError(t, err, reason)
+		wantError(t, wantType[*waljet.InvalidError](t, err), reason)
 	}
 	_, err := s.schedule(t.Context(), s.tx, waljet.Message{Type: "a.b", AggregateID: "1", Table: "other"}, waljet.Timing{})
 	wantError(t, err, "has a Table")

@@ -103,14 +103,14 @@ func (s *savepoint[Tx]) Commit() error {
 		err = s.outer.Exec(s.ctx, s.plan.Last+"; "+checkConstraints+"; RELEASE SAVEPOINT waljet_handler")
 	}
 	if err != nil {
-		s.Rollback()
+		s.Rollback(nil)
 	}
 	return err
 }
 
-func (s *savepoint[Tx]) Discard() { s.Rollback() }
+func (s *savepoint[Tx]) Discard() { s.Rollback(nil) }
 
-func (s *savepoint[Tx]) Rollback() (isLost bool) {
+func (s *savepoint[Tx]) Rollback(error) (isLost bool) {
 	// A statement that the handler has left behind still has the connection.
 	if s.takeBack() != adapter.ErrUnfinished {
 		// If this fails, the handler has ended the test's transaction, and its own error says more.

@@ -53,8 +53,12 @@ func (r *revisions) checkReply(revision int) error {
 	}
 	if len(unknown) > 0 {
 		slices.Sort(unknown)
-		return fmt.Errorf("it needs the dispatcher of waljet 0.3.0 for %[1]s, but the one that has answered is older, or "+
-			"has an older schema\nhint: %[2]s; or do without %[1]s", strings.Join(unknown, ", "), upgradeHint)
+		options := strings.Join(unknown, ", ")
+		return &SetupError{
+			Err: fmt.Errorf("it needs the dispatcher of waljet 0.3.0 for %s, but the one that has answered is older, or "+
+				"has an older schema", options),
+			Hint: upgradeHint + "; or do without " + options,
+		}
 	}
 	if r.isOld && r.retriesDefault {
 		r.warnAboutDefault.Do(func() {

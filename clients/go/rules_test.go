@@ -47,7 +47,10 @@ func anAttemptThatGoesWrongLeavesNothing[Tx any](s shop[Tx]) {
 		}), reason)
 		wantEqual(s.t, s.text("SELECT count(*)::text FROM invoice"), "0")
 	}
-	wantError(s.t, attempt(s, func(_ context.Context, tx Tx) error { return s.exec(tx, "COMMIT") }), "has ended its transaction")
+	ignored := attempt(s, func(_ context.Context, tx Tx) error { _ = s.exec(tx, "SELECT 1/0"); return nil })
+	wantEqual(s.t, errors.Is(ignored, waljet.ErrSQLErrorIgnored), true)
+	ended := attempt(s, func(_ context.Context, tx Tx) error { return s.exec(tx, "COMMIT") })
+	wantEqual(s.t, errors.Is(ended, waljet.ErrTxEnded), true)
 }
 
 func TestAHandlerWithPgxCannotMisuseItsTransaction(t *testing.T) {

@@ -173,6 +173,7 @@ func (s *session) tick(ctx context.Context) {
 	if err := s.broker.open(); err != nil {
 		s.broker.report(err)
 	}
+	s.broker.reportRefusal()
 	s.queue.giveBack(func(task queued) bool { return now.Sub(task.receivedAt) > longestWait })
 	// More often until a dispatcher answers, so that work begins soon after it has found the consumer.
 	s.isRequestDue = s.isRequestDue || now.Unix() != s.sentAt.Unix() || s.state != ""

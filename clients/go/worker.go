@@ -15,7 +15,8 @@ import (
 )
 
 // A Database gives a worker its transactions, which handlers get as Tx. The packages [example.com/waljet/waljetpgx]
-// and [example.com/waljet/waljetsql] make one. Its methods are only for this module, and may change.
+// and [example.com/waljet/waljetsql] make one, and waljetsql.Adapt makes one for another library. Its methods are only
+// for this module, and may change.
 type Database[Tx any] interface {
 	adapter.Database[Tx]
 }
@@ -65,8 +66,7 @@ func (w *Worker[Tx]) Around(wrapper Wrapper[Tx]) {
 // behind, except that of a handler which ignores the end of its own context.
 //
 // Run waits for PostgreSQL, NATS and the dispatcher as long as they are away. It returns an error only if waiting would
-// not help: for an invalid option, a missing database, function or privilege, or a dispatcher that is too old for an
-// option.
+// not help: an [InvalidError] for an option or a handler, or a [SetupError].
 //
 // Run installs no handler for signals. To stop at one, pass the context of [os/signal.NotifyContext].
 func (w *Worker[Tx]) Run(ctx context.Context) error {
@@ -110,7 +110,7 @@ func Run(ctx context.Context, workers ...Runner) error {
 
 func (w *Worker[Tx]) runSession(ctx context.Context, session *session) error {
 	if !w.session.CompareAndSwap(nil, session) {
-		return errors.New("it runs already; for more handlers at once, raise Concurrency")
+		return &InvalidError{errors.New("it runs already; for more handlers at once, raise Concurrency")}
 	}
 	defer w.session.Store(nil)
 	return session.run(ctx)
@@ -146,10 +146,10 @@ func (w *Worker[Tx]) consumer() (*consumer[Tx], error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if err := errors.Join(w.mistakes...); err != nil {
-		return nil, err
+		return nil, &InvalidError{err}
 	}
 	if len(w.routes) == 0 {
-		return nil, errors.New(`it has no handler; add one with waljet.On(worker, "order.created", handle)`)
+		return nil, &InvalidError{errors.New(`it has no handler; add one with waljet.On(worker, "order.created", handle)`)}
 	}
 	// The dispatcher takes the first route that matches, so exact types come first.
 	isPattern := func(r route[Tx]) int { return min(strings.Count(r.pattern, "*"), 1) }

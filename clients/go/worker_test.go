@@ -33,7 +33,8 @@ func TestRunNamesAllInvalidArguments(t *testing.T) {
 	s.on("", succeed, waljet.Rate(0, time.Second), waljet.Rate(1, time.Millisecond), waljet.MaxRunning(0))
 	s.on("a.b", succeed, waljet.AlsoOn("a.b"))
 	waljet.OnBatch(s.worker, "c.d", 1001, func(context.Context, []anyEvent, noTx) error { return nil })
-	wantError(t, s.worker.Run(t.Context()), "Concurrency is 0", "Timeout is 0s", "Attempts is -1", "RetryFor is 0s",
+	err := wantType[*waljet.InvalidError](t, s.worker.Run(t.Context()))
+	wantError(t, err, "Concurrency is 0", "Timeout is 0s", "Attempts is -1", "RetryFor is 0s",
 		"MaxSilence is 1s", "logger is nil", `the type is ""`, "Rate is 0", "unit of Rate", "MaxRunning is 0",
 		"a.b has a handler already", "batch is 1001")
 
@@ -69,7 +70,8 @@ func TestAMistakeOfTheSetUpEndsAllWorkersOfTheProcess(t *testing.T) {
 		good.on("a.b", succeed)
 		bad.on("a.b", succeed)
 		bad.database.refusal = &pgconn.PgError{Code: code, Message: "its text"}
-		wantError(t, waljet.Run(t.Context(), good.worker, bad.worker), "worker billing", hint)
+		err := wantType[*waljet.SetupError](t, waljet.Run(t.Context(), good.worker, bad.worker))
+		wantError(t, wantType[*pgconn.PgError](t, err), "worker billing", hint)
 	}
 }
 
@@ -165,7 +167,7 @@ func TestAnOlderDispatcherGetsItsTasksBackIfAnOptionNeedsANewOne(t *testing.T) {
 	s.start()
 	s.reply(protocol.Reply{Revision: 2, Tasks: []protocol.Task{task("1", 0)}})
 	wantEqual(t, s.answers(1)["1"].Outcome, protocol.Returned)
-	wantError(t, <-s.result, "MaxRunning", "waljet 0.3.0")
+	wantError(t, wantType[*waljet.SetupError](t, <-s.result), "MaxRunning", "waljet 0.3.0")
 }
 
 func TestRepliesThatCannotBeReadDoNoHarm(t *testing.T) {

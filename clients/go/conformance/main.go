@@ -1,149 +1,94 @@
-// Conformance is the worker that the suite in clients/conformance drives. Its README.md says what this program does.
+// Conformance runs the worker of the suite in clients/conformance, with pgx or with a driver of database/sql.
 //
 //	worker pgx
-//	worker sql DRIVER
+//	worker sql postgres | pgx | pgxpool
 package main
 
 import (
 	"context"
-	"encoding/json"
-	"fmt"
-	"net"
+	"database/sql"
 	"os"
-	"os/signal"
-	"strconv"
-	"strings"
-	"syscall"
 	"time"
 
-	"example.com/waljet"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/jackc/pgx/v5/stdlib"
+	_ "github.com/lib/pq"
+
+	"example.com/waljet/conformance/worker"
+	"example.com/waljet/waljetpgx"
+	"example.com/waljet/waljetsql"
 )
 
-type workerOptions struct {
-	Concurrency, Attempts int
-	Start, Stream         string
-	Inbox, Fair           bool
-	Timeout               seconds
-	MaxSilence            seconds `json:"max_silence"`
-	RetryFor              seconds `json:"retry_for"`
-}
-
-type handlerOptions struct {
-	On, Rate, Per string
-	Transaction   *bool
-	Batch, Group  int
-	Typed         bool
-	Timeout       seconds
-	MaxRunning    int `json:"max_running"`
-}
-
-type seconds float64
-
-func (s seconds) duration() time.Duration { return time.Duration(float64(s) * float64(time.Second)) }
-
 func main() {
-	var options workerOptions
-	read("WORKER_OPTIONS", &options)
 	if os.Args[1] == "pgx" {
-		work(openPgx(options.Concurrency), options)
+		worker.Run(withPgx())
 	} else {
-		work(openSQL(os.Args[2], options.Concurrency), options)
+		worker.Run(withSQL(os.Args[2]))
 	}
 }
 
-func work[Tx any](library library[Tx], options workerOptions) {
-	worker := waljet.NewWorker(os.Getenv("WORKER_CONSUMER"), library.database, options.list()...)
-	worker.Around(wrap)
-	var handlers []handlerOptions
-	read("WORKER_HANDLERS", &handlers)
-	for _, options := range handlers {
-		add(worker, handler[Tx]{library}, options)
-	}
-	go reportEndOfLife(worker.Alive)
+// The suite's PgBouncer may be too old for prepared statements.
+const withoutPreparedStatements = "?default_query_exec_mode=exec"
 
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
-	check(worker.Run(ctx))
-	stop()
-	if _, hasServer := os.LookupEnv("WORKER_SERVER"); hasServer {
-		// The signal ends this process only if the library has installed no handler of its own.
-		server, err := net.Listen("tcp", "127.0.0.1:0")
-		check(err)
-		check(syscall.Kill(os.Getpid(), syscall.SIGTERM))
-		_, err = server.Accept()
-		check(err)
-	}
+func openPool() *pgxpool.Pool {
+	config, err := pgxpool.ParseConfig(os.Getenv("DATABASE_URL") + withoutPreparedStatements)
+	worker.Check(err)
+	config.MaxConns, config.ConnConfig.ConnectTimeout = int32(worker.Concurrency()), 10*time.Second
+	pool, err := pgxpool.NewWithConfig(context.Background(), config)
+	worker.Check(err)
+	return pool
 }
 
-func add[Tx any](worker *waljet.Worker[Tx], h handler[Tx], options handlerOptions) {
-	switch list := options.list(); {
-	case options.Transaction != nil && !*options.Transaction:
-		waljet.OnWithoutTx(worker, options.On, h.withoutTx, list...)
-	case options.Batch > 0:
-		waljet.OnBatch(worker, options.On, options.Batch, h.batch, list...)
-	case options.Typed:
-		waljet.On(worker, options.On, h.typed, list...)
-	default:
-		waljet.On(worker, options.On, h.single, list...)
+func withPgx() worker.Library[pgx.Tx] {
+	return worker.Library[pgx.Tx]{
+		Database: waljetpgx.Database(openPool()),
+		Exec: func(ctx context.Context, tx pgx.Tx, sql string, args ...any) error {
+			_, err := tx.Exec(ctx, sql, args...)
+			return err
+		},
+		End: func(ctx context.Context, tx pgx.Tx, deed string) error {
+			switch deed {
+			case "commit":
+				return tx.Commit(ctx)
+			case "rollback":
+				// As a text, it passes the method Rollback.
+				_, err := tx.Exec(ctx, "ROLLBACK")
+				return err
+			}
+			return tx.Conn().Close(ctx)
+		},
 	}
 }
 
-func (o workerOptions) list() []waljet.WorkerOption {
-	return chosen([]choice[waljet.WorkerOption]{
-		{o.Concurrency != 0, waljet.Concurrency(o.Concurrency)},
-		{o.Attempts != 0, waljet.Attempts(o.Attempts)},
-		{o.Start == "new", waljet.StartAtNew()},
-		{o.Stream != "", waljet.Stream(o.Stream)},
-		{o.Inbox, waljet.Inbox()},
-		{o.Fair, waljet.Fair()},
-		{o.Timeout != 0, waljet.Timeout(o.Timeout.duration())},
-		{o.MaxSilence != 0, waljet.MaxSilence(o.MaxSilence.duration())},
-		{o.RetryFor != 0, waljet.RetryFor(o.RetryFor.duration())},
-	})
-}
-
-func (o handlerOptions) list() []waljet.HandlerOption {
-	count, unit, _ := strings.Cut(o.Rate, "/")
-	starts, _ := strconv.Atoi(count)
-	units := map[string]time.Duration{"s": time.Second, "m": time.Minute, "h": time.Hour}
-	return chosen([]choice[waljet.HandlerOption]{
-		{o.Rate != "", waljet.Rate(starts, units[unit])},
-		{o.MaxRunning != 0, waljet.MaxRunning(o.MaxRunning)},
-		{o.Group != 0, waljet.Group(o.Group)},
-		{o.Per == "tenant", waljet.PerTenant()},
-		{o.Timeout != 0, waljet.Timeout(o.Timeout.duration())},
-	})
-}
-
-type choice[T any] struct {
-	isSet  bool
-	option T
-}
-
-func chosen[T any](choices []choice[T]) (options []T) {
-	for _, choice := range choices {
-		if choice.isSet {
-			options = append(options, choice.option)
-		}
+func openSQL(driver string) *sql.DB {
+	if driver == "pgxpool" {
+		return stdlib.OpenDBFromPool(openPool())
 	}
-	return options
+	// lib/pq requires TLS by default, and the suite's servers have none.
+	settings := map[string]string{"pgx": withoutPreparedStatements, "postgres": "?sslmode=disable"}
+	db, err := sql.Open(driver, os.Getenv("DATABASE_URL")+settings[driver])
+	worker.Check(err)
+	db.SetMaxIdleConns(worker.Concurrency())
+	return db
 }
 
-func reportEndOfLife(isAlive func() bool) {
-	for _, state := range []bool{false, true} {
-		for isAlive() == state {
-			time.Sleep(200 * time.Millisecond)
-		}
-	}
-	fmt.Println("not alive")
-}
-
-func read(variable string, into any) {
-	check(json.Unmarshal([]byte(os.Getenv(variable)), into))
-}
-
-func check(err error) {
-	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
+func withSQL(driver string) worker.Library[*sql.Tx] {
+	return worker.Library[*sql.Tx]{
+		Database: waljetsql.Database(openSQL(driver)),
+		Exec: func(ctx context.Context, tx *sql.Tx, sql string, args ...any) error {
+			_, err := tx.ExecContext(ctx, sql, args...)
+			return err
+		},
+		End: func(ctx context.Context, tx *sql.Tx, deed string) error {
+			if deed == "commit" {
+				return tx.Commit()
+			}
+			if os.Getenv("WORKER_ROLLBACK_AS_TEXT") != "" {
+				_, err := tx.ExecContext(ctx, "ROLLBACK")
+				return err
+			}
+			return tx.Rollback()
+		},
 	}
 }

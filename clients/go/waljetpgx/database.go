@@ -84,7 +84,7 @@ func (t *transaction) Tx() pgx.Tx {
 
 func (t *transaction) Commit() error {
 	if mistake := t.loan.end(); mistake != nil {
-		t.Rollback()
+		t.Rollback(nil)
 		return mistake
 	}
 	defer t.release()
@@ -95,7 +95,7 @@ func (t *transaction) Commit() error {
 	return err
 }
 
-func (t *transaction) Rollback() (isLost bool) {
+func (t *transaction) Rollback(error) (isLost bool) {
 	state := t.loan.end()
 	if state == adapter.ErrUnfinished || t.loan.conn.IsClosed() {
 		t.Discard()

@@ -22,7 +22,6 @@ var (
 	errLate = errors.New("tx was used after its handler had ended; wait for each goroutine that uses tx")
 	errBusy = errors.New("tx was used while it was busy with another statement; " +
 		"close all rows and batches first, and use tx in one goroutine at a time")
-	errClosed = errors.New("the handler has closed its connection, or has ended the context of a running statement")
 )
 
 // A loan decides which statements of a handler may be sent. Its first refusal is final.
@@ -97,7 +96,7 @@ func (l *loan) end() error {
 
 func (l *loan) checkConnection() {
 	if l.conn.IsClosed() {
-		l.refuse(errClosed)
+		l.refuse(adapter.ErrClosed)
 	} else if l.conn.TxStatus() == outsideOfTransaction {
 		l.refuse(adapter.ErrEnded)
 	}

@@ -1,16 +1,17 @@
 // Package waljetsql is waljet for database/sql: it publishes events in a [sql.Tx], and gives one to each handler. It
-// works with the drivers of lib/pq and of pgx, and imports neither.
+// works with the drivers of pgx, lib/pq and bun, and imports none of them.
 //
-// The code that sqlc generates for "database/sql" takes that transaction, as in queries.WithTx(tx).
+// The code that sqlc generates for "database/sql" takes that transaction, as in queries.WithTx(tx). With [Adapt],
+// handlers get the transaction of a library such as GORM, ent, bun or sqlx.
 package waljetsql
 
 import (
 	"context"
 	"database/sql"
-	"database/sql/driver"
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	"example.com/waljet"
 	"example.com/waljet/internal/adapter"
@@ -22,52 +23,87 @@ const mostClosedAsIdle = 100
 // Database lets a worker take its transactions from db. For the package waljettest, db may be nil.
 //
 // Call db.SetMaxIdleConns with at least the worker's Concurrency. By default, database/sql keeps only two connections,
-// and opens the others again and again.
+// and opens the others again and again. Do not call it if db comes from pgx's stdlib.OpenDBFromPool, because that pool
+// keeps the connections.
 //
 // A [sql.Tx] does not show the worker its statements. So the worker cannot refuse what a handler writes after it has
 // sent the text "ROLLBACK", and it does not notice a goroutine that is still using tx when the handler returns.
 func Database(db *sql.DB) waljet.Database[*sql.Tx] {
-	return &database{db: db}
+	return Adapt(db, Adapter[*sql.Tx]{
+		Begin: func(ctx context.Context) (*sql.Conn, *sql.Tx, error) {
+			conn, err := db.Conn(ctx)
+			if err != nil {
+				return nil, nil, err
+			}
+			tx, err := conn.BeginTx(ctx, nil)
+			return conn, tx, err
+		},
+		Unwrap: func(tx *sql.Tx) *sql.Tx { return tx },
+	})
 }
 
-type database struct {
-	db            *sql.DB
-	warnAboutIdle sync.Once
+// An Adapter describes a library on top of database/sql, whose transactions have the type Tx.
+//
+// If Tx has the methods "Commit() error" and "Rollback() error", the worker ends the transaction with those, so that
+// the library's hooks run.
+type Adapter[Tx any] struct {
+	// Begin takes a connection from the pool, and begins a transaction on it with ctx. If only the second step fails,
+	// Begin returns the connection together with the error. The worker closes the connection.
+	Begin func(ctx context.Context) (*sql.Conn, Tx, error)
+
+	// Unwrap returns the transaction of database/sql that is inside tx, or nil if tx is no transaction.
+	Unwrap func(tx Tx) *sql.Tx
 }
 
-func (d *database) Begin(ctx context.Context, plan adapter.Plan) (adapter.Transaction[*sql.Tx], error) {
+// Adapt is like [Database], but handlers get the transactions of another library. db is the pool of that library.
+func Adapt[Tx any](db *sql.DB, library Adapter[Tx]) waljet.Database[Tx] {
+	if library.Begin == nil || library.Unwrap == nil {
+		panic("waljetsql.Adapt: the Adapter needs both Begin and Unwrap")
+	}
+	return &database[Tx]{db: db, library: library}
+}
+
+type database[Tx any] struct {
+	db      *sql.DB
+	library Adapter[Tx]
+
+	hasCheckedDriver atomic.Bool
+	keepsIdle        atomic.Bool
+	warnAboutIdle    sync.Once
+}
+
+func (d *database[Tx]) Begin(ctx context.Context, plan adapter.Plan) (adapter.Transaction[Tx], error) {
 	if d.db == nil {
 		return nil, adapter.ErrNoPool
 	}
-	if d.db.Stats().MaxIdleClosed > mostClosedAsIdle {
-		d.warnAboutIdle.Do(func() {
-			plan.Log.Warn("the pool closes and opens connections again and again, which is slow; " +
-				"call db.SetMaxIdleConns with at least the worker's Concurrency")
-		})
+	if !d.hasCheckedDriver.Load() {
+		if err := checkDriver(ctx, d.db); err != nil {
+			return nil, err
+		}
+		d.hasCheckedDriver.Store(true)
 	}
-	conn, err := d.db.Conn(ctx)
-	if err != nil {
-		return nil, err
-	}
-	tx, err := conn.BeginTx(ctx, nil)
-	if err != nil {
-		discard(conn)
-		return nil, err
-	}
-	t := &transaction{ctx: ctx, conn: conn, tx: tx, last: plan.Last}
-	// When ctx ends, database/sql rolls back. Close waits for that.
-	t.keepConn = context.AfterFunc(ctx, func() { _ = conn.Close() })
-	if err := execUnlessEmpty(ctx, tx, plan.First); err != nil {
-		t.Discard()
-		return nil, err
-	}
-	return t, nil
+	d.watchIdleConnections(plan.Log)
+	return begin(ctx, d.db, d.library, plan)
 }
 
-func (*database) Lend(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
+func (d *database[Tx]) watchIdleConnections(log *slog.Logger) {
+	stats := d.db.Stats()
+	// On top of a pool of pgx, db keeps no connection on purpose: "closing" one gives it back to that pool.
+	if stats.Idle > 0 {
+		d.keepsIdle.Store(true)
+	}
+	if d.keepsIdle.Load() && stats.MaxIdleClosed > mostClosedAsIdle {
+		d.warnAboutIdle.Do(func() {
+			log.Warn("the pool closes and opens connections again and again, which is slow; call db.SetMaxIdleConns " +
+				"with at least the worker's Concurrency, or with 0 if db comes from stdlib.OpenDBFromPool")
+		})
+	}
+}
+
+func (d *database[Tx]) Lend(tx Tx, _ *slog.Logger) (Tx, func() error) {
 	return tx, func() error {
 		// A statement fails without a word of the server if the handler has ended tx, or has left rows open.
-		if _, err := tx.Exec("SELECT"); err != nil && adapter.SQLState(err) == "" {
+		if err := d.Statements(tx).Exec(context.Background(), "SELECT"); err != nil && adapter.SQLState(err) == "" {
 			return explain(err)
 		}
 		return nil
@@ -76,9 +112,9 @@ func (*database) Lend(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
 
 // Share asks the server whether the guard is still there. After the text "ROLLBACK", tx would not notice that its
 // transaction has ended, and the later events of the group would commit their writes without a claim.
-func (*database) Share(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
+func (d *database[Tx]) Share(tx Tx, _ *slog.Logger) (Tx, func() error) {
 	return tx, func() error {
-		_, err := tx.Exec("MOVE 0 IN waljet_guard")
+		err := d.Statements(tx).Exec(context.Background(), "MOVE 0 IN waljet_guard")
 		if err != nil && adapter.SQLState(err) == "" {
 			return explain(err)
 		}
@@ -86,27 +122,16 @@ func (*database) Share(tx *sql.Tx, _ *slog.Logger) (*sql.Tx, func() error) {
 	}
 }
 
-func (*database) Statements(tx *sql.Tx) adapter.Statements {
-	return statements{tx}
+func (d *database[Tx]) Statements(tx Tx) adapter.Statements {
+	return statements{d.library.Unwrap(tx)}
 }
 
-func (d *database) Pool() (size, inUse int) {
+func (d *database[Tx]) Pool() (size, inUse int) {
 	if d.db == nil {
 		return 0, 0
 	}
 	stats := d.db.Stats()
 	return stats.MaxOpenConnections, stats.InUse
-}
-
-func discard(conn *sql.Conn) {
-	_ = conn.Raw(func(any) error { return driver.ErrBadConn })
-}
-
-func execUnlessEmpty(ctx context.Context, tx *sql.Tx, statement string) error {
-	if statement == "" {
-		return nil
-	}
-	return statements{tx}.Exec(ctx, statement)
 }
 
 // explain names the handler's mistake for which the driver has refused a statement on a good connection.
@@ -117,62 +142,24 @@ func explain(err error) error {
 	return adapter.ErrUnfinished
 }
 
-type transaction struct {
-	ctx  context.Context
-	conn *sql.Conn
-	tx   *sql.Tx
-	last string
-	// keepConn returns false if the end of ctx is closing the connection.
-	keepConn func() bool
-}
-
-func (t *transaction) Tx() *sql.Tx { return t.tx }
-
-func (t *transaction) Commit() error {
-	if err := execUnlessEmpty(t.ctx, t.tx, t.last); err != nil {
-		switch isLost := t.Rollback(); {
-		case !adapter.EndsConnection(err):
-			return err
-		case isLost:
-			return &adapter.LostError{Err: err}
-		}
-		return explain(err)
-	}
-	defer t.release()
-	err := t.tx.Commit()
-	if err != nil && adapter.EndsConnection(err) {
-		return &adapter.LostError{Err: err}
-	}
-	return err
-}
-
-func (t *transaction) Rollback() (isLost bool) {
-	defer t.release()
-	err := t.tx.Rollback()
-	return err != nil && !errors.Is(err, sql.ErrTxDone)
-}
-
-func (t *transaction) Discard() {
-	// Raw must not be called while the end of ctx makes another goroutine close the connection.
-	if t.keepConn() && !errors.Is(t.tx.Rollback(), sql.ErrTxDone) {
-		discard(t.conn)
-	}
-	t.release()
-}
-
-func (t *transaction) release() {
-	t.keepConn()
-	_ = t.conn.Close()
+var errNoTransaction = &waljet.InvalidError{
+	Err: errors.New("the *sql.Tx is nil; pass the transaction that changes your data, and not the pool of an ORM"),
 }
 
 type statements struct{ tx *sql.Tx }
 
 func (s statements) Exec(ctx context.Context, query string, args ...any) error {
+	if s.tx == nil {
+		return errNoTransaction
+	}
 	_, err := s.tx.ExecContext(ctx, query, args...)
 	return err
 }
 
 func (s statements) Text(ctx context.Context, query string, args ...any) (text string, err error) {
+	if s.tx == nil {
+		return "", errNoTransaction
+	}
 	err = s.tx.QueryRowContext(ctx, query, args...).Scan(&text)
 	return text, err
 }

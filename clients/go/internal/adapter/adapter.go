@@ -40,8 +40,8 @@ type Transaction[Tx any] interface {
 	// Commit returns a [LostError] if the server or the network has ended the connection.
 	Commit() error
 
-	// Rollback reports whether the server or the network has ended the connection.
-	Rollback() (isLost bool)
+	// Rollback reports whether the server or the network has ended the connection. cause is the handler's error, or nil.
+	Rollback(cause error) (isLost bool)
 
 	// Discard also closes the connection.
 	Discard()

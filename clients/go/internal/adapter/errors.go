@@ -13,10 +13,15 @@ var (
 		"return that error, or put a savepoint around the statement")
 	ErrUnfinished = errors.New("the handler has returned before all its statements had ended; " +
 		"close all rows and batches, and wait for each goroutine that uses tx")
+	ErrClosed = errors.New("the handler has closed its connection, or has ended the context of a running statement")
 )
 
-// ErrNoPool says that a database for tests was given to a worker that runs.
-var ErrNoPool = errors.New("the pool of the database is nil")
+// The reasons for which a worker cannot run with a database.
+var (
+	ErrNoPool           = errors.New("the pool of the database is nil")
+	ErrWrongAdapter     = errors.New("the adapter's Begin or Unwrap has returned nil without an error")
+	ErrUnreadableDriver = errors.New("the errors of the database have no method SQLState")
+)
 
 // A LostError says that the server or the network has ended a connection. That costs the event no attempt.
 type LostError struct{ Err error }
@@ -29,6 +34,16 @@ func SQLState(err error) string {
 	var server interface{ SQLState() string }
 	if errors.As(err, &server) {
 		return server.SQLState()
+	}
+	// The driver of bun and older versions of lib/pq offer only the fields of PostgreSQL's protocol.
+	const fieldOfCode = 'C'
+	var ofBun interface{ Field(byte) string }
+	if errors.As(err, &ofBun) {
+		return ofBun.Field(fieldOfCode)
+	}
+	var ofPq interface{ Get(byte) string }
+	if errors.As(err, &ofPq) {
+		return ofPq.Get(fieldOfCode)
 	}
 	return ""
 }

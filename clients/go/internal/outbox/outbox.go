@@ -46,15 +46,15 @@ func PublishMany(ctx context.Context, tx adapter.Statements, messages []waljet.M
 	table := cmp.Or(messages[0].Table, DefaultTable)
 	quoted, err := QuotedTable(table)
 	if err != nil {
-		return nil, err
+		return nil, invalid(err)
 	}
 	rows, ids := make([]row, len(messages)), make([]string, len(messages))
 	for n, message := range messages {
 		if other := cmp.Or(message.Table, DefaultTable); other != table {
-			return nil, fmt.Errorf("message %d is for table %s, but the first is for %s; publish them apart", n, other, table)
+			return nil, invalid(fmt.Errorf("message %d is for table %s, but the first is for %s; publish them apart", n, other, table))
 		}
 		if rows[n], err = newRow(ctx, message); err != nil {
-			return nil, err
+			return nil, invalid(err)
 		}
 		ids[n] = rows[n].ID
 	}
@@ -66,6 +66,10 @@ func PublishMany(ctx context.Context, tx adapter.Statements, messages []waljet.M
 		return nil, fmt.Errorf("could not publish %s: %w", messages[0].Type, err)
 	}
 	return ids, nil
+}
+
+func invalid(err error) error {
+	return &waljet.InvalidError{Err: err}
 }
 
 // QuotedTable returns the name of an outbox as it can stand in a statement.

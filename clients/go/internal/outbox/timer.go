@@ -37,14 +37,14 @@ type timerRow struct {
 func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message, timing waljet.Timing) (string, error) {
 	event, err := newRow(ctx, message)
 	if err != nil {
-		return "", err
+		return "", invalid(err)
 	}
 	if err := checkTiming(message, timing); err != nil {
-		return "", err
+		return "", invalid(err)
 	}
 	text, err := json.Marshal(timerRow{event, timing.At.UTC(), timing.Delay.Seconds(), timing.Key, !timing.KeepExisting})
 	if err != nil {
-		return "", fmt.Errorf("the time of %s is out of range: %w", message.Type, err)
+		return "", invalid(fmt.Errorf("the time of %s is out of range: %w", message.Type, err))
 	}
 	id, err := tx.Text(ctx, schedule, string(text))
 	if err != nil {
@@ -56,10 +56,10 @@ func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message
 // Cancel removes a waiting timer, and reports whether there was one.
 func Cancel(ctx context.Context, tx adapter.Statements, timer waljet.TimerName) (bool, error) {
 	if err := checkAggregate(timer.Type, timer.AggregateID); err != nil {
-		return false, err
+		return false, invalid(err)
 	}
 	if err := checkText(timer.Key); err != nil {
-		return false, fmt.Errorf("the key of %s %w", timer.Type, err)
+		return false, invalid(fmt.Errorf("the key of %s %w", timer.Type, err))
 	}
 	found, err := tx.Text(ctx, cancel, timer.Type, timer.AggregateID, timer.Key)
 	if err != nil {
@@ -72,13 +72,13 @@ func Cancel(ctx context.Context, tx adapter.Statements, timer waljet.TimerName) 
 func WithHint(err error) error {
 	// The functions name the command themselves, if the role can reach them.
 	if strings.Contains(err.Error(), "waljet init") {
-		return err
+		return &waljet.SetupError{Err: err}
 	}
 	switch adapter.SQLState(err) {
 	case "3F000", "42883", "42P01":
-		return fmt.Errorf("%w\nhint: timers need the schema of waljet 0.3.0; run the service's migrations, or: waljet init", err)
+		return &waljet.SetupError{Err: err, Hint: "timers need the schema of waljet 0.3.0; run the service's migrations, or: waljet init"}
 	case "42501":
-		return fmt.Errorf("%w\nhint: let the owner of schema waljet run: waljet init --producer ROLE", err)
+		return &waljet.SetupError{Err: err, Hint: "let the owner of schema waljet run: waljet init --producer ROLE"}
 	}
 	return err
 }

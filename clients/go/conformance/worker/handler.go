@@ -1,7 +1,8 @@
-package main
+package worker
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"database/sql/driver"
 	"encoding/json"
@@ -24,9 +25,19 @@ type orders struct {
 	Provider                                 int
 	Times                                    *int
 	Read                                     any
+	// Only test_go_drivers.py gives these orders. See query.
+	Query, Then string
+	Within      seconds
 }
 
 type event = waljet.Event[orders]
+
+// An Effect is a row of the table effect.
+type Effect struct {
+	Consumer, EventID, Worker string
+	Attempt, Batch            int
+	Seen                      *string
+}
 
 type tenantKey struct{}
 
@@ -47,7 +58,7 @@ func wrap[Tx any](ctx context.Context, call waljet.Call[Tx], next func(context.C
 	return nil
 }
 
-type handler[Tx any] struct{ library[Tx] }
+type handler[Tx any] struct{ Library[Tx] }
 
 func (h handler[Tx]) single(ctx context.Context, e event, tx Tx) error {
 	return h.batch(ctx, []event{e}, tx)
@@ -66,6 +77,9 @@ func (h handler[Tx]) batch(ctx context.Context, events []event, tx Tx) error {
 		if err == nil {
 			err = insert()
 		}
+		if err == nil && orders.Query != "" {
+			err = h.query(ctx, tx, orders)
+		}
 		if err == nil {
 			err = follow(ctx, orders)
 		}
@@ -83,7 +97,7 @@ func (h handler[Tx]) withoutTx(ctx context.Context, e event, db *waljet.Access[T
 	if err == nil && orders.Read == "write" {
 		err = db.Read(insert)
 	} else if err == nil && orders.Read != nil {
-		err = db.Read(func(tx Tx) error { return h.exec(ctx, tx, "SELECT 1") })
+		err = db.Read(func(tx Tx) error { return h.Exec(ctx, tx, "SELECT 1") })
 	}
 	if err == nil {
 		err = follow(ctx, orders)
@@ -133,16 +147,22 @@ func callProvider(e event) error {
 }
 
 func (h handler[Tx]) insert(ctx context.Context, tx Tx, e event, batch int) error {
-	var seen any
-	if e.Data.Context {
-		seen = ctx.Value(tenantKey{})
+	effect := Effect{
+		Consumer: os.Getenv("WORKER_CONSUMER"), EventID: e.ID, Worker: os.Getenv("WORKER_NAME"), Attempt: e.Attempt, Batch: batch,
+	}
+	if tenant, hasTenant := ctx.Value(tenantKey{}).(string); hasTenant && e.Data.Context {
+		effect.Seen = &tenant
 	}
 	if e.Data.Show {
-		seen = show(e)
+		fields := show(e)
+		effect.Seen = &fields
 	}
-	return h.exec(ctx, tx,
+	if h.Insert != nil {
+		return h.Insert(ctx, tx, effect)
+	}
+	return h.Exec(ctx, tx,
 		"INSERT INTO effect (consumer, event_id, worker, attempt, batch, seen) VALUES ($1, $2, $3, $4, $5, $6)",
-		os.Getenv("WORKER_CONSUMER"), e.ID, os.Getenv("WORKER_NAME"), e.Attempt, batch, seen)
+		effect.Consumer, effect.EventID, effect.Worker, effect.Attempt, effect.Batch, effect.Seen)
 }
 
 func show(e event) string {
@@ -155,7 +175,7 @@ func show(e event) string {
 		fields["tenant_id"] = e.TenantID
 	}
 	text, err := json.Marshal(fields)
-	check(err)
+	Check(err)
 	return string(text)
 }
 
@@ -182,6 +202,20 @@ func follow(ctx context.Context, orders orders) error {
 	return nil
 }
 
+// query runs a statement, perhaps with a time limit of its own. Then says what the handler makes of the error.
+func (h handler[Tx]) query(ctx context.Context, tx Tx, orders orders) error {
+	limited, cancel := context.WithTimeout(ctx, cmp.Or(orders.Within.duration(), time.Hour))
+	defer cancel()
+	err := h.Exec(limited, tx, orders.Query)
+	switch orders.Then {
+	case "return":
+		return err
+	case "query":
+		return h.Exec(ctx, tx, "SELECT 1")
+	}
+	return nil
+}
+
 func isMissing(file string) bool {
 	if file == "" {
 		return false
@@ -194,13 +228,13 @@ func isMissing(file string) bool {
 func (h handler[Tx]) misbehave(ctx context.Context, tx Tx, deed string, insert func() error) {
 	switch deed {
 	case "swallow":
-		_ = h.exec(ctx, tx, "SELECT 1/0")
+		_ = h.Exec(ctx, tx, "SELECT 1/0")
 	case "commit", "rollback", "close":
-		_, _ = h.end(ctx, tx, deed), insert()
+		_, _ = h.End(ctx, tx, deed), insert()
 	case "unawaited":
 		hasBegun := make(chan struct{})
 		go func() {
-			_, _ = h.exec(ctx, tx, "SELECT pg_sleep($1)", announcing(sync.OnceFunc(func() { close(hasBegun) }))), insert()
+			_, _ = h.Exec(ctx, tx, "SELECT pg_sleep($1)", announcing(sync.OnceFunc(func() { close(hasBegun) }))), insert()
 		}()
 		<-hasBegun
 	}

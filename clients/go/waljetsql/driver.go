@@ -1,0 +1,126 @@
+package waljetsql
+
+// This file has what differs between drivers, and what database/sql does not show of them.
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"reflect"
+	"slices"
+
+	"example.com/waljet/internal/adapter"
+)
+
+// The errors of these drivers have their SQLSTATE, so they need no check that leaves an error in the server's log.
+var knownDrivers = []string{"github.com/jackc/pgx/v5/stdlib", "github.com/lib/pq", "github.com/uptrace/bun/driver/pgdriver"}
+
+const provokeError = "SELECT 'waljet checks once whether it can read the errors of this driver'::integer"
+
+// checkDriver refuses a driver that hides SQLSTATE. The worker could not tell a conflict from a failure, or a refused
+// commit from an outage.
+func checkDriver(ctx context.Context, db *sql.DB) error {
+	kind := reflect.TypeOf(db.Driver())
+	if kind != nil && kind.Kind() == reflect.Pointer {
+		kind = kind.Elem()
+	}
+	if kind != nil && slices.Contains(knownDrivers, kind.PkgPath()) {
+		return nil
+	}
+	conn, err := db.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	_, provoked := conn.ExecContext(ctx, provokeError)
+	if adapter.SQLState(provoked) != "" {
+		return nil
+	}
+	// The error may also have come from the network.
+	if _, err := conn.ExecContext(ctx, "SELECT 1"); err != nil {
+		return err
+	}
+	return fmt.Errorf("%w: the driver %T returns %T", adapter.ErrUnreadableDriver, db.Driver(), provoked)
+}
+
+// discard closes the connection to the server.
+func discard(ctx context.Context, conn *sql.Conn) {
+	whileItMayClose(func() {
+		// If db takes its connections from another pool, as from that of pgx, closing one only gives it back. But no
+		// pool keeps a connection that is inside a transaction.
+		_, _ = conn.ExecContext(ctx, "BEGIN")
+		_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+	})
+}
+
+// A socketState says whether the driver has closed the socket of a connection.
+type socketState int
+
+const (
+	// socketUnknown is the state behind a wrapper around the driver.
+	socketUnknown socketState = iota
+	socketOpen
+	socketClosed
+)
+
+func socketOf(conn *sql.Conn) (state socketState) {
+	whileItMayClose(func() {
+		_ = conn.Raw(func(inner any) error {
+			state = socketOfDriver(inner.(driver.Conn))
+			return nil
+		})
+	})
+	return state
+}
+
+func socketOfDriver(conn driver.Conn) socketState {
+	var isClosed bool
+	validator, canValidate := conn.(driver.Validator)
+	switch inner := innerConn(conn).(type) {
+	case interface{ IsClosed() bool }: // pgx
+		isClosed = inner.IsClosed()
+	case net.Conn: // bun
+		isClosed = canValidate && !validator.IsValid()
+	default:
+		if !canValidate {
+			return socketUnknown
+		}
+		// lib/pq gives the same error for each broken connection, but closes the socket only for a context.
+		isClosed = !validator.IsValid() && errors.Is(conn.Close(), net.ErrClosed)
+	}
+	if isClosed {
+		return socketClosed
+	}
+	return socketOpen
+}
+
+// innerConn returns the result of the method Conn, or nil. An interface for that method would have to import pgx.
+func innerConn(conn driver.Conn) any {
+	method := reflect.ValueOf(conn).MethodByName("Conn")
+	if !method.IsValid() || method.Type().NumIn() != 0 || method.Type().NumOut() != 1 {
+		return nil
+	}
+	return method.Call(nil)[0].Interface()
+}
+
+// showsLoss reports whether a handler's error says that the server or the network has ended a connection.
+func showsLoss(err error) bool {
+	if adapter.SQLState(err) != "" {
+		return adapter.EndsConnection(err)
+	}
+	isOfNetwork := errors.As(err, new(*net.OpError)) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, io.EOF)
+	// A driver makes the deadline of its socket from that of the statement.
+	return isOfNetwork && !errors.Is(err, os.ErrDeadlineExceeded)
+}
+
+// whileItMayClose uses a [sql.Conn] that the end of a context may be closing. Its methods can panic in that moment, and
+// nothing is left to do with the connection then.
+func whileItMayClose(use func()) {
+	defer func() { _ = recover() }()
+	use()
+}
