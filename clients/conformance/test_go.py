@@ -125,7 +125,7 @@ def test_the_shops_with_orms_publish_and_bill_an_order(service: Service) -> None
     if obstacle := registered()["go-gorm"].obstacle():
         pytest.skip(f"go-gorm: {obstacle}")
     variables = environment() | {"DATABASE_URL": f"{service.postgres.url(ROLE)}?sslmode=disable"}
-    command = [CLIENTS / "go/run", "go", "test", "-count=1", "-vet=off", "."]
+    command = [str(CLIENTS / "go/run"), "go", "test", "-count=1", "-vet=off", "."]
     assert subprocess.run(command, cwd=ORMS, env=variables).returncode == 0
 
 

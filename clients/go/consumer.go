@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"sync"
+	"sync/atomic"
 
 	"example.com/waljet/internal/adapter"
 	"example.com/waljet/internal/protocol"
@@ -14,7 +15,7 @@ import (
 
 var errGoexit = errors.New("the handler has ended its goroutine with runtime.Goexit; return an error instead")
 
-// A consumer has what all tasks of one run share. It does not change during that run.
+// A consumer has what all tasks of one run share. Its settings do not change during that run.
 type consumer[Tx any] struct {
 	workerSettings
 	database adapter.Database[Tx]
@@ -22,6 +23,10 @@ type consumer[Tx any] struct {
 	wrappers []Wrapper[Tx]
 	log      *slog.Logger
 	health   *health
+
+	// These tell whether the first declaration has created the consumer.
+	trialSubject atomic.Pointer[string]
+	wasDeclared  atomic.Bool
 }
 
 // request returns the members that are the same in all requests.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"time"
 
 	"example.com/waljet/internal/adapter"
 )
@@ -15,18 +16,89 @@ const addConsumer = `SELECT waljet.add_consumer(
 
 const mostTriesOnStandbys = 8
 
+// Declare returns when the worker's types are declared in the database. Events of a new type count from that moment
+// on. So a program that runs a worker and also publishes calls Declare first, after it has added all handlers.
+// [Worker.Run] declares the types, too, but does not tell when.
+//
+// Declare needs neither NATS nor a dispatcher. It waits through an outage of the database until ctx ends, and then
+// returns the error of ctx. Its other errors are those of [Worker.Run].
+func (w *Worker[Tx]) Declare(ctx context.Context) error {
+	consumer, err := w.consumer()
+	if err == nil {
+		err = consumer.declareUntilDone(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("worker %s: %w", w.settings.name, err)
+	}
+	return nil
+}
+
+func (c *consumer[Tx]) declareUntilDone(ctx context.Context) error {
+	var logged string
+	for {
+		result := make(chan declaration, 1)
+		go c.declareInTime(ctx, result)
+		err := (<-result).err
+		if err == nil {
+			return nil
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		if err = explainDeclaration(err, c.stream); isMistake(err) {
+			return err
+		}
+		if line := oneLine(err) + "; trying again"; line != logged {
+			logged = line
+			c.log.Warn(line)
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(declareEvery):
+		}
+	}
+}
+
+// declareInTime sends one result. It does so at its time limit even if the driver goes on waiting for a connection.
+func (c *consumer[Tx]) declareInTime(ctx context.Context, result chan<- declaration) {
+	ctx, cancel := context.WithTimeout(ctx, databasePatience)
+	defer cancel()
+	isInTime := context.AfterFunc(ctx, func() { result <- declaration{err: ctx.Err()} })
+	subject, err := c.declare(ctx)
+	if isInTime() {
+		result <- declaration{subject, err}
+	}
+}
+
 // declare makes the consumer and its types known in the database, and returns the subject for requests.
 func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) {
+	unguarded := c.unguardedTypes()
+	// A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets another
+	// one after a rollback.
+	if len(unguarded) > 0 && c.trialSubject.Load() == nil {
+		trial, err := c.addConsumer(ctx, func(tx adapter.Transaction[Tx]) error { tx.Rollback(nil); return nil })
+		if err != nil {
+			return "", err
+		}
+		c.trialSubject.Store(&trial)
+	}
+	if subject, err = c.addConsumer(ctx, adapter.Transaction[Tx].Commit); err != nil {
+		return "", err
+	}
+	if isFirst := !c.wasDeclared.Swap(true); isFirst && len(unguarded) > 0 && subject != *c.trialSubject.Load() {
+		c.warnAboutOldEvents(ctx, unguarded)
+	}
+	return subject, nil
+}
+
+func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transaction[Tx]) error) (subject string, err error) {
 	patterns := make([]string, len(c.routes))
 	for n, route := range c.routes {
 		patterns[n] = route.pattern
 	}
-	start := "first"
-	if c.startsAtNew {
-		start = "new"
-	}
 	sql, args := fmt.Sprintf(addConsumer, ""), []any{
-		c.name, jsonArray(patterns), start, strconv.Itoa(cmp.Or(c.attempts, defaultAttempts)),
+		c.name, jsonArray(patterns), cmp.Or(c.start, "first"), strconv.Itoa(cmp.Or(c.attempts, defaultAttempts)),
 	}
 	if c.stream != "" {
 		sql, args = fmt.Sprintf(addConsumer, ", $5::text"), append(args, c.stream)
@@ -34,7 +106,7 @@ func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) 
 
 	// After a failover, all idle connections of the pool may lead to the former primary. Each try discards one.
 	for range mostTriesOnStandbys {
-		if subject, err = c.queryAlone(ctx, sql, args); !mayBeStandby(adapter.SQLState(err)) {
+		if subject, err = c.queryAlone(ctx, sql, args, end); !mayBeStandby(adapter.SQLState(err)) {
 			break
 		}
 	}
@@ -42,7 +114,7 @@ func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) 
 }
 
 // queryAlone runs a query in a transaction of its own, and discards the connection if it fails.
-func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any) (string, error) {
+func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any, end func(adapter.Transaction[Tx]) error) (string, error) {
 	tx, err := c.database.Begin(ctx, adapter.Plan{Log: c.log})
 	if err != nil {
 		return "", err
@@ -52,7 +124,7 @@ func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any) (
 		tx.Discard()
 		return "", err
 	}
-	return text, tx.Commit()
+	return text, end(tx)
 }
 
 // explainDeclaration returns a [SetupError] or an [InvalidError] if waiting does not fix the error.

@@ -159,3 +159,9 @@ func (d *fakeDatabase) declaration() []any {
 	defer d.mu.Unlock()
 	return d.declared
 }
+
+func (d *fakeDatabase) refuse(refusal error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.refusal = refusal
+}

@@ -16,6 +16,9 @@
 // transaction takes effect once, whichever process is killed. [OnBatch] gives a handler many events for one
 // transaction, and [OnWithoutTx] is for a handler that calls another service.
 //
+// If the same program also publishes, call [Worker.Declare] before it does, or the first events of a new type can be
+// skipped.
+//
 // If a handler returns an error or panics, the event is tried again, and later events of its aggregate wait. [Reject],
 // [RetryLater] and [Pause] make errors that say what should happen instead.
 //

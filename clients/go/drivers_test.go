@@ -87,6 +87,12 @@ type fieldError struct{ code string }
 func (e fieldError) Error() string          { return "an error of the server" }
 func (e fieldError) Field(name byte) string { return map[byte]string{'C': e.code}[name] }
 
+// getError is like an error of an old lib/pq.
+type getError struct{ fields fieldError }
+
+func (e getError) Error() string        { return e.fields.Error() }
+func (e getError) Get(name byte) string { return e.fields.Field(name) }
+
 func TestADriverIsRefusedIfItsErrorsCannotBeRead(t *testing.T) {
 	begin := func(change func(error) error) (waljet.Database[*sql.Tx], error) {
 		db := sql.OpenDB(wrappedDriver{stdlib.GetConnector(*must(pgx.ParseConfig(os.Getenv("DATABASE_URL")))), change})
@@ -98,6 +104,8 @@ func TestADriverIsRefusedIfItsErrorsCannotBeRead(t *testing.T) {
 	_, err := begin(func(err error) error { return fmt.Errorf("traced: %w", err) })
 	wantEqual(t, adapter.SQLState(err), "22012")
 	_, err = begin(func(err error) error { return fieldError{err.(*pgconn.PgError).Code} })
+	wantEqual(t, adapter.SQLState(err), "22012")
+	_, err = begin(func(err error) error { return getError{fieldError{err.(*pgconn.PgError).Code}} })
 	wantEqual(t, adapter.SQLState(err), "22012")
 
 	database, err := begin(func(err error) error { return errors.New(err.Error()) })

@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"example.com/waljet/internal/values"
 )
 
 const longestRetryAfter = 30 * day
@@ -27,13 +29,22 @@ func (e *RejectedError) Unwrap() error { return e.Reason }
 // RetryLater returns the error with which a handler asks for its event again after that time, and not earlier. The
 // transaction is rolled back, and the event's aggregate waits. It is no attempt, but [RetryFor] runs. More than 30 days
 // count as 30 days. The error may be wrapped.
+//
+// For a time between 0 and a millisecond, which is a number without its unit, and for a timestamp, the result is an
+// [InvalidError]. The attempt then fails in the ordinary way.
 func RetryLater(after time.Duration) error {
+	if err := values.CheckDelay("the time of RetryLater", after); err != nil {
+		return &InvalidError{err}
+	}
 	return &RetryLaterError{After: after}
 }
 
 // Pause is like [RetryLater], and until then the handler gets no other event either, in any worker. With [PerTenant],
 // that holds only for the events of this tenant.
 func Pause(length time.Duration) error {
+	if err := values.CheckDelay("the time of Pause", length); err != nil {
+		return &InvalidError{err}
+	}
 	return &RetryLaterError{After: length, Pause: true}
 }
 
@@ -51,14 +62,19 @@ func (e *RetryLaterError) Error() string {
 }
 
 // RetryAfter reads the value of an HTTP header Retry-After, which has seconds or a date. It returns fallback if the
-// value is neither.
+// value is neither, or if its number is a timestamp.
 func RetryAfter(header string, fallback time.Duration) time.Duration {
 	header = strings.TrimSpace(header)
 	if seconds, err := strconv.ParseFloat(header, 64); err == nil && !math.IsNaN(seconds) {
-		return time.Duration(min(max(seconds, 0), longestRetryAfter.Seconds()) * float64(time.Second))
+		const century = 36_525 * day
+		length := time.Duration(min(max(seconds, 0), century.Seconds()) * float64(time.Second))
+		if values.IsTimestamp(length) {
+			return fallback
+		}
+		return min(length, longestRetryAfter).Round(time.Millisecond)
 	}
 	if date, err := http.ParseTime(header); err == nil {
-		return min(max(time.Until(date), 0), longestRetryAfter)
+		return min(max(time.Until(date), 0), longestRetryAfter).Round(time.Millisecond)
 	}
 	return fallback
 }

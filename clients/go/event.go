@@ -2,9 +2,7 @@ package waljet
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"reflect"
 	"time"
 
@@ -12,7 +10,8 @@ import (
 )
 
 // An Event is what a handler gets. Data is its payload, read by encoding/json, or the zero value if it has none. With
-// []byte as T, the payload need not be JSON.
+// []byte as T, the payload need not be JSON. In a value of type any, a number is a float64, but an integer that this
+// would round is a [encoding/json.Number].
 //
 // If T or *T has the method "Validate() error", it is called before the handler. An event whose payload does not fit T,
 // or is not valid, becomes a dead letter at once.
@@ -50,7 +49,7 @@ type Envelope struct {
 }
 
 // Decode reads the payload as a handler with Event[T] gets it. It is for a handler of several types, and for tests. Its
-// error is that of [Reject].
+// error is that of [Reject], with a [PayloadError].
 func Decode[T any](envelope Envelope) (Event[T], error) {
 	event := Event[T]{Envelope: envelope}
 	if raw, isRaw := any(&event.Data).(*[]byte); isRaw {
@@ -58,12 +57,12 @@ func Decode[T any](envelope Envelope) (Event[T], error) {
 		return event, nil
 	}
 	if len(envelope.Payload) > 0 {
-		if err := json.Unmarshal(envelope.Payload, &event.Data); err != nil {
-			return Event[T]{}, Reject(fmt.Errorf("the payload does not fit %T: %w", event.Data, err))
+		if err := unmarshal(envelope.Payload, &event.Data); err != nil {
+			return Event[T]{}, Reject(misfit[T](envelope.Payload, err))
 		}
 	}
 	if err := validate(&event.Data); err != nil {
-		return Event[T]{}, Reject(fmt.Errorf("the payload is no valid %T: %w", event.Data, err))
+		return Event[T]{}, Reject(invalidPayload[T](envelope.Payload, err))
 	}
 	return event, nil
 }

@@ -60,19 +60,13 @@ func ExampleOnWithoutTx() {
 		log.Fatal(err)
 	}
 	defer pool.Close()
-	err = pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
-		_, err := waljetpgx.Publish(ctx, tx, waljet.Message{Type: "ticket.refunded", AggregateID: "8"})
-		return err
-	})
-	if err != nil {
-		log.Fatal(err)
-	}
 
 	answers := make(chan string, 2)
 	answers <- "too many requests"
 	answers <- "refunded"
 
-	worker := waljet.NewWorker("example-refunds", waljetpgx.Database(pool), waljet.Concurrency(4))
+	// Without StartAtNew, a new consumer would also refund the tickets of all old events.
+	worker := waljet.NewWorker("example-refunds", waljetpgx.Database(pool), waljet.Concurrency(4), waljet.StartAtNew())
 	refund := func(ctx context.Context, event waljet.Event[Ticket], db *waljet.Access[pgx.Tx]) error {
 		answer := <-answers
 		fmt.Println("attempt", event.Attempt, "got:", answer)
@@ -86,6 +80,18 @@ func ExampleOnWithoutTx() {
 		})
 	}
 	waljet.OnWithoutTx(worker, "ticket.refunded", refund, waljet.Rate(10, time.Second))
+
+	// The worker gets the events that are committed after its declaration.
+	if err := worker.Declare(ctx); err != nil {
+		log.Fatal(err)
+	}
+	err = pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
+		_, err := waljetpgx.Publish(ctx, tx, waljet.Message{Type: "ticket.refunded", AggregateID: "8"})
+		return err
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
 	if err := worker.Run(ctx); err != nil {
 		log.Fatal(err)
 	}

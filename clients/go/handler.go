@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"example.com/waljet/internal/values"
 )
 
 // On makes handle the handler of a type of events. A * in the type stands for any characters. An event goes to one
@@ -37,6 +39,8 @@ func OnBatch[T, Tx any](
 
 // OnWithoutTx is like [On], for a handler that calls another service. No transaction is open while it runs, and db
 // opens short ones. The call happens at least once, so pass the event's ID as the idempotency key.
+//
+// Give its worker [StartAtNew], unless a new consumer is meant to make the call for all old events, too.
 func OnWithoutTx[T, Tx any](
 	worker *Worker[Tx], eventType string, handle func(ctx context.Context, event Event[T], db *Access[Tx]) error,
 	options ...HandlerOption,
@@ -74,7 +78,7 @@ func (h *handler[Tx]) configure(options []HandlerOption, existing []route[Tx]) e
 		mistakes = append(mistakes, errors.New("it has Group, which is only for a handler of On without Rate and MaxRunning"))
 	}
 	for n, pattern := range h.types {
-		mistakes = append(mistakes, checkText("the type", pattern, 255))
+		mistakes = append(mistakes, values.CheckPattern(pattern))
 		isTaken := slices.ContainsFunc(existing, func(r route[Tx]) bool { return r.pattern == pattern })
 		if isTaken || slices.Contains(h.types[:n], pattern) {
 			mistakes = append(mistakes, fmt.Errorf("%.80s has a handler already; a second needs its own worker", pattern))

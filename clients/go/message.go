@@ -10,7 +10,8 @@ type Message struct {
 	// AggregateID says which order it is. The events of one aggregate are handled one after the other.
 	AggregateID string
 
-	// Data becomes the payload, by encoding/json. With nil, the event has none.
+	// Data becomes the payload, by encoding/json. With nil, the event has none. A value that would lose its content is
+	// refused: a struct without exported fields, or a string that is no valid UTF-8.
 	Data any
 
 	TenantID string
@@ -27,7 +28,7 @@ type Message struct {
 
 // Timing says when a timer publishes its event. Set Delay or At. With neither, the timer is due at once.
 type Timing struct {
-	// Delay counts from now, by the database's clock.
+	// Delay counts from now, by the database's clock. Write its unit, as in 3600 * time.Second.
 	Delay time.Duration
 
 	// At is a point in time. One in the past is due at once.

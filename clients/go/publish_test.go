@@ -3,10 +3,14 @@ package waljet_test
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
+	"math/big"
+	"net/netip"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -43,8 +47,9 @@ func eventsKeepTheirFieldsAndTheirOrder[Tx any](s shop[Tx]) {
 	wantEqual(s.t, must(waljet.Decode[string](events[0])).Data, text)
 	wantEqual(s.t, events[0], waljet.Envelope{
 		ID: ids[0], Type: "order.line.added", AggregateType: "order", AggregateID: text, TenantID: text, SchemaVersion: 3,
-		Headers: map[string]string{"Note": text}, Attempt: 1, Payload: events[0].Payload, CommittedAt: events[0].CommittedAt,
+		Headers: events[0].Headers, Attempt: 1, Payload: events[0].Payload, CommittedAt: events[0].CommittedAt,
 	})
+	wantEqual(s.t, events[0].Headers["Note"], text)
 	wantEqual(s.t, s.text("SELECT (payload IS NULL AND tenant_id IS NULL)::text FROM outbox WHERE id = '"+ids[1]+"'"), "true")
 	wantEqual(s.t, string(events[2].Payload), `[12345678901234567890.5]`)
 }
@@ -84,18 +89,24 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 		return func(m *waljet.Message) { m.Headers = map[string]string{name: value} }
 	}
 	for reason, spoil := range map[string]func(*waljet.Message){
-		"two parts with a dot": func(m *waljet.Message) { m.Type = "created" },
-		"is empty":             func(m *waljet.Message) { m.AggregateID = "" },
-		"line break":           func(m *waljet.Message) { m.AggregateID = "1\n" },
-		"valid UTF-8":          func(m *waljet.Message) { m.TenantID = "\xff" },
-		"schema version":       func(m *waljet.Message) { m.SchemaVersion = -1 },
-		"json.RawMessage":      func(m *waljet.Message) { m.Data = []byte("{}") },
-		"written as JSON":      func(m *waljet.Message) { m.Data = math.NaN() },
-		"publish them apart":   func(m *waljet.Message) { m.Table = "other" },
-		"no valid name":        header("a:b", ""),
-		"is reserved":          header("NATS-Msg-Id", ""),
-		"control character":    header("Note", "\u0085"),
-		"at most 65535":        header("Note", strings.Repeat("x", 65_535)),
+		"two parts with a dot":    func(m *waljet.Message) { m.Type = "created" },
+		"is empty":                func(m *waljet.Message) { m.AggregateID = "" },
+		"white space at its ends": func(m *waljet.Message) { m.Type = " order.created" },
+		"more than white space":   func(m *waljet.Message) { m.AggregateID = " \u00a0" },
+		"would become {}":         func(m *waljet.Message) { m.Data = struct{ total int }{99} },
+		"errorString would":       func(m *waljet.Message) { m.Data = map[string]any{"why": errors.New("no")} },
+		"big.Int would":           func(m *waljet.Message) { m.Data = struct{ Total big.Int }{*big.NewInt(5)} },
+		"use a []byte":            func(m *waljet.Message) { m.Data = []string{"\xff"} },
+		"line break":              func(m *waljet.Message) { m.AggregateID = "1\n" },
+		"valid UTF-8":             func(m *waljet.Message) { m.TenantID = "\xff" },
+		"schema version":          func(m *waljet.Message) { m.SchemaVersion = -1 },
+		"json.RawMessage":         func(m *waljet.Message) { m.Data = []byte("{}") },
+		"written as JSON":         func(m *waljet.Message) { m.Data = math.NaN() },
+		"publish them apart":      func(m *waljet.Message) { m.Table = "other" },
+		"no valid name":           header("a:b", ""),
+		"is reserved":             header("NATS-Msg-Id", ""),
+		"control character":       header("Note", "\u0085"),
+		"at most 65535":           header("Note", strings.Repeat("x", 65_535)),
 	} {
 		messages := []waljet.Message{{Type: "order.created", AggregateID: "1"}, {Type: "order.created", AggregateID: "1"}}
 		spoil(&messages[1])
@@ -107,13 +118,40 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 	wantEqual(t, len(s.outbox.Events()), 0)
 }
 
+func TestDataThatJSONKeepsIsNotRefused(t *testing.T) {
+	type hidden struct{ Cause error }
+	type line struct{ Total int }
+	type order struct {
+		sync.Mutex
+		line
+		hidden `json:"-"`
+		Cache  error `json:"-"`
+		Amount big.Int
+		At     time.Time
+		Set    map[string]struct{}
+	}
+	full := &order{
+		line: line{5}, hidden: hidden{errors.New("no")}, Cache: errors.New("no"), Amount: *big.NewInt(5), At: time.Now(),
+		Set: map[string]struct{}{"a": {}},
+	}
+	full.Lock()
+	s := pgxShop(t)
+	for _, data := range []any{full, struct{}{}, big.NewInt(5), []*order{nil}, "\ufffd", netip.IPv6Loopback()} {
+		_, err := s.publishMany(t.Context(), s.tx, []waljet.Message{{Type: "order.created", AggregateID: "1", Data: data}})
+		wantEqual(t, err, nil)
+	}
+}
+
 func TestTimersThatCannotWorkAreRefusedAtTheCall(t *testing.T) {
 	s := pgxShop(t)
 	for reason, timing := range map[string]waljet.Timing{
-		"both Delay and At": {Delay: time.Second, At: time.Now()},
-		"0 to 100 years":    {Delay: -time.Second},
-		"out of range":      {At: time.Now().AddDate(10_000, 0, 0)},
-		"the key":           {Key: "\x00"},
+		"both Delay and At":   {Delay: time.Second, At: time.Now()},
+		"0 to 100 years":      {Delay: -time.Second},
+		"out of range":        {At: time.Now().AddDate(10_000, 0, 0)},
+		"3600 * time.Second":  {Delay: 3600},
+		"the time since 1970": {Delay: time.Duration(time.Now().Unix()) * time.Second},
+		"in the year 1970":    {At: time.UnixMilli(time.Now().Unix())},
+		"the key":             {Key: "\x00"},
 	} {
 		_, err := s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, timing)
 		wantError(t, wantType[*waljet.InvalidError](t, err), reason)

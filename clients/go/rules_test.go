@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/netip"
+	"strings"
 	"testing"
 	"time"
 
@@ -192,6 +194,40 @@ func TestAPayloadThatDoesNotFitIsRejected(t *testing.T) {
 	_, err := waljet.Decode[*validOrder](waljet.Envelope{})
 	wantError(t, err, "rejected", "missing")
 	wantEqual(t, string(must(waljet.Decode[[]byte](waljet.Envelope{Payload: []byte("<xml>")})).Data), "<xml>")
+}
+
+type account struct {
+	Level   int8
+	Since   time.Time
+	Address netip.Addr
+	Limit   int `json:",string"`
+	Cards   map[string]int
+	Secret  string
+	Balance float64
+}
+
+func (a account) Validate() error {
+	return fmt.Errorf("the secret %s (%[1]q) and the balance %v are bad", a.Secret, a.Balance)
+}
+
+func TestTheReasonForARefusedPayloadHasNoValueOfIt(t *testing.T) {
+	for payload, reason := range map[string]string{
+		`{"Level": 4711}`:                         "Level has a JSON number, which is no value of type int8",
+		`{"Since": "2026-01-01T4711"}`:            "in Since",
+		`{"Address": "x4711"}`:                    "in Address",
+		`{"Limit": "x4711"}`:                      "Limit",
+		`{"Cards": {"4711": "x4711"}}`:            "Cards",
+		`{"Secret": "x\"4711\n"}`:                 `the secret *** ("***")`,
+		`{"Balance": 47110000000000000000000.50}`: "the balance ***",
+		`{"Secret": "a", "Balance": 4711}`:        "the secret *** (\"***\") and the balance *** are bad",
+		`4711x`:                                   "not JSON",
+	} {
+		_, err := waljet.Decode[account](waljet.Envelope{Payload: []byte(payload)})
+		wantError(t, wantType[*waljet.PayloadError](t, err), "rejected", reason)
+		if strings.Contains(err.Error(), "711") {
+			t.Errorf("for %s, got %v", payload, err)
+		}
+	}
 }
 
 func TestEachEventGoesToOneHandlerOfEachWorker(t *testing.T) {

@@ -32,7 +32,7 @@ const (
 
 // A performer is a consumer with any type of transaction.
 type performer interface {
-	declare(ctx context.Context) (subject string, err error)
+	declareInTime(ctx context.Context, result chan<- declaration)
 	perform(ctx context.Context, task protocol.Task, report func(protocol.Answer))
 	warnAboutSmallPool()
 }

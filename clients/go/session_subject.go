@@ -31,16 +31,7 @@ func (s *session) declareIfDue(ctx context.Context) {
 		return
 	}
 	s.isDeclaring = true
-	s.goroutines.Go(func() {
-		ctx, cancel := context.WithTimeout(ctx, databasePatience)
-		defer cancel()
-		// Some drivers go on waiting for a connection that hangs.
-		isInTime := context.AfterFunc(ctx, func() { s.declared <- declaration{err: ctx.Err()} })
-		subject, err := s.consumer.declare(ctx)
-		if isInTime() {
-			s.declared <- declaration{subject, err}
-		}
-	})
+	s.goroutines.Go(func() { s.consumer.declareInTime(ctx, s.declared) })
 }
 
 func (s *session) noteDeclaration(ctx context.Context, result declaration) {

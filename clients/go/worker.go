@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 
 	"example.com/waljet/internal/adapter"
+	"example.com/waljet/internal/values"
 )
 
 // A Database gives a worker its transactions, which handlers get as Tx. The packages [example.com/waljet/waljetpgx]
@@ -41,7 +42,7 @@ func NewWorker[Tx any](name string, database Database[Tx], options ...WorkerOpti
 			name: name, concurrency: defaultConcurrency, timeout: defaultTimeout, maxSilence: defaultSilence,
 		},
 		database: database,
-		mistakes: []error{checkText("the name of the consumer", name, 200)},
+		mistakes: []error{values.CheckName("the name of the consumer", name, 200)},
 	}
 	if database == nil {
 		w.mistakes = append(w.mistakes, errors.New("the database is nil; expected one like waljetpgx.Database(pool)"))

@@ -40,7 +40,7 @@ type workerSettings struct {
 	retryFor    time.Duration
 	attempts    int
 	isFair      bool
-	startsAtNew bool
+	start       string
 	hasInbox    bool
 	natsURLs    string
 	natsOptions []nats.Option
@@ -76,7 +76,7 @@ func Stream(name string) WorkerOption {
 	}
 	return workerOption(func(s *workerSettings) error {
 		s.stream = name
-		if checkText("Stream", name, 255) != nil || strings.ContainsFunc(name, isForbidden) {
+		if name == "" || len(name) > 255 || !utf8.ValidString(name) || strings.ContainsFunc(name, isForbidden) {
 			return fmt.Errorf(`the stream is %.80q; expected 1 to 255 bytes without white space, control characters and .*>/\`, name)
 		}
 		return nil
@@ -111,7 +111,16 @@ func Fair() WorkerOption {
 // StartAtNew lets a consumer that does not exist yet begin with new events, and not with the stream's first one.
 func StartAtNew() WorkerOption {
 	return workerOption(func(s *workerSettings) error {
-		s.startsAtNew = true
+		s.start = "new"
+		return nil
+	})
+}
+
+// StartAtFirst lets a consumer that does not exist yet begin with the stream's first event. That is also the default,
+// but without this option, a new consumer with a handler of [OnWithoutTx] warns about the old events that it gets.
+func StartAtFirst() WorkerOption {
+	return workerOption(func(s *workerSettings) error {
+		s.start = "first"
 		return nil
 	})
 }
@@ -147,13 +156,6 @@ func Logger(logger *slog.Logger) WorkerOption {
 func checkRange[T cmp.Ordered](option string, value, least, most T) error {
 	if value < least || value > most {
 		return fmt.Errorf("%s is %v; expected %v to %v", option, value, least, most)
-	}
-	return nil
-}
-
-func checkText(what, text string, mostBytes int) error {
-	if text == "" || len(text) > mostBytes || !utf8.ValidString(text) || strings.ContainsRune(text, 0) {
-		return fmt.Errorf("%s is %.80q; expected a text of 1 to %d bytes", what, text, mostBytes)
 	}
 	return nil
 }

@@ -108,6 +108,9 @@ func TestEachWayInWhichAHandlerEndsHasItsAnswer(t *testing.T) {
 		{returning(fmt.Errorf("billing: %w", waljet.Reject(errors.New("no")))), "rejected billing: rejected: no"},
 		{returning(errors.Join(waljet.RetryLater(time.Second), waljet.RetryLater(time.Minute+1))), "retry_later 60001"},
 		{returning(waljet.RetryLater(1000 * 24 * time.Hour)), "retry_later 2592000000"},
+		{returning(waljet.RetryLater(60)), "failed the time of RetryLater is 60ns"},
+		{returning(waljet.Pause(time.Since(time.Unix(0, 0)))), "failed the time of Pause is"},
+		{returning(waljet.Pause(waljet.RetryAfter(fmt.Sprint(time.Now().Unix()), time.Second))), "retry_later 1000"},
 		{returning(waljet.RetryLater(-time.Second)), "retry_later 0"},
 		{func(ctx context.Context) error { <-ctx.Done(); return nil }, "timed_out the handler ran for more than 1ms"},
 	}

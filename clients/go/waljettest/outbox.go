@@ -67,7 +67,8 @@ func NewOutboxOfTable[Tx any](t testing.TB, database waljet.Database[Tx], tx Tx,
 	return o
 }
 
-// Events returns the events in the order in which they were published. [waljet.Decode] reads their payloads.
+// Events returns the events in the order in which they were published. [waljet.Decode] reads their payloads. They have
+// the headers that a relay with default settings sends.
 func (o *Outbox[Tx]) Events() []waljet.Envelope {
 	o.t.Helper()
 	var rows []row

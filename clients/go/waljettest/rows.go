@@ -2,6 +2,8 @@ package waljettest
 
 import (
 	"cmp"
+	"encoding/json"
+	"strconv"
 	"strings"
 	"time"
 
@@ -16,8 +18,8 @@ const (
 	fields = `'ID', id, 'AggregateType', aggregate_type, 'AggregateID', aggregate_id, 'EventType', event_type,
 		'TenantID', tenant_id, 'SchemaVersion', schema_version, 'Payload', payload::text, 'Headers', headers`
 
-	selectEvents = `SELECT coalesce(json_agg(json_build_object(` + fields + `, 'CreatedAt', created_at) ORDER BY seq), '[]')::text
-		FROM %s WHERE seq > $1::text::bigint`
+	selectEvents = `SELECT coalesce(json_agg(json_build_object(` + fields + `, 'CreatedAt', created_at, 'Seq', seq)
+		ORDER BY seq), '[]')::text FROM %s WHERE seq > $1::text::bigint`
 
 	selectTimers = `SELECT coalesce(json_agg(json_build_object(` + fields + `, 'Key', key, 'DueAt', due_at, 'SetAt', set_at)
 		ORDER BY set_at), '[]')::text FROM waljet.timer WHERE extract(epoch FROM set_at) >= $1::text::numeric`
@@ -34,19 +36,23 @@ type row struct {
 	ID, AggregateType, AggregateID, EventType, TenantID, Payload, Key string
 
 	SchemaVersion           int
-	Headers                 map[string]string
+	Seq                     int64
+	Headers                 map[string]json.RawMessage
 	CreatedAt, DueAt, SetAt time.Time
 }
 
 func (r row) envelope() waljet.Envelope {
-	// The dispatcher has the same rule.
-	eventType := r.EventType
-	if !strings.HasPrefix(strings.ToLower(eventType), strings.ToLower(r.AggregateType)+".") {
-		eventType = r.AggregateType + "." + eventType
+	// The dispatcher has the same rules. It sees only the headers, and those of the row win over its columns.
+	headers := r.headers()
+	aggregateType := cmp.Or(headers["Aggregate-Type"], r.AggregateType)
+	eventType := cmp.Or(headers["Event-Type"], r.EventType)
+	if !strings.HasPrefix(strings.ToLower(eventType), strings.ToLower(aggregateType)+".") {
+		eventType = aggregateType + "." + eventType
 	}
+	version, _ := strconv.Atoi(headers["Schema-Version"])
 	return waljet.Envelope{
-		ID: r.ID, Type: eventType, AggregateType: r.AggregateType, AggregateID: r.AggregateID, TenantID: r.TenantID,
-		SchemaVersion: cmp.Or(r.SchemaVersion, 1), Payload: []byte(r.Payload), Headers: r.Headers,
-		CommittedAt: r.CreatedAt, Attempt: 1,
+		ID: r.ID, Type: eventType, AggregateType: aggregateType, AggregateID: r.AggregateID, TenantID: r.TenantID,
+		SchemaVersion: cmp.Or(version, 1), Payload: []byte(r.Payload), Headers: headers,
+		CommittedAt: r.CreatedAt.UTC(), Attempt: 1,
 	}
 }

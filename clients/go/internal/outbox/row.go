@@ -16,6 +16,7 @@ import (
 
 	"example.com/waljet"
 	"example.com/waljet/internal/tracing"
+	"example.com/waljet/internal/values"
 )
 
 // These are the relay's rules, which docs/outbox.md and docs/limits.md describe.
@@ -42,6 +43,13 @@ func newRow(ctx context.Context, message waljet.Message) (row, error) {
 	if err := checkAggregate(message.Type, message.AggregateID); err != nil {
 		return row{}, err
 	}
+	// Cancel lacks these two checks, so that it can remove every timer that exists.
+	if err := values.CheckEnds("the type of the event", message.Type); err != nil {
+		return row{}, err
+	}
+	if values.IsBlank(message.AggregateID) {
+		return row{}, fmt.Errorf("the aggregate id of %s is %.80q; expected more than white space", message.Type, message.AggregateID)
+	}
 	if err := checkText(message.TenantID); err != nil {
 		return row{}, fmt.Errorf("the tenant of %s %w", message.Type, err)
 	}
@@ -58,7 +66,7 @@ func newRow(ctx context.Context, message waljet.Message) (row, error) {
 	if _, isBytes := message.Data.([]byte); isBytes {
 		return row{}, fmt.Errorf("the data of %s is a []byte; if it is JSON, pass it as json.RawMessage", message.Type)
 	}
-	payload, err := json.Marshal(message.Data)
+	payload, err := encode(message.Data)
 	if err != nil {
 		return row{}, fmt.Errorf("the data of %s cannot be written as JSON: %w", message.Type, err)
 	}

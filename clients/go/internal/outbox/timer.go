@@ -9,6 +9,7 @@ import (
 
 	"example.com/waljet"
 	"example.com/waljet/internal/adapter"
+	"example.com/waljet/internal/values"
 )
 
 // LongestDelay is a hundred years.
@@ -95,5 +96,8 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 	if err := checkText(timing.Key); err != nil {
 		return fmt.Errorf("the key of %s %w", message.Type, err)
 	}
-	return nil
+	if err := values.CheckDelay("the Delay of "+message.Type, timing.Delay); err != nil {
+		return err
+	}
+	return values.CheckTime("the time At of "+message.Type, timing.At)
 }
