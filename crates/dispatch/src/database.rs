@@ -132,7 +132,7 @@ impl<'a> Declarations<'a> {
             Some(session) => session,
             None => {
                 let session = SqlSession::connect(self.options).await.map_err(|fault| self.explain(fault))?;
-                session.consumer_tables_version().await?;
+                session.check_consumer_tables().await?;
                 session
             }
         };

@@ -13,7 +13,7 @@ use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, shell_option};
 use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
+use waljet_postgres::{ConnectOptions, PinnedSession, ServerError};
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 
 pub use self::backlog::Backlog;
@@ -60,7 +60,7 @@ pub struct ConsumerRow {
 /// A session in the database of consumers. Closed when dropped.
 #[derive(Debug)]
 pub struct ConsumerTables {
-    session: SqlSession,
+    session: PinnedSession,
     /// How long the events stay that this session discards.
     keep: Option<Duration>,
 }
@@ -68,7 +68,7 @@ pub struct ConsumerTables {
 impl ConsumerTables {
     /// Connects.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
-        Ok(Self { session: SqlSession::connect(options).await?, keep: None })
+        Ok(Self { session: PinnedSession::connect(options).await?, keep: None })
     }
 
     /// Sets how long the events stay that this session discards.
@@ -81,7 +81,7 @@ impl ConsumerTables {
     /// empty.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
         let context = "read the consumers";
-        let version = self.session.consumer_tables_version().await?;
+        let version = self.session.version_of(waljet_schema::CONSUMERS).await?;
         if version == 0 {
             return Ok(Vec::new());
         }

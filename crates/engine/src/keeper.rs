@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use waljet_fault::{Fault, Repeats, shell_option};
 use waljet_stream::Event;
 
+use crate::LOG;
 use crate::database::{
     Abandoned, Declaration, DueCursor, DuePage, InventoryPage, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, OwnerStatus,
     Takeover, add, look, prepare, take_over,
@@ -188,7 +189,7 @@ impl Keeper {
                 Ok(Reply::NotOwner) => return Ok(Reply::NotOwner),
                 Ok(reply) => {
                     if self.outages.lock().await.is_over() {
-                        tracing::info!(target: crate::LOG, "the consumer's database is available again");
+                        tracing::info!(target: LOG, "the consumer's database is available again");
                     }
                     job.log_dead_letters(&self.consumer);
                     return Ok(reply);
@@ -197,7 +198,7 @@ impl Keeper {
                     let code = DATABASE_UNAVAILABLE;
                     let error = error_text(&error);
                     if self.outages.lock().await.should_log(code, Instant::now()) {
-                        tracing::warn!(target: crate::LOG, %code, error, "the consumer's database is unavailable; retrying");
+                        tracing::warn!(target: LOG, %code, error, "the consumer's database is unavailable; retrying");
                     }
                 }
                 Err(cause) => {
@@ -251,7 +252,13 @@ impl Job {
         for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
             let hint = format!("waljet dead-letters list {}", shell_option("--consumer", consumer));
             let code = "consumer-handler";
-            tracing::error!(target: crate::LOG, code, attempts = dead.record.attempts, hint, "an event is a dead letter of a consumer");
+            tracing::error!(
+                target: LOG,
+                code,
+                attempts = dead.record.attempts,
+                hint,
+                "an event is a dead letter of a consumer"
+            );
         }
     }
 

@@ -9,6 +9,7 @@ use waljet_event::Timestamp;
 use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, Refused};
 
+use crate::LOG;
 use crate::database::{STAND_BY, Takeover};
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
 use crate::hints::Situation;
@@ -67,7 +68,7 @@ impl Service {
                     if let Reply::Takeover(Some(takeover)) = self.perform(job).await? {
                         let stream = &self.broker.stream;
                         let after = takeover.position.sequence;
-                        tracing::info!(target: crate::LOG, consumer = self.name, stream, after, "owner of the consumer");
+                        tracing::info!(target: LOG, consumer = self.name, stream, after, "owner of the consumer");
                         return Ok((Arc::new(Ownership::new(takeover.owned, since)), takeover));
                     }
                 }
@@ -83,7 +84,7 @@ impl Service {
                 _ => {
                     on_other_owner();
                     if !std::mem::replace(&mut is_logged, true) {
-                        tracing::info!(target: crate::LOG, consumer = self.name, "another process is the owner, standing by");
+                        tracing::info!(target: LOG, consumer = self.name, "another process is the owner, standing by");
                     }
                 }
             }
@@ -151,7 +152,13 @@ impl Service {
                 Err(refused) => {
                     let fault = refused.fault("look at the stream");
                     if failures.should_log(fault.code, Instant::now().into_std()) {
-                        tracing::warn!(target: crate::LOG, code = %fault.code, error = fault.summary(), stream, "trying again");
+                        tracing::warn!(
+                            target: LOG,
+                            code = %fault.code,
+                            error = fault.summary(),
+                            stream,
+                            "trying again"
+                        );
                     }
                     sleep(AGAIN).await;
                 }
@@ -175,7 +182,8 @@ impl Service {
                 return Err(self.halt(gap, Some(id)));
             }
             let position = self.until_answered(|| self.broker.position_at(takeover.position)).await?;
-            tracing::warn!(target: crate::LOG,
+            tracing::warn!(
+                target: LOG,
                 consumer = self.name,
                 gap = id,
                 after = position.sequence,

@@ -25,6 +25,7 @@ use waljet_stream::{Event, EventKey, Message, Refused};
 
 use self::holes::{HoleCheck, Holes};
 use self::search::Search;
+use crate::LOG;
 use crate::database::Takeover;
 use crate::hints::Situation;
 use crate::keeper::{Job, Reply};
@@ -279,7 +280,8 @@ impl<O: Outlet> Session<O> {
         let arrived = Arrived { position, id, key, short_key, kind, tenant, ignored, size, message: Arc::new(event) };
         let read = self.outlet.read(&mut self.flow, arrived);
         if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_logged_copies, true) {
-            tracing::info!(target: crate::LOG,
+            tracing::info!(
+                target: LOG,
                 consumer = service.name,
                 sequence = position.sequence,
                 hint = service.hint(Situation::CopiesAreIgnored),
@@ -412,7 +414,12 @@ impl<O: Outlet> Session<O> {
             Err(refused) => {
                 let fault = refused.fault("look at the stream");
                 if self.failed_inspections.should_log(fault.code, Instant::now().into_std()) {
-                    tracing::warn!(target: crate::LOG, code = %fault.code, error = fault.summary(), "the position does not move on");
+                    tracing::warn!(
+                        target: LOG,
+                        code = %fault.code,
+                        error = fault.summary(),
+                        "the position does not move on"
+                    );
                 }
                 Ok(None)
             }

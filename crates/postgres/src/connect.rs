@@ -13,6 +13,7 @@ pub(crate) mod frames;
 pub(crate) mod identify;
 pub(crate) mod login;
 pub(crate) mod options;
+pub(crate) mod pinned;
 mod pooled;
 pub(crate) mod queries;
 pub(crate) mod reopening;

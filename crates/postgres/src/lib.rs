@@ -30,6 +30,7 @@ pub use connect::conninfo::Conninfo;
 pub use connect::control::SharedControl;
 pub use connect::identify::{identify, timeline_start};
 pub use connect::options::{ConnectOptions, SslMode};
+pub use connect::pinned::PinnedSession;
 pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;
 pub use connect::url_list::split_urls;

@@ -1,7 +1,7 @@
 //! The states of a row in `waljet.consumer_event`, and the texts that they depend on.
 //!
-//! The table has no column for the state. It follows from `dead`, `attempts`, `due`, `is_postponed` and `reason`. Every
-//! statement that writes or reads a state takes its condition from here.
+//! The table has no column for the state. It follows from `dead`, `attempts`, `due`, `is_postponed` and `reason`. A
+//! statement that needs more than `dead` or `due` alone takes its condition from here.
 //!
 //! | state | the row | operators see it as |
 //! | --- | --- | --- |
@@ -96,13 +96,13 @@ impl Counted {
     /// Whether a row has failed, and is tried again at the usual time.
     #[must_use]
     pub fn is_failing(self) -> String {
-        format!("NOT dead AND {} AND NOT {}", self.has_failed(), self.has_chosen_time())
+        format!("(NOT dead AND {} AND NOT {})", self.has_failed(), self.has_chosen_time())
     }
 
     /// Whether the handler has chosen the time of a row's next try.
     #[must_use]
     pub fn is_postponed(self) -> String {
-        format!("NOT dead AND {}", self.has_chosen_time())
+        format!("(NOT dead AND {})", self.has_chosen_time())
     }
 
     fn has_failed(self) -> &'static str {

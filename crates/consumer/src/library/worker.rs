@@ -156,7 +156,10 @@ impl Worker {
                 declared = ready(declaring.as_mut()) => {
                     declaring = None;
                     match declared {
-                        Ok(subject) => { self.subject = subject; has_warned = false; }
+                        Ok(subject) => {
+                            self.subject = subject;
+                            has_warned = false;
+                        }
                         Err(error) => self.declarer.warn_once(&error, &mut has_warned),
                     }
                 }

@@ -58,8 +58,6 @@ impl RemoteWorkers {
     ) -> Self {
         let scout = Scout::new(broker.clone(), created);
         let last_beat = ownership.since - BEAT;
-        let reported = None;
-        let to_report = None;
         Self {
             rules,
             post,
@@ -72,8 +70,8 @@ impl RemoteWorkers {
             ticks: ticks(BEAT),
             last_beat,
             declaration_age: 0,
-            reported,
-            to_report,
+            reported: None,
+            to_report: None,
             is_sweep_due: false,
         }
     }

@@ -4,8 +4,7 @@
 //! stream ──► Declared ──► Flow ── Scheduler ──► Tasks ──► worker ── answer, or silence ──► database ── Verdict ──► Flow
 //! ```
 //!
-//! [`Dispatch`] has no rule of its own. It calls its parts in order, and tells each one what another has decided. Every
-//! part owns its state:
+//! [`Dispatch`] calls its parts in order, and tells each one what another has decided. Every part owns its state:
 //!
 //! | part | decides |
 //! | --- | --- |
@@ -19,6 +18,23 @@
 //!
 //! Only [`Tasks`] and [`Declared`] get the [`Flow`] to change, because only they may take an event out of it. The other
 //! parts get at most its [`Schedule`](waljet_engine::rules::Schedule), with which they cannot lose or repeat an event.
+//!
+//! # Why an event waits
+//!
+//! This is the whole list, in the order in which an event meets the reasons. The first one that holds is the answer.
+//!
+//! | the event waits because | that is decided in |
+//! | --- | --- |
+//! | this process may not be the owner any more, or is stopping | the engine's session, which then starts nothing |
+//! | it is not read yet: memory is full, all workers are busy, or the database holds the most moved events | [`Flow::is_full`] and [`Prefetch::wants_message`] |
+//! | it is not certain that its type is unwanted, or it follows such an event of its aggregate | [`Declared::read`] |
+//! | an earlier event of its aggregate is not done | its lane in the [`Flow`] |
+//! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`Flow::failed`] |
+//! | it is in the database and not loaded yet, or has to be stored before a slow handler gets it | [`Prefetch::review`] |
+//! | no running worker has its type, or an operator has paused it | [`Scheduler::begin_round`] |
+//! | its handler has a limit, a pause, an outage or conflicts | [`gates`], which has a table of these |
+//! | it is another event's turn, or no suitable worker has room | [`Scheduler::start_next`] |
+//! | its last task has ended, and the database has not said yet whether it is done | [`Tasks::begin_check`] |
 
 mod blame;
 mod clock;

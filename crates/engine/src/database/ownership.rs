@@ -10,6 +10,7 @@ use waljet_fault::{Fault, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::tickets::{end_former, list};
+use crate::LOG;
 use crate::rules::{EventLocation, LEASE, Opened, Position};
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
@@ -109,7 +110,7 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
         tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
     } else if state.is_older() && !upgrade(tx, &state).await? {
         let hint = "as their owner: waljet init --consumer";
-        tracing::info!(target: crate::LOG, hint, "the consumer's tables have an older version, which still works");
+        tracing::info!(target: LOG, hint, "the consumer's tables have an older version, which still works");
     }
     Ok(state.refusal())
 }
@@ -177,7 +178,11 @@ pub(crate) async fn take_over(
             return Ok(None);
         }
         let ended: u64 = first(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
-        tracing::info!(target: crate::LOG, ended, "the last owner has open transactions; those that are older than 5 s were ended");
+        tracing::info!(
+            target: LOG,
+            ended,
+            "the last owner has open transactions; those that are older than 5 s were ended"
+        );
         return Ok(None);
     }
     let statement = format!(

@@ -8,6 +8,7 @@ use waljet_fault::INSUFFICIENT_PRIVILEGE;
 use waljet_schema::LOCK;
 
 use super::Owned;
+use crate::LOG;
 use crate::rules::{EventLocation, Position};
 use crate::sql::{Connection, SqlError};
 
@@ -77,13 +78,17 @@ async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Result<(), Sq
         Ok(mut rows) => {
             let ended: u64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
             if ended > 0 {
-                tracing::info!(target: crate::LOG, ended, "ended transactions of workers that were given up");
+                tracing::info!(target: LOG, ended, "ended transactions of workers that were given up");
             }
             Ok(())
         }
         Err(error) if error.state.as_deref() == Some(INSUFFICIENT_PRIVILEGE) => {
             let hint = "waljet init --consumer --dispatcher ROLE; only a superuser can end a superuser's transaction";
-            tracing::warn!(target: crate::LOG, hint, "may not end a worker's transaction, so its events wait for its time limit");
+            tracing::warn!(
+                target: LOG,
+                hint,
+                "may not end a worker's transaction, so its events wait for its time limit"
+            );
             tx.rows("ROLLBACK TO running", &[]).await.map(drop)
         }
         Err(error) => Err(error),

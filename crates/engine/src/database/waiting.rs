@@ -9,6 +9,7 @@ use waljet_schema::waiting::{IS_BLOCKED, WAITS_AFTER_FAILURE, WAITS_FOR_HANDLER}
 use waljet_stream::{Event, StoredHead};
 
 use super::{BY_INDEX, Owned};
+use crate::LOG;
 use crate::rules::{EarlyRetry, Loaded, Record, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, Row, SqlError, base64};
 
@@ -187,7 +188,12 @@ fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
         }
         // What cannot be read was changed by somebody. It stays where it is, and holds its key.
         let Ok(head) = StoredHead::parse(&row.bytes(8)?) else {
-            tracing::error!(target: crate::LOG, code = %crate::error::DATABASE, number, "this row of waljet.consumer_event cannot be read");
+            tracing::error!(
+                target: LOG,
+                code = %crate::error::DATABASE,
+                number,
+                "this row of waljet.consumer_event cannot be read"
+            );
             break;
         };
         let record = Record {

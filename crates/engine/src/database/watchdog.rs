@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use waljet_schema::LOCK;
 
 use super::Owned;
+use crate::LOG;
 use crate::rules::LEASE;
 use crate::sql::{Pool, SqlError};
 
@@ -27,7 +28,7 @@ pub(crate) async fn guard(pool: Arc<dyn Pool>, owned: Owned) {
             Ok(false) => std::future::pending().await,
             Ok(true) => {}
             Err(error) => {
-                tracing::debug!(target: crate::LOG, %error, "the server does not watch this owner; trying again");
+                tracing::debug!(target: LOG, %error, "the server does not watch this owner; trying again");
             }
         }
         sleep(AGAIN).await;

@@ -52,7 +52,7 @@ impl DeclaredType {
     }
 }
 
-/// The workers of a consumer, for operators.
+/// What the owner of a consumer tells operators: its workers, their results, and the state of their handlers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnerStatus {
     /// The workers that ask for events.

@@ -3,16 +3,12 @@
 use std::sync::Once;
 
 use futures_util::future::BoxFuture;
-use tokio::time::timeout;
-use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 use waljet_fault::Fault;
 use waljet_schema::{CONSUMERS, WEBHOOKS};
 
-use crate::connect::control::{ANSWER_TIMEOUT, Control};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
-use crate::error::timed_out;
 use crate::setup::install::usable;
 
 /// A session for one request at a time. It connects again after a fault, and is closed when dropped.
@@ -70,50 +66,14 @@ impl SqlSession {
         Ok(value)
     }
 
-    /// Runs a statement with parameters in a transaction of its own, and reads each row of its result.
-    pub async fn query<T>(
-        &self,
-        context: &str,
-        sql: &str,
-        parameters: &[&(dyn ToSql + Sync)],
-        read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
-    ) -> Result<Vec<T>, Fault> {
-        let mut control = self.connection.turn(self.open()).await?;
-        let query = async {
-            let transaction = control.transaction().await?;
-            // With many rows, the server would compile a query, which takes longer than running it.
-            transaction.batch_execute("SET LOCAL jit = off").await?;
-            let found = transaction.query(sql, parameters).await?.iter().map(read).collect();
-            transaction.commit().await.and(found)
-        };
-        let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
-        let found = found.map_err(|error| control.failed(context, error));
-        // The driver has rolled back a transaction that has failed.
-        control.keep();
-        found
-    }
-
-    /// Runs statements whose results are not needed.
-    pub async fn execute(&self, context: &str, statements: &str) -> Result<(), Fault> {
-        self.first_column(context, statements).await.map(drop)
-    }
-
-    /// Returns whether a table of schema `waljet` exists and takes up space. That needs no privilege.
-    pub async fn has_had_rows(&self, table: &str) -> Result<bool, Fault> {
-        let control = self.connection.turn(self.open()).await?;
-        control.has_had_rows(table).await.inspect(|_| control.keep())
-    }
-
-    /// Returns the version of the tables of consumers, or 0 if they do not exist.
+    /// Fails if the tables of consumers need a newer program.
     ///
     /// # Errors
     ///
-    /// They need a newer program, or any fault of the connection.
-    pub async fn consumer_tables_version(&self) -> Result<usize, Fault> {
+    /// That, or any fault of the connection.
+    pub async fn check_consumer_tables(&self) -> Result<(), Fault> {
         let control = self.connection.turn(self.open()).await?;
-        let version = usable(&control, CONSUMERS).await?.version;
-        control.keep();
-        Ok(version)
+        usable(&control, CONSUMERS).await.map(|_| control.keep())
     }
 
     /// Returns the driver's client. The session ends when that is dropped.

@@ -7,7 +7,7 @@
 //! | `rate` | an interval has passed since the last start |
 //! | `max_running` | a call ends |
 //! | `RetryLater` with a pause | the time that the handler has asked for |
-//! | an [outage](outage) | the next trial |
+//! | an [`outage`] | the next trial |
 //! | conflicts between its transactions ([`contention`]) | a call ends |
 //! | a takeover, if the handler has limits | all workers have said what they still run |
 //!

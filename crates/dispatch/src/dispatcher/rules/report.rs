@@ -7,7 +7,7 @@ use super::Dispatch;
 use super::clock::Clock;
 
 impl<M> Dispatch<M> {
-    /// Returns the workers and their results, and why events wait.
+    /// Returns the workers and their results, and what holds each handler back.
     pub(crate) fn status(&self) -> OwnerStatus {
         let Self { clock: Clock { now, beat }, tasks, declared, gates, workers, counts, .. } = self;
         // A pattern covers another one if it matches its text.

@@ -268,7 +268,10 @@ impl Tasks {
     /// A task commits all its events or none. So one event tells about all, unless an earlier task for some of them can
     /// have committed late. That is ruled out only for events of the stream that were never given out twice.
     fn representative(&self, task: &Task, answer: &Answer) -> Option<EventLocation> {
-        let had_no_earlier_task = |location| matches!(location, EventLocation::Stream(position) if !self.may_be_claimed_late.contains(&position.sequence));
+        let had_no_earlier_task = |location| match location {
+            EventLocation::Stream(position) => !self.may_be_claimed_late.contains(&position.sequence),
+            EventLocation::Stored(_) => false,
+        };
         task.locations().next().filter(|_| *answer == Answer::Done && task.locations().all(had_no_earlier_task))
     }
 

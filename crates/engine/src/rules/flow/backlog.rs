@@ -1,6 +1,6 @@
 //! Whose turn it is, also among lanes that wait in the database.
 //!
-//! A lane that is moved out of the way keeps its position in its queue, so it loses no time. Only its key stays in memory.
+//! A lane that is moved out of the way keeps its [`QueuePosition`], so it loses no time. Only its key stays in memory.
 //! Such keys are the *backlog*. The dispatcher knows which queues and tenants may start soon. It asks for their next
 //! positions, and [`Schedule::prepare`] loads their events. The other loaded events make room for them.
 //!

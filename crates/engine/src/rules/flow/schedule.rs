@@ -16,8 +16,8 @@ const WITHOUT_HANDLER: Duration = Duration::from_secs(3600);
 /// A flow, for code that must not finish or discard an event.
 ///
 /// It can read the whole flow. It can start an event, bring its next try forward, and move it between the memory and the
-/// database. So a mistake in such code can delay an event, but it cannot lose one or move the position past it. Its
-/// methods about queues and turns are in [`backlog`](super::backlog).
+/// database. So a mistake in such code can delay an event, but it cannot lose one or move the stream's position past it.
+/// Its methods about queues and turns are in [`backlog`](super::backlog).
 #[derive(Debug)]
 pub struct Schedule<'a, M> {
     pub(super) flow: &'a mut Flow<M>,
@@ -41,8 +41,12 @@ impl<M> Schedule<'_, M> {
         }
     }
 
-    /// Starts the first events of a lane that is ready, for one transaction.
+    /// Starts the first events of a lane, for one transaction. It starts none unless the lane is ready.
     pub fn start_run(&mut self, key: &Arc<str>, events: usize) -> Vec<Work<M>> {
+        // With two tasks for one event, the second success would finish the event after it.
+        if self.lanes.get(key).is_none_or(|lane| lane.state != State::Ready) {
+            return Vec::new();
+        }
         self.flow.note_start(key);
         let Some(lane) = self.flow.make_idle(key) else { return Vec::new() };
         let work = |item: &Item<M>| Work {
@@ -123,5 +127,30 @@ impl<M> Schedule<'_, M> {
                 State::Ready | State::Idle => flow.move_to_backlog(&key),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::{Arrived, Limits, Opened, Position, Retries};
+
+    #[test]
+    fn a_lane_that_runs_cannot_be_started_again() {
+        let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+        let key = Arc::<str>::from("order");
+        flow.read(Arrived {
+            position: Position { sequence: 1, stored_at: 0 },
+            id: "1".into(),
+            key: key.clone(),
+            short_key: None,
+            kind: "order.paid".into(),
+            tenant: None,
+            ignored: false,
+            size: 1,
+            message: Arc::new(()),
+        });
+        assert_eq!(flow.schedule().start_run(&key, 1).len(), 1);
+        assert_eq!(flow.schedule().start_run(&key, 1).len(), 0);
     }
 }

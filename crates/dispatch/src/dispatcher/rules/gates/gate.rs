@@ -311,7 +311,8 @@ impl Gate {
 }
 
 /// A gate in a [`Handover`](super::super::Handover). It is stored as JSON, which other versions of the program read.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct SavedGate {
     id: GateId,
     is_limited: bool,
