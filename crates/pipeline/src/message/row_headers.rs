@@ -281,10 +281,33 @@ mod tests {
         }
     }
 
+    /// Random bytes are almost never JSON. These are objects with a few dangerous pieces, and sometimes one wrong byte.
+    fn nearly_valid_headers() -> impl Strategy<Value = Vec<u8>> {
+        let text = || {
+            let dangerous = prop::sample::select(&[":", " ", "\n", r"\r", r"\n", r"\u0000", r"\u000a", r"\u0085"][..]);
+            let piece = prop_oneof![6 => "[a-z]{1,4}", 1 => dangerous.prop_map(str::to_owned)];
+            prop::collection::vec(piece, 1..4).prop_map(|pieces| pieces.concat())
+        };
+        let member = (text(), text()).prop_map(|(name, value)| format!(r#""{name}":"{value}""#));
+        let damage = prop::option::weighted(0.3, any::<(prop::sample::Index, u8)>());
+        (prop::collection::vec(member, 1..3), damage).prop_map(|(members, damage)| {
+            let mut json = format!("{{{}}}", members.join(",")).into_bytes();
+            if let Some((place, byte)) = damage {
+                *place.get_mut(&mut json) = byte;
+            }
+            json
+        })
+    }
+
     proptest! {
         #[test]
-        fn any_bytes_give_headers_that_cannot_break_their_line_or_an_error(json in any::<Vec<u8>>()) {
-            let _ = parse_row_headers(&json);
+        fn any_bytes_give_headers_that_cannot_break_their_line_or_an_error(
+            json in prop_oneof![1 => any::<Vec<u8>>(), 4 => nearly_valid_headers()],
+        ) {
+            for (name, value) in parse_row_headers(&json).unwrap_or_default() {
+                prop_assert!(!name.is_empty() && !name.contains([':', ' ']), "{name:?}");
+                prop_assert!(!name.chars().chain(value.chars()).any(char::is_control), "{name:?}: {value:?}");
+            }
         }
 
         #[test]

@@ -285,20 +285,42 @@ mod tests {
         assert!(short.key.is_some() && short.history[0].by == "me" && json.len() <= 150_000);
     }
 
-    proptest! {
-        #[test]
-        fn an_event_survives_writing_and_reading(fields in prop::array::uniform9(any::<Option<Vec<u8>>>())) {
+    fn any_event() -> impl Strategy<Value = RawEvent> {
+        prop::array::uniform9(any::<Option<Vec<u8>>>()).prop_map(|fields| {
             let [id, aggregate_type, aggregate_id, event_type, headers, tenant_id, schema_version, context, payload] =
                 fields.map(|field| field.map(Bytes::from));
-            let event = RawEvent {
-                id, aggregate_type, aggregate_id, event_type, headers, tenant_id, schema_version, context, payload
-            };
+            RawEvent {
+                id,
+                aggregate_type,
+                aggregate_id,
+                event_type,
+                headers,
+                tenant_id,
+                schema_version,
+                context,
+                payload,
+            }
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn an_event_survives_writing_and_reading(event in any_event()) {
             prop_assert_eq!(split(&join(&event, 7).flatten().collect()), Some(event));
         }
 
         #[test]
         fn bytes_that_are_not_an_event_are_detected(all in any::<Vec<u8>>()) {
-            let _ = split(&all.into());
+            // Their first eight bytes are a length far beyond their end.
+            prop_assert_eq!(split(&all.into()), None);
+        }
+
+        #[test]
+        fn an_event_whose_end_is_missing_is_detected(event in any_event()) {
+            let all: Bytes = join(&event, 1024).flatten().collect();
+            for end in 0..all.len() {
+                prop_assert_eq!(split(&all.slice(..end)), None, "{} of {} bytes", end, all.len());
+            }
         }
     }
 }
