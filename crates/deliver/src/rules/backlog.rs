@@ -1,4 +1,14 @@
 //! The events of a target that were not looked at yet.
+//!
+//! A target that is behind gets its events from scans of the stream. Each page of a scan needs three calls, in this order:
+//!
+//! 1. [`Backlog::visit`] decides whether the page continues where the target has stopped taking events, or counting them.
+//!    It comes first, because the other two calls move these positions.
+//! 2. [`Backlog::offer`] gets each event of the page that the target wants, in the order of the stream. At the first event
+//!    without room, the position stays before that event, and the visit takes no later one. The counting goes on.
+//! 3. [`Backlog::leave`] moves to the end of the page each position for which the visit still works. It comes last,
+//!    because only then is it known that the target has missed no event of the page. A page without events for the target
+//!    needs this call too, or the scan would read that page again.
 
 use std::cell::LazyCell;
 use std::collections::VecDeque;
