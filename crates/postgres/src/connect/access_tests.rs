@@ -73,7 +73,13 @@ impl Server {
         options.hba = HBA.map(str::to_owned).into();
         let postgres = Postgres::start(options).await.unwrap();
         connect(&postgres.url()).await.unwrap().batch_execute(ROLES).await.unwrap();
-        let place = format!("hostaddr=127.0.0.1 port={} dbname=postgres host=db.test", postgres.port());
+        // Otherwise a login without a password would read the user's own `~/.pgpass`.
+        let passfile = ours.path("no-passwords");
+        fs::write(&passfile, "").unwrap();
+        fs::set_permissions(&passfile, Permissions::from_mode(0o600)).unwrap();
+        let port = postgres.port();
+        let place =
+            format!("hostaddr=127.0.0.1 port={port} dbname=postgres host=db.test passfile={}", passfile.display());
         Self { postgres, ours, others, place }
     }
 

@@ -325,6 +325,9 @@ fn unexpected(tag: u8) -> Fault {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "an unexpected answer fails the test")]
 mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::OpenOptionsExt;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -358,7 +361,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_way_to_fail_has_its_code() {
         let why = async |url: &str, answers| start(url, answers).await.unwrap_err().code;
-        assert_eq!(why("host=h user=u", &[PASSWORD]).await, AUTHENTICATION);
+        // An empty password file, so that the user's own `~/.pgpass` is not read.
+        let passfile = std::env::temp_dir().join(format!("waljet-no-passwords-{}", std::process::id()));
+        File::options().create(true).append(true).mode(0o600).open(&passfile).unwrap();
+        let without_password = why(&format!("host=h user=u passfile='{}'", passfile.display()), &[PASSWORD]).await;
+        std::fs::remove_file(passfile).unwrap();
+        assert_eq!(without_password, AUTHENTICATION);
         assert_eq!(why("host=h user=u password=p channel_binding=require", &[OK]).await, AUTHENTICATION);
         assert_eq!(why("host=h user=u", &[b"R\0\0\0\x08\0\0\0\x07"]).await, AUTHENTICATION_METHOD);
         let sasl: &[u8] = b"R\0\0\0\x0f\0\0\0\x0aFOO\0\0\0\0";
