@@ -432,7 +432,7 @@ any_nextest() {
     # The last version that compiles with the oldest supported Rust. It mostly waits for tests, so it needs no optimization.
     say "compiling cargo-nextest into $tools (once, about 2 minutes on 2 cores)"
     new_stage
-    cargo install --quiet --locked --debug --root "$stage/nextest" --target-dir "$stage/target" \
+    CARGO_PROFILE_DEV_DEBUG=false cargo install --locked --debug --root "$stage/nextest" --target-dir "$stage/target" \
         --no-default-features --features default-no-update cargo-nextest@0.9.128 >&2 &&
         keep nextest "$stage/nextest" && nextest_there && return 0
     die "no cargo-nextest: install it (cargo install --locked cargo-nextest) or set WALJET_NEXTEST"
@@ -441,7 +441,7 @@ any_nextest() {
 # languages: a PostgreSQL with translated messages, such as Debian's.
 languages() {
     command -v localedef >/dev/null && [ -e /usr/share/i18n/locales/de_DE ] || return 1
-    for dir in ${WALJET_LANGUAGES:+"$WALJET_LANGUAGES"} $(installed_postgres); do
+    for dir in ${WALJET_LANGUAGES:+"$WALJET_LANGUAGES"} $([ -n "${WALJET_IGNORE_INSTALLED:-}" ] || installed_postgres); do
         major=$(version "$dir/postgres") || continue
         [ -e "/usr/share/locale/de/LC_MESSAGES/postgres-${major%%.*}.mo" ] && echo "$dir" && return 0
     done

@@ -359,6 +359,7 @@ fn scripts_can_be_run() -> Result<()> {
         "test",
         "tools.sh",
         ".ci/run",
+        ".ci/cache",
         ".ci/dependencies",
         "deploy/check",
         "deploy/libraries",
@@ -367,7 +368,8 @@ fn scripts_can_be_run() -> Result<()> {
         "deploy/release",
     ] {
         let mode = std::fs::metadata(root().join(file))?.permissions().mode();
-        ensure!(mode & 0o111 == 0o111, "{file} has the mode {mode:o}");
+        // The rights of other users depend on the umask of the one who cloned.
+        ensure!(mode & 0o100 != 0, "{file} has the mode {mode:o}");
         ensure!(read(&root().join(file))?.starts_with("#!"), "{file} does not say what runs it");
     }
     Ok(())

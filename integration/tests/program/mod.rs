@@ -9,5 +9,6 @@ mod process;
 mod rotation;
 mod rows_unseen;
 mod tail;
+mod test_script;
 
 pub(crate) use self::rotation::replace;
