@@ -30,7 +30,7 @@ jobs:
           path: |
             ~/.cargo/registry
             ~/.cache/waljet
-          key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'tools/**') }}
+          key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tools/**') }}
           restore-keys: ci-${{ matrix.part }}-
       - run: .ci/run ${{ matrix.part }}
 

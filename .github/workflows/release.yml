@@ -1,5 +1,5 @@
-# Builds the packages and the image for a tag, tries the packages on new machines, and attaches all files to the release of
-# that tag. It publishes to no registry.
+# Builds the packages and the image for a tag, and tries the packages on new machines. If the heavy tests and the simulations
+# pass too, it attaches all files to the release of that tag. It publishes to no registry.
 name: release
 
 on:
@@ -103,9 +103,14 @@ jobs:
           path: waljet-image-*
           if-no-files-found: error
 
+  long-forms:
+    uses: ./.github/workflows/nightly.yml
+    with:
+      forms: '["--heavy", "--simulations"]'
+
   # Only this job may write, and it runs no code of the repository.
   release:
-    needs: [first-invoice, image]
+    needs: [first-invoice, image, long-forms]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

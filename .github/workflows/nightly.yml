@@ -1,0 +1,52 @@
+# Runs each long form of ./test in a job of its own. The workflow of a release calls it with the forms that a release needs.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+    inputs:
+      forms:
+        description: The arguments of ./test for each job, as a JSON array
+        type: string
+        required: true
+
+permissions:
+  contents: read
+
+jobs:
+  long-form:
+    name: ./test ${{ matrix.form }}
+    runs-on: ubuntu-24.04
+    # The oldest supported nats-server, 2.9, is a package of Debian 12. The init process collects the servers that tests kill.
+    container:
+      image: rust:1-bookworm
+      options: --init
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        form: ${{ fromJSON(inputs.forms || '["--heavy", "--simulations", "--soak 10", "--matrix", "--poll", "--recipes", "--workers", "--webhooks"]') }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+          # The test of an upgrade builds an earlier release.
+          fetch-depth: 0
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 22
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
+      - name: Install the programs without which tests are skipped
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update
+          apt-get install --yes --no-install-recommends \
+            default-jdk-headless locales maven postgresql python3-pip python3-venv valgrind
+        env:
+          DEBIAN_FRONTEND: noninteractive
+      - run: ./test ${{ matrix.form }}
