@@ -512,9 +512,11 @@ pub const KEYS: &[Key] = &[
     key(
         "dead_letter.redact",
         Kind::List,
-        "authorization, cookie, password, secret, token",
+        "api_key, authorization, card_number, cookie, credential, cvc, cvv, jwt, otp, passphrase, passwd, password, \
+         private_key, secret, token",
         "Names of headers, columns and JSON members whose values no command, route or page \
-         [shows](security.md#hidden-values). Upper and lower case do not matter.",
+         [shows](security.md#hidden-values). A name also counts as a part of a longer one: `token` hides \
+         `access_token` and `refreshToken`. Your list replaces the default.",
     ),
     key(
         "admin.listen",

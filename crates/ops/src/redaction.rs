@@ -3,9 +3,9 @@
 //! It replaces values in the text, and changes nothing else. So numbers keep their digits.
 
 mod free_text;
+mod names;
 
 use std::borrow::Cow;
-use std::slice;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -15,6 +15,7 @@ use waljet_config::Config;
 use waljet_event::headers;
 use waljet_job::units::human_bytes;
 
+use self::names::Names;
 use crate::ExactJson;
 
 /// What is shown instead of a value.
@@ -26,20 +27,18 @@ const LEVELS: usize = 8;
 /// The names whose values are hidden. The default hides nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Redaction {
-    /// In lower case.
-    names: Vec<String>,
+    names: Names,
 }
 
 impl Redaction {
     /// Takes the names from the configuration.
     pub fn of(config: &Config) -> Self {
-        let names = config.redact.iter().filter(|name| !name.is_empty());
-        Self { names: names.map(|name| name.to_ascii_lowercase()).collect() }
+        Self { names: Names::new(config.redact.iter().map(String::as_str)) }
     }
 
-    /// Returns whether the value of a member, header or column with this name is hidden.
+    /// Returns whether the value of a column is hidden. Only its own name counts: `id` does not hide `tenant_id`.
     pub(crate) fn hides(&self, name: &str) -> bool {
-        self.names.iter().any(|hidden| hidden.eq_ignore_ascii_case(name))
+        self.names.has_exactly(name)
     }
 
     /// Shows the value of a column.
@@ -56,7 +55,8 @@ impl Redaction {
             headers::EVENT_TYPE => "event_type",
             headers::TENANT_ID | headers::OWN_TENANT_ID => "tenant_id",
             headers::SCHEMA_VERSION => "schema_version",
-            _ => return self.column(name, self.text(value)),
+            _ if self.names.hides(name, value) => return HIDDEN.to_owned(),
+            _ => return self.text(value).into_owned(),
         };
         if self.hides(name) { HIDDEN.to_owned() } else { self.column(column, value) }
     }
@@ -80,29 +80,27 @@ impl Redaction {
     /// A payload is data. If it has a name without a value behind it, as the first line of a table has, the value may
     /// be anywhere. So such a payload is hidden as a whole.
     pub(crate) fn payload_text<'a>(&self, payload: &'a str) -> Cow<'a, str> {
-        let has_no_value = |name: &&String| free_text::without_values(payload, slice::from_ref(*name)) == payload;
-        let mut mentioned = self.mentioned_in(payload).peekable();
-        if mentioned.peek().is_some()
+        let possible = self.names.possible_in(payload);
+        let has_no_value =
+            |name: &Names| free_text::mentions(payload, name) && free_text::without_values(payload, name) == payload;
+        if !possible.is_empty()
             && !is_json(payload)
-            && let Some(name) = mentioned.find(has_no_value)
+            && let Some(name) = possible.each().find(has_no_value)
         {
+            let name: String = name.listed().collect();
             return format!("{HIDDEN}: it is not JSON, and has the word {name}, which dead_letter.redact names").into();
         }
         self.text(payload)
     }
 
-    fn mentioned_in(&self, text: &str) -> impl Iterator<Item = &String> {
-        let lowercase = text.to_ascii_lowercase();
-        self.names.iter().filter(move |name| lowercase.contains(name.as_str()))
-    }
-
     fn within<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
+        let possible = self.names.possible_in(text);
         // JSON can write any letter of a name as an escape.
-        if self.names.is_empty() || self.mentioned_in(text).next().is_none() && !text.contains('\\') {
+        if self.names.is_empty() || possible.is_empty() && !text.contains('\\') {
             return text.into();
         }
         match levels {
-            _ if !is_json(text) => free_text::without_values(text, &self.names).into(),
+            _ if !is_json(text) => free_text::without_values(text, &possible).into(),
             0 => HIDDEN.into(),
             _ => self.in_json(text, levels - 1).into(),
         }
@@ -116,7 +114,7 @@ impl Redaction {
             let (string, after) = first_value(&rest[at..]);
             let text: String = serde_json::from_str(string).unwrap_or_else(|_| string.trim_matches('"').to_owned());
             rest = match after.trim_start().strip_prefix(':').map(str::trim_start) {
-                Some(value) if self.hides(&text) => {
+                Some(value) if self.names.hides(&text, first_word(value)) => {
                     shown.extend([&rest[at..rest.len() - value.len()], "\"", HIDDEN, "\""]);
                     first_value(value).1
                 }
@@ -133,6 +131,11 @@ impl Redaction {
         }
         shown + rest
     }
+}
+
+/// Returns a number or a literal with which a part of JSON begins. It does not read a large value, as [`first_value`] does.
+fn first_word(json: &str) -> &str {
+    &json[..json.find(|character: char| !character.is_ascii_alphanumeric()).unwrap_or(json.len())]
 }
 
 fn is_json(text: &str) -> bool {
@@ -176,6 +179,31 @@ mod tests {
         ] {
             assert_eq!(redaction().text(json), expected);
             assert_eq!(Redaction::default().text(json), json);
+        }
+    }
+
+    #[test]
+    fn the_default_hides_the_secrets_that_payloads_usually_have_in_every_kind_of_text() {
+        let default = Redaction::of(&waljet_config::parsed("postgres.url = 'postgres://a@b/c'"));
+        let secrets = "access_token refreshToken client_secret new_password password_hash passwordConfirmation apiKey \
+                       X-Api-Key private_key aws_secret_access_key credentials passphrase otp_code id_jwt cardNumber cvv";
+        for name in secrets.split(' ') {
+            assert_eq!(default.header(name, "hunter"), HIDDEN, "{name}");
+            for text in [
+                format!(r#"{{"user": {{"{name}": "hunter"}}}}"#),
+                format!(r#"{{"error": "bad {name}=hunter"}}"#),
+                format!("refused: {{'n': 1, '{name}': 'hunter'}}"),
+                format!("Key ({name})=(hunter) already exists"),
+                format!("<{name}>hunter</{name}>"),
+                format!("{name}\n  Too short [input_value='hunter']"),
+            ] {
+                let shown = default.text(&text);
+                assert!(shown.contains(name) && !shown.contains("hunter"), "{shown}");
+            }
+            assert!(!default.payload_text(&format!("user,{name}\nann,hunter")).contains("hunter"), "{name}");
+        }
+        for text in [r#"{"max_tokens": 500, "token_type": "Bearer", "secretary": "Ann"}"#, "a small footprint"] {
+            assert_eq!(default.payload_text(text), text);
         }
     }
 

@@ -3,6 +3,7 @@
 //! Nothing marks the end of such a value, so these are the forms that programs commonly write. The tests list them.
 
 use super::HIDDEN;
+use super::names::Names;
 
 /// What stands between a name and its value, the longer ones first.
 const SEPARATORS: [&str; 4] = ["=>", "==", "=", ":"];
@@ -14,6 +15,8 @@ const WHOLE_LINES: [&str; 2] = ["authorization", "cookie"];
 const SCHEMES: [&str; 2] = ["Bearer ", "Basic "];
 /// Pydantic names a field on one line, and repeats its value under this name on the next one.
 const REPEATED_VALUE: &str = "input_value";
+/// In `TokenExpiredError: …`, the word is the class of an error, and its message follows.
+const ERROR_CLASSES: [&str; 2] = ["Error", "Exception"];
 /// How far the columns of a key may go on after a name, in bytes.
 const LONGEST_KEY: usize = 200;
 
@@ -23,16 +26,30 @@ struct Value<'a> {
     after: &'a str,
 }
 
-/// Replaces the value of each of these names, which are in lower case.
-pub(super) fn without_values(text: &str, names: &[String]) -> String {
+/// Returns whether a text has one of these names, with or without a value.
+pub(super) fn mentions(text: &str, names: &Names) -> bool {
+    let lowercase = text.to_ascii_lowercase();
+    // A name such as `card number` is more than one identifier.
+    let has_whole = |name: &str| !name.chars().all(is_in_identifier) && lowercase.contains(name);
+    names.listed().any(has_whole) || text.split(|one| !is_in_identifier(one)).any(|word| names.hides(word, ""))
+}
+
+/// Replaces the value of each of these names.
+pub(super) fn without_values(text: &str, names: &Names) -> String {
     let (mut shown, mut copied, mut at) = (String::new(), 0, 0);
     let (lowercase, mut has_name) = (text.to_ascii_lowercase(), false);
     while at < text.len() {
-        let all = names.iter().map(String::as_str).chain(has_name.then_some(REPEATED_VALUE));
+        let all = names.listed().chain(has_name.then_some(REPEATED_VALUE));
         let mut here = all.filter(|name| lowercase.as_bytes()[at..].starts_with(name.as_bytes()));
         let value = here.find_map(|name| {
             has_name = true;
             value_of(name, &text[..at], &text[at + name.len()..])
+        });
+        let value = value.or_else(|| {
+            let name = longer_name_at(text, at, names)?;
+            has_name = true;
+            let value = value_of(name, &text[..at], &text[at + name.len()..])?;
+            names.hides(name, first_word(value.from)).then_some(value)
         });
         match value.filter(|value| value.after.len() < value.from.len()) {
             Some(Value { from, after }) => {
@@ -44,6 +61,17 @@ pub(super) fn without_values(text: &str, names: &[String]) -> String {
         }
     }
     shown + &text[copied..]
+}
+
+/// Returns the identifier that begins here, if a listed name is a part of it, as in `password_hash` or `apiKey`.
+fn longer_name_at<'a>(text: &'a str, at: usize, names: &Names) -> Option<&'a str> {
+    let (_, rest) = text.split_at_checked(at).filter(|(before, _)| !before.ends_with(is_in_identifier))?;
+    let (name, after) = rest.split_at(rest.find(|one| !is_in_identifier(one)).unwrap_or(rest.len()));
+    // Such a name is found when the search reaches its end.
+    let lowercase = name.to_ascii_lowercase();
+    let ends_in_listed = names.listed().any(|listed| lowercase.ends_with(listed));
+    let is_class = after.starts_with(": ") && ERROR_CLASSES.iter().any(|end| name.ends_with(end));
+    (!ends_in_listed && !is_class && names.hides(name, "")).then_some(name)
 }
 
 /// Finds the value of a name that stands between two texts. The name may be the end of a word, as in `access_token`.
@@ -170,6 +198,11 @@ fn is_in_name(character: char) -> bool {
     character.is_alphanumeric() || character == '_'
 }
 
+/// The names of headers and flags have hyphens.
+fn is_in_identifier(character: char) -> bool {
+    is_in_name(character) || character == '-'
+}
+
 fn has_digit(word: &str) -> bool {
     word.contains(|character: char| character.is_ascii_digit())
 }
@@ -179,7 +212,7 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> String {
-        without_values(text, &["password", "token", "iban", "authorization", "cookie", "größe"].map(str::to_owned))
+        without_values(text, &Names::new(["password", "token", "iban", "authorization", "cookie", "größe"]))
     }
 
     #[test]
@@ -205,6 +238,7 @@ mod tests {
             "the token «'abc'» has expired; the password is «hunter2».",
             "iban «DE89 3704 0044» is closed",
             "password\n  String is too short [type=string_too_short, input_value=«'a b'», input_type=str]",
+            "User(password_hash=«'a b'», token_count=7, tokens=«['a', 'b']») --password-file=«a»",
             "äöü größe=«ß» ü",
         ] {
             let parts = marked.split(['«', '»']).enumerate();
