@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 use tokio_postgres::NoTls;
 use waljet_consumer::{Database, connect};
 use waljet_integration::{Browser, LIMIT, broker, found_warning, newest, oldest, run_cli, sql_on};
-use waljet_testbed::{PortLease, Program, ProgramOptions, Receiver, Reply, Rig, STREAM, wait_for};
+use waljet_testbed::{PortLease, Program, ProgramOptions, Receiver, Reply, Rig, STREAM, http_get, wait_for};
 
+use crate::pages::section;
 use crate::status_page::{TOKEN, UNREADABLE, press, shows};
 use crate::tracing::{Collector, Manner, hex};
 
@@ -149,8 +150,7 @@ async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_p
             );
         }
         ensure!(rig.get("/readyz").await?.status == 200);
-        let open = rig.get("/overview").await?.body;
-        ensure!(["customer", "unknown order", "rush", AT_WORKER].iter().all(|text| !open.contains(text)), "{open}");
+        a_visitor_without_the_token_sees_what_the_manual_says(&shop)?;
         for path in ["/event?id=1", "/dead-letters/1?consumer=%3Ci%3Ebilling"] {
             ensure!(rig.get(path).await?.status == 401, "{path}");
         }
@@ -160,6 +160,39 @@ async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_p
         looked = Box::pin(look) => looked,
         ended = shop.worker() => ended,
     }
+}
+
+fn a_visitor_without_the_token_sees_what_the_manual_says(shop: &Shop) -> Result<()> {
+    let of_events = ["rush", "DE7", "gift", TRACE, "<i>2", "<i>3", "<i>4", AT_WORKER, AT_TARGET, AT_RELAY];
+    let never = [&of_events[..], &["customer", "unknown order", "Nats-Rollup", "/hook", "whsec_", TOKEN]].concat();
+    for port in [shop.rig.admin_port(), shop.ports[0].port(), shop.ports[1].port()] {
+        for path in ["/status", "/overview", "/overview?search=acme", "/readyz", "/metrics"] {
+            let open = http_get(port, path)?.body;
+            ensure!(never.iter().all(|text| !open.contains(text)), "{path}: {open}");
+        }
+    }
+
+    // A new member of a target needs a decision whether everybody may see it, and words in the manual.
+    let counters =
+        "delivered failed_attempts waiting dead_letters expired waiting_since next_request_at last_success_at";
+    let settings = "schema_versions final_statuses order rate concurrency body signature secret_version configured";
+    let described = [
+        ("names, states", "name state paused pause_cause created_at"),
+        ("counters", counters),
+        ("the host of each URL", "host"),
+        ("the tenant", "tenant_id"),
+        ("event types", "events"),
+        ("settings", settings),
+        ("the last failure", "last_failure_at last_reason last_status"),
+    ];
+    let manual = section("docs/security.md", "The admin endpoint")?;
+    let row = manual.lines().find(|line| line.starts_with("| webhook targets")).context("no row about targets")?;
+    let overview: Value = serde_json::from_str(&http_get(shop.rig.admin_port(), "/overview")?.body)?;
+    for member in overview["webhooks"]["targets"][0].as_object().context("no target")?.keys() {
+        let words = described.iter().find(|(_, members)| members.split(' ').any(|one| one == member));
+        ensure!(words.is_some_and(|(words, _)| row.contains(words)), "the manual does not mention {member}");
+    }
+    Ok(())
 }
 
 /// Presses the button with a label, once it is there.
