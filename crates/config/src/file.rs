@@ -127,7 +127,7 @@ fn headers(table: &DeTable<'_>) -> Option<Vec<(String, HeaderSource)>> {
 }
 
 /// Takes an item of an array as text.
-fn item(value: &Spanned<DeValue<'_>>) -> Option<String> {
+pub(super) fn item(value: &Spanned<DeValue<'_>>) -> Option<String> {
     match value.get_ref() {
         DeValue::String(text) => Some(text.to_string()),
         DeValue::Integer(value) => integer(value).map(|value| value.to_string()),

@@ -60,7 +60,7 @@ pub enum Kind {
     },
     /// One of these words.
     Choice(&'static [&'static str]),
-    /// Texts: an array, or one text with commas.
+    /// Texts: an array, or one text that has an array or commas.
     List,
     /// Port numbers: one, or as many as there are hosts.
     Ports,
@@ -133,6 +133,14 @@ impl Kind {
             Self::Rate => "a rate such as \"300/s\", \"20/m\" or \"100/h\"".to_owned(),
             Self::Secret => "a string that is never printed".to_owned(),
         }
+    }
+
+    /// Returns whether a value of this kind has items.
+    pub fn is_list(&self) -> bool {
+        matches!(
+            self,
+            Self::List | Self::Ports | Self::Numbers(_) | Self::Urls | Self::Databases | Self::Pairs | Self::Networks
+        )
     }
 
     /// Returns whether a value of this kind is itself a secret.

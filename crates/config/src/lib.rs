@@ -16,6 +16,7 @@ mod file;
 mod key;
 pub mod keys;
 mod libpq;
+mod list;
 mod lookup;
 mod opentelemetry;
 mod origin;

@@ -47,6 +47,8 @@ The section `[tracing]` also uses [the variables of OpenTelemetry](tracing.md#co
 
 - Write durations like `\"250ms\"`, `\"5s\"`, `\"1m30s\"`, `\"2h\"` or `\"7d\"`. Write sizes like `\"512KiB\"`, `\"8MiB\"` or `\"1GiB\"`, or as a number of
   bytes. Paths are relative to the folder in which waljet was started.
+- In a variable, write a list with commas, as in `order.*, user.*`, or as in TOML: `[\"order.*\", \"user.*\"]`. Only the second form can have an
+  item with a comma.
 - *or file* means that you can keep the value in a file. Add `_file` to the key, as in `nats.password_file`, and give the file's path. A
   line break at the end of the file is ignored. You can [replace the file while waljet runs](access.md#rotation).
 - A default such as `PGHOST` is an environment variable of libpq, PostgreSQL's client library. waljet uses the variable if neither the key

@@ -10,6 +10,7 @@ use waljet_pipeline::Columns;
 
 use super::key::{Key, Kind, variable};
 use super::keys::KEYS;
+use super::list::NOTATIONS;
 use super::lookup::{nearest, nearest_section};
 use super::opentelemetry::Ignored;
 use super::origin::{Given, ValueOrigin};
@@ -246,6 +247,11 @@ fn parse(key: &Key, path: &str, raw: &Raw, origin: &ValueOrigin) -> Result<Value
     if key.kind.is_secret() && raw.is_blank() {
         let what = format!("{path} ({origin}) is empty");
         return Err(halt(CONFIG_VALUE, what).hint("set a value, or remove the key if you do not need it"));
+    }
+    if key.kind.is_list() && raw.is_odd_list() {
+        // The text is not repeated: in an unknown notation, a password cannot be told from the rest.
+        let what = format!("{path} ({origin}): expected {}, found a list in another notation", key.kind.expects());
+        return Err(halt(CONFIG_VALUE, what).hint(NOTATIONS));
     }
     let found = raw.shown(key.kind);
     let fault = halt(CONFIG_VALUE, format!("{path} ({origin}): expected {}, found {found}", key.kind.expects()));

@@ -12,6 +12,7 @@ use waljet_postgres::{TableName, split_urls};
 use waljet_relay::spans::parse_headers;
 
 use super::key::Kind;
+use super::list::{self, split};
 use super::otlp::{endpoint, pair};
 use crate::secret::{HIDDEN, Printable, Secret, printable_urls};
 
@@ -61,6 +62,18 @@ impl Raw {
         self.text().is_some_and(|text| text.trim().is_empty())
     }
 
+    /// Returns whether it is a text with a list in a notation that is not read.
+    pub fn is_odd_list(&self) -> bool {
+        self.text().is_some_and(list::is_in_other_notation)
+    }
+
+    fn is_empty_array(&self) -> bool {
+        match self {
+            Self::List(items) => items.is_empty(),
+            _ => self.text().and_then(list::array).is_some_and(|items| items.is_empty()),
+        }
+    }
+
     /// Returns the text of a string.
     fn text(&self) -> Option<&str> {
         match self {
@@ -69,12 +82,12 @@ impl Raw {
         }
     }
 
-    /// Returns the items of a list: of an array, or of a text with commas.
+    /// Returns the items of a list: of an array, or of a text.
     fn items(&self) -> Option<Vec<String>> {
         let items: Vec<String> = match self {
             Self::List(items) => items.clone(),
             Self::Integer(value) => vec![value.to_string()],
-            _ => split(self.text()?),
+            _ => list::items(self.text()?)?,
         };
         (!items.is_empty() && items.iter().all(|item| !item.trim().is_empty())).then_some(items)
     }
@@ -163,7 +176,8 @@ impl Value {
                 list_if(&|item| item.parse().is_ok_and(is_allowed))
             }
             Kind::Urls => raw.items().map(Self::Urls),
-            Kind::Databases if raw.text().is_some() => {
+            // A comma may also separate the hosts of one URL.
+            Kind::Databases if raw.text().is_some_and(|text| list::array(text).is_none()) && !raw.is_odd_list() => {
                 Some(split_urls(text()?)).filter(|urls| !urls.is_empty()).map(Self::Urls)
             }
             Kind::Databases => raw.items().map(Self::Urls),
@@ -184,9 +198,7 @@ impl Value {
                 text().filter(|text| parse_headers(text).is_some()).map(|text| Self::Secret(Secret::new(text)))
             }
             Kind::HeaderTable => header_table(raw).map(Self::Headers),
-            Kind::Networks if raw.is_blank() || matches!(raw, Raw::List(items) if items.is_empty()) => {
-                Some(Self::List(Vec::new()))
-            }
+            Kind::Networks if raw.is_blank() || raw.is_empty_array() => Some(Self::List(Vec::new())),
             Kind::Networks => list_if(&|item| network(item).is_some()),
             Kind::Rate => raw.items()?.join(",").parse::<Rate>().ok().map(|rate| Self::Text(rate.into())),
             Kind::Secret => text().map(|text| Self::Secret(Secret::new(text))),
@@ -268,11 +280,6 @@ fn headers(raw: &Raw) -> Option<Vec<(String, HeaderSource)>> {
 /// Reads a network, or a single address.
 pub(super) fn network(text: &str) -> Option<IpNet> {
     text.trim().parse().ok().or_else(|| text.trim().parse::<IpAddr>().ok().map(IpNet::from))
-}
-
-/// Splits a list that is written as one text.
-fn split(text: &str) -> Vec<String> {
-    text.split(',').map(|item| item.trim().to_owned()).collect()
 }
 
 /// Returns URLs without their secrets. A single one is the database's, in which a comma separates hosts.
