@@ -1,7 +1,8 @@
 //! The file `.env` of a project.
 //!
 //! It has no standard, and other programs read it, too. So a line that we do not understand is passed over, and only
-//! the variables that we ask for can cause an error.
+//! the variables that we ask for can cause an error. They do so if their form means more to a shell or to another
+//! reader than it does here, since we would then use another server than the project does.
 
 use std::io;
 use std::path::Path;
@@ -16,6 +17,12 @@ pub(super) const ENV_FILE: &str = ".env";
 const MAX_BYTES: usize = 16 << 10;
 const MAX_REFERENCES: usize = 100;
 
+/// What shells and other programs write before a name, to set or remove the variable.
+const OTHER_COMMANDS: [&str; 9] = ["declare", "env", "local", "readonly", "set", "setenv", "setx", "typeset", "unset"];
+
+const WRITE_PLAINLY: &str =
+    "write NAME='value' with the whole value, since nothing between single quotes is replaced; or export the variable";
+
 /// Returns a variable of the process.
 type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
@@ -26,8 +33,8 @@ pub(super) struct EnvFile(Vec<Assignment>);
 struct Assignment {
     line: usize,
     name: String,
-    /// The text without its quotes, or `None` if the closing quote is missing.
-    text: Option<String>,
+    /// The text without its quotes, or why it cannot be read.
+    text: Result<String, &'static str>,
     /// Whether the text was in single quotes, in which `$` has no meaning.
     is_literal: bool,
 }
@@ -51,11 +58,16 @@ impl EnvFile {
         let (mut assignments, mut rest, mut line) = (Vec::new(), text.as_str(), 1);
         while !rest.is_empty() {
             let mut end = line_end(rest);
-            if let Some((name, value)) = name_and_value(&rest[..end]) {
+            if let Some(name) = name_in_other_form(&rest[..end]) {
+                let text = Err("is set or removed in a form that waljet does not read");
+                assignments.push(Assignment { line, name: name.to_owned(), text, is_literal: false });
+            } else if let Some((name, value)) = name_and_value(&rest[..end]) {
                 let start = end - value.len();
                 let (text, length) = unquote(&rest[start..]);
-                let (name, text) = (name.to_owned(), text.map(str::to_owned));
-                assignments.push(Assignment { line, name, text, is_literal: value.starts_with(['\'', '‘']) });
+                let text = text.ok_or("has no closing quote at the end of its value");
+                let text = text.and_then(|text| other_meaning(value, text).map_or(Ok(text.to_owned()), Err));
+                let is_literal = value.starts_with(['\'', '‘']);
+                assignments.push(Assignment { line, name: name.to_owned(), text, is_literal });
                 end = start + length;
             }
             line += 1 + rest[..end].matches('\n').count();
@@ -70,7 +82,7 @@ impl EnvFile {
 
     /// Returns the last value of a variable, unless it is empty.
     pub(super) fn get(&self, name: &str, environment: Environment<'_>) -> Result<Option<String>, Fault> {
-        let value = Expansion { environment, references: 0 }.last_value(name, &self.0)?;
+        let value = Expansion { environment, file: self, references: 0 }.last_value(name, &self.0)?;
         Ok(value.filter(|value| !value.trim().is_empty()))
     }
 }
@@ -86,6 +98,51 @@ fn name_and_value(line: &str) -> Option<(&str, &str)> {
         [name] | ["export", name] if name.chars().all(is_in_name) => Some((name, value.trim_start())),
         _ => None,
     }
+}
+
+/// Returns the name in a line such as `NAME+=value`, `set NAME=value`, `$env:NAME = value` or `unset NAME`.
+fn name_in_other_form(line: &str) -> Option<&str> {
+    let (left, _) = line.split_once('=').unwrap_or((line, ""));
+    let mut words = left.split_whitespace().filter(|word| *word != "export" && !word.starts_with('-'));
+    let first = words.next()?;
+    let name = if OTHER_COMMANDS.iter().any(|command| command.eq_ignore_ascii_case(first)) {
+        words.next()?.trim_start_matches('"')
+    } else if let Some(name) = first.strip_prefix("$env:") {
+        name
+    } else {
+        // `NAME: a://b?c=d` is a form that we read, so the operator has to be all that follows the name.
+        let operator = [&first[first.trim_end_matches(['+', '?', ':']).len()..], &words.collect::<String>()].concat();
+        let is_operator = line.contains('=') && ["+", "?", ":"].contains(&&*operator);
+        is_operator.then(|| first.trim_end_matches(['+', '?', ':']))?
+    };
+    (!name.is_empty() && name.chars().all(is_in_name)).then_some(name)
+}
+
+/// Says what other readers would see in a value. `written` begins with its quote, and `text` is without the quotes.
+fn other_meaning(written: &str, text: &str) -> Option<&'static str> {
+    let has_command = text.match_indices("$(").any(|(at, _)| !text[..at].ends_with('\\') && text[at..].contains(')'));
+    let is_next_statement = |word: &str| {
+        matches!(word, "export" | "&&") || word.split_once('=').is_some_and(|(name, _)| is_usual_name(name))
+    };
+    match written.chars().next()? {
+        '\'' | '‘' => None,
+        _ if has_command || text.matches('`').count() > 1 => Some("has a command, which waljet does not run"),
+        '"' | '“' | '`' => {
+            let has_escape = ["\\\"", "\\\\", "\\n", "\\r", "\\t", "\\\n"].iter().any(|escape| text.contains(escape));
+            has_escape.then_some("has an escape with a backslash, which programs read in different ways")
+        }
+        _ if text.ends_with('\\') => Some("continues on the next line"),
+        _ if text.contains("\"$") => Some("has quotes around a part of its value"),
+        _ if text.ends_with(';') || text.split_whitespace().skip(1).any(is_next_statement) => {
+            Some("has a semicolon or another statement after its value")
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether a word is written as the names of variables usually are.
+fn is_usual_name(word: &str) -> bool {
+    word.starts_with(|c: char| c.is_ascii_uppercase()) && word.chars().all(|c| is_in_name(c) && !c.is_ascii_lowercase())
 }
 
 fn is_in_name(c: char) -> bool {
@@ -122,6 +179,7 @@ fn without_comment(text: &str) -> &str {
 /// Replaces `${NAME}`, `${NAME:-default}` and `$NAME`, with the process's variable or with an earlier assignment.
 struct Expansion<'a> {
     environment: Environment<'a>,
+    file: &'a EnvFile,
     references: usize,
 }
 
@@ -135,7 +193,7 @@ impl Expansion<'_> {
         // No message has the value, which may be a password.
         let Assignment { line, name, text, is_literal } = assignment;
         let wrong = |what: &str| halt(CONFIG_VALUE, format!("{name} ({ENV_FILE}:{line}) {what}"));
-        let mut rest = text.as_deref().ok_or_else(|| wrong("has no closing quote at the end of its value"))?;
+        let mut rest = text.as_deref().map_err(|why| wrong(why).hint(WRITE_PLAINLY))?;
         let mut value = String::new();
         while let Some((before, after)) = rest.split_once('$').filter(|_| !is_literal) {
             self.references += 1;
@@ -144,10 +202,19 @@ impl Expansion<'_> {
             }
             let (is_escaped, reference) = (before.ends_with('\\'), Reference::at(after));
             value.push_str(before.strip_suffix('\\').unwrap_or(before));
+            if reference.operator == Operator::Unknown && !is_escaped {
+                return Err(wrong("has a form of ${…} that waljet does not read").hint(WRITE_PLAINLY));
+            }
             let found = if is_escaped { None } else { self.resolve(&reference, earlier)? };
-            if found.is_none() && reference.has_braces && !is_escaped {
+            if found.is_none() && !is_escaped {
                 let hint = "set that variable in an earlier line, or export it";
-                return Err(wrong(&format!("refers to ${{{}}}, which is not set", reference.name)).hint(hint));
+                if reference.has_braces {
+                    return Err(wrong(&format!("refers to ${{{}}}, which is not set", reference.name)).hint(hint));
+                } else if reference.is_part_of_url(before) || self.file.names().any(|name| name == reference.name) {
+                    // The name is not repeated, since it may be a password after all.
+                    let hint = format!("{hint}; if the $ is a part of the value, write \\$");
+                    return Err(wrong("refers with $ to a variable that is not set").hint(hint));
+                }
             }
             // A `$` that names no variable is a part of the text, as in many passwords.
             rest = if found.is_some() { reference.rest } else { after };
@@ -165,8 +232,10 @@ impl Expansion<'_> {
             Some(value) => Some(value),
             None => self.last_value(reference.name, earlier)?,
         };
-        Ok(match reference.default {
-            Some(default) if value.as_deref().is_none_or(str::is_empty) => Some(default.to_owned()),
+        let value = value.filter(|value| !(reference.has_colon && value.is_empty()));
+        Ok(match reference.operator {
+            // References in a default are not replaced.
+            Operator::Default(default) if !default.contains('$') => value.or_else(|| Some(default.to_owned())),
             _ => value,
         })
     }
@@ -175,22 +244,47 @@ impl Expansion<'_> {
 /// What follows a `$`.
 struct Reference<'a> {
     name: &'a str,
-    default: Option<&'a str>,
+    operator: Operator<'a>,
+    /// Whether the operator takes an empty variable for one that is not set.
+    has_colon: bool,
     has_braces: bool,
     /// The text after the reference.
     rest: &'a str,
 }
 
+/// What follows the name between the braces.
+#[derive(PartialEq, Eq)]
+enum Operator<'a> {
+    /// Nothing, or `?message`: the variable has to be set.
+    Required,
+    /// `-default` or `=default`.
+    Default(&'a str),
+    /// Any other, such as `+other`, `#prefix`, or a default with braces of its own.
+    Unknown,
+}
+
 impl<'a> Reference<'a> {
+    /// Returns whether `$NAME` is a whole part of a URL, as the host is in `@$HOST/`, and not some letters of a password.
+    fn is_part_of_url(&self, before: &str) -> bool {
+        let is_border = |c: Option<char>| c.is_none_or(|c| "/:@?=&,".contains(c));
+        is_usual_name(self.name) && is_border(before.chars().next_back()) && is_border(self.rest.chars().next())
+    }
+
     fn at(text: &'a str) -> Self {
         let split = |text: &'a str| text.split_at(text.find(|c| !is_in_name(c)).unwrap_or(text.len()));
         if let Some((inner, rest)) = text.strip_prefix('{').and_then(|text| text.split_once('}')) {
             let (name, tail) = split(inner);
-            let default = tail.strip_prefix(":-").or_else(|| tail.strip_prefix('-'));
-            return Self { name, default, has_braces: true, rest };
+            let operator = match tail.strip_prefix(':').unwrap_or(tail).split_at_checked(1) {
+                _ if name.is_empty() || tail.contains("${") => Operator::Unknown,
+                _ if tail.is_empty() => Operator::Required,
+                Some(("?", _)) => Operator::Required,
+                Some(("-" | "=", default)) => Operator::Default(default),
+                _ => Operator::Unknown,
+            };
+            return Self { name, operator, has_colon: tail.starts_with(':'), has_braces: true, rest };
         }
         let (name, rest) = split(text);
-        Self { name, default: None, has_braces: false, rest }
+        Self { name, operator: Operator::Required, has_colon: false, has_braces: false, rest }
     }
 }
 
@@ -235,8 +329,51 @@ mod tests {
             ("EMPTY=\nURL=${URL:-a}${EMPTY}${EMPTY:-b}", "ab"),
             ("A=1\nURL=pa$$word\\$A\\${B}$", "pa$$word$A${B}$"),
             ("A=1\nURL='${A}'", "${A}"),
+            ("A=1\nEMPTY=\nURL=${A:?set it}${EMPTY-b}${C:=2}${A:-$B}", "121"),
+            ("URL=a://u:pa$WORD$(x@b\nunset OTHER\n;URL=old\n// URL=old", "a://u:pa$WORD$(x@b"),
+            ("URL='a://u:$(x)\\n@$HOST/'", "a://u:$(x)\\n@$HOST/"),
+            ("URL=host=a password='b c'", "host=a password='b c'"),
+            ("URL: a://b?c=d", "a://b?c=d"),
         ] {
             assert_eq!(url_in(text), Ok(Some(expected.to_owned())), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_form_that_means_something_else_to_other_programs_is_refused() {
+        for (line, expected) in [
+            ("URL=hunter2${A:+x}", "a form of ${…}"),
+            ("URL=hunter2${A#x}", "a form of ${…}"),
+            ("URL=hunter2${A:0:2}", "a form of ${…}"),
+            ("URL=hunter2${A:-${B}}", "a form of ${…}"),
+            ("URL=hunter2${{Postgres.URL}}", "a form of ${…}"),
+            ("URL=hunter2${B:-$A}", "refers to ${B}"),
+            ("URL=hunter2${B:?set it}", "refers to ${B}"),
+            ("URL=a://hunter2@$HOST/b", "refers with $"),
+            ("URL=hunter2$later\nlater=1", "refers with $"),
+            ("URL=\"a://u:$(cat hunter2)@b\"", "has a command"),
+            ("URL=a://`whoami`:hunter2@b", "has a command"),
+            ("URL=\"hunter2\\\"x\"", "has an escape"),
+            ("URL=\"hunter2\\\\x\"", "has an escape"),
+            ("URL=hunter2\\\n/b", "continues on the next line"),
+            ("URL=a://hunter2@\"$A\"/b", "has quotes around a part"),
+            ("export URL=hunter2 OTHER=1", "has a semicolon or another"),
+            ("URL=hunter2; export URL", "has a semicolon or another"),
+            ("URL+=hunter2", "is set or removed"),
+            ("URL := hunter2", "is set or removed"),
+            ("export URL ?= hunter2", "is set or removed"),
+            ("declare -x URL=hunter2", "is set or removed"),
+            ("SET URL=hunter2", "is set or removed"),
+            ("$env:URL = 'hunter2'", "is set or removed"),
+            ("unset URL", "is set or removed"),
+        ] {
+            let read = url_in(&format!("A=1\nURL=earlier\n{line}"));
+            let is_right = |error: &String| {
+                error.starts_with("URL (.env:3) ") && error.contains(expected) && !error.contains("hunter2")
+            };
+            assert!(read.as_ref().is_err_and(is_right), "{line}: {read:?}");
+            // The same form is no obstacle in a variable that nobody asks for.
+            assert_eq!(url_in(&format!("URL=a\n{}", line.replace("URL", "OTHER"))), Ok(Some("a".to_owned())));
         }
     }
 
