@@ -11,6 +11,7 @@ use axum::response::Response;
 use axum::routing::get;
 use serde::Serialize;
 use tokio::sync::Semaphore;
+use waljet_event::check_pattern;
 use waljet_ops::Operation;
 use waljet_ops::process::Process;
 use waljet_ops::trace::{self, EventName, SearchRequest, TraceRequest, Wanted};
@@ -56,6 +57,9 @@ async fn events(State(process): State<Arc<Process>>, head: Parts) -> Result<Resp
         [None, event_type, tenant] => Wanted::Newest { event_type, tenant },
         _ => return Err(bad_request("expected the parameters type and tenant only without the parameter search")),
     };
+    if let Some(pattern) = filled("type") {
+        check_pattern(&pattern).map_err(|why| bad_request(format!("the type {pattern:?} {why}")).hint(why.hint()))?;
+    }
     let before = sequence(&head.uri, "before")?;
     let request = SearchRequest { wanted, since: None, before, limit: LISTED, patience: LIST_PATIENCE };
     in_turn(trace::list(&process.config, &request)).await

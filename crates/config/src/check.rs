@@ -4,6 +4,7 @@ mod polling;
 
 use std::collections::HashSet;
 
+use waljet_event::{InvalidPattern, check_pattern};
 use waljet_fault::Fault;
 use waljet_job::units::format_duration;
 use waljet_pipeline::cloud_event::is_extension;
@@ -30,6 +31,7 @@ pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     }
     outbox(values, faults);
     subjects_and_headers(values, faults);
+    types_of_rules(values, faults);
     cloud_events(values, faults);
     polling::check(values, faults);
     retention(values, faults);
@@ -178,6 +180,19 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
         }
         if subject.contains(&format!("{{{name}}}")) {
             faults.push(values.conflict_text("route.subject", &absent));
+        }
+    }
+}
+
+/// A rule compares single columns, whose values may have any character. So only a foreign wildcard is a sure mistake.
+fn types_of_rules(values: &Effective, faults: &mut Vec<Fault>) {
+    for number in 0..values.count(RULES) {
+        for path in ["aggregate_type", "event_type"].map(|key| format!("{RULES}.{number}.{key}")) {
+            for pattern in values.list(&path) {
+                if let Err(why @ InvalidPattern::Wildcard) = check_pattern(&pattern) {
+                    faults.push(values.wrong_pattern(&path, &pattern, why));
+                }
+            }
         }
     }
 }
@@ -468,6 +483,10 @@ mod tests {
                 "cloudevents.extensions (w.toml:5): expected up to 20 lower-case letters and digits, and not the \
                  name of a built-in attribute, found \"Region\" for column \"Region\"",
             ]
+        );
+        assert_eq!(
+            with("[[route.rules]]\nevent_type = ['Shop.Paid, Shop', 'payment.>']\ndrop = true\n"),
+            ["route.rules.0.event_type (w.toml:4): the type \"payment.>\" has a wildcard that waljet does not know"]
         );
         let good = "[outbox]\ntable = \"\"\nmessage_prefix = \"m\"\n[[outbox.tables]]\ntable = \"a.b\"\nsubject = \
                     \"outbox.b.{column.c}\"\n";

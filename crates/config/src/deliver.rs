@@ -7,6 +7,7 @@ use waljet_deliver::{
     Access, AfterDeadLetter, BodyForm, ConfiguredTarget, IpNet, Limits, Options, Ordering, Signature, TargetOptions,
     check_proxy, check_url,
 };
+use waljet_event::check_pattern;
 use waljet_fault::Fault;
 use waljet_job::halt;
 
@@ -55,6 +56,10 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
         {
             let what = format!("expected a printable name that no other target has, found {name:?}");
             faults.push(values.wrong(&path("name"), &what));
+        }
+        for pattern in values.list(&path("events")) {
+            faults
+                .extend(check_pattern(&pattern).err().map(|why| values.wrong_pattern(&path("events"), &pattern, why)));
         }
         let access = target_access(values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
@@ -225,6 +230,9 @@ mod tests {
             ("/8", "/33", "allow_networks"),
             ("X-Key", "Content-Length", "headers"),
             ("{ file", "{ path", "headers"),
+            ("rate =", "events = ['order.>']\nrate =", "events"),
+            ("rate =", "events = ['order.created, order.paid']\nrate =", "events"),
+            ("rate =", "events = ['order.created', ' order.paid']\nrate =", "events"),
             ("rate =", "cert =", "cert"),
             ("rate =", "proxy =", "proxy"),
         ] {

@@ -1,5 +1,6 @@
 //! The faults that checks report about keys. Each says where the values come from.
 
+use waljet_event::InvalidPattern;
 use waljet_fault::Fault;
 use waljet_job::halt;
 
@@ -47,5 +48,10 @@ impl Effective {
 
     pub(super) fn wrong(&self, path: &str, what: &str) -> Fault {
         halt(CONFIG_VALUE, format!("{}: {what}", self.place(path)))
+    }
+
+    /// Reports an item of a list of types that would match no event.
+    pub(super) fn wrong_pattern(&self, path: &str, pattern: &str, why: InvalidPattern) -> Fault {
+        self.wrong(path, &format!("the type {pattern:?} {why}")).hint(why.hint())
     }
 }

@@ -29,9 +29,98 @@ pub fn patterns_overlap(one: &str, other: &str) -> bool {
     }
 }
 
+/// Why a pattern is refused. The text continues a sentence that begins with the pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum InvalidPattern {
+    /// It has no character.
+    #[error("is empty")]
+    Empty,
+    /// It has a line break, a tab or the like.
+    #[error("has a control character")]
+    Control,
+    /// As after splitting `order.created, order.paid` at its comma.
+    #[error("begins or ends with a space")]
+    Space,
+    /// Such as `order.>` of NATS, `order.#` of AMQP, or `order.%` of SQL.
+    #[error("has a wildcard that waljet does not know")]
+    Wildcard,
+    /// Such as `order.created,order.paid`.
+    #[error("has several types in one text")]
+    List,
+    /// Such as `order.` or `.created`.
+    #[error("has nothing on one side of its dot")]
+    Part,
+}
+
+impl InvalidPattern {
+    /// Says what to write instead.
+    #[must_use]
+    pub fn hint(self) -> &'static str {
+        match self {
+            Self::Empty => "write a type such as order.created, or * for all types",
+            Self::Control | Self::Space => "remove that character",
+            Self::Wildcard | Self::Part => "write * for any characters, as in order.*",
+            Self::List => "name each type by itself; if one type really has the separator, write * in its place",
+        }
+    }
+}
+
+/// Refuses the ways to write a pattern that are usual elsewhere, and that would match no event here.
+///
+/// It accepts what real types have, as in `Order Line.created` and `Pair<A, B>.changed`. It sets no longest length,
+/// because consumers and targets have different limits. The SQL functions `waljet.add_consumer` and
+/// `waljet.check_target` have the same rules.
+///
+/// # Errors
+///
+/// The first rule that the pattern breaks.
+pub fn check_pattern(pattern: &str) -> Result<(), InvalidPattern> {
+    let is_space = |character: char| character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}');
+    // The arguments of a generic class may have commas and blanks.
+    let outer = pattern.split_once('<').map_or(pattern, |(outer, _)| outer);
+    let between_dots = outer.split_once('.').and_then(|(_, rest)| rest.rsplit_once('.'));
+    if pattern.is_empty() {
+        Err(InvalidPattern::Empty)
+    } else if pattern.contains(char::is_control) {
+        Err(InvalidPattern::Control)
+    } else if pattern.starts_with(is_space) || pattern.ends_with(is_space) {
+        Err(InvalidPattern::Space)
+    } else if pattern.split('.').any(|part| matches!(part, ">" | "#" | "%")) {
+        Err(InvalidPattern::Wildcard)
+    } else if outer.contains([',', ';', '|']) || between_dots.is_some_and(|(between, _)| between.contains(' ')) {
+        Err(InvalidPattern::List)
+    } else if pattern.split_once('.').is_some_and(|(first, rest)| first.is_empty() || rest.is_empty()) {
+        Err(InvalidPattern::Part)
+    } else {
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_patterns_in_the_style_of_other_systems_are_refused() {
+        for real in
+            ["*", "*.v2", "OrderPaid", "Order Line.paid", "a.was paid", "a.b.", "Pair<A, B>.c", "a.b->c", "a.#7"]
+        {
+            assert_eq!(check_pattern(real), Ok(()), "{real}");
+        }
+        for (expected, patterns) in [
+            (InvalidPattern::Empty, &[""][..]),
+            (InvalidPattern::Control, &["a.b\n", "a.\0", "a.\u{85}b"]),
+            (InvalidPattern::Space, &[" a.b", "a.b ", "\u{a0}a.b", "\u{feff}a.b", "a.b\u{200b}"]),
+            (InvalidPattern::Wildcard, &["a.>", ">", "#.b", "a.%.c"]),
+            (InvalidPattern::List, &["a.b, a.c", "a.b a.c", "A;B", "a.(b|c)", "a.{b,c}", "A,B<C>"]),
+            (InvalidPattern::Part, &["a.", ".b", "."]),
+        ] {
+            for pattern in patterns {
+                assert_eq!(check_pattern(pattern), Err(expected), "{pattern:?}");
+            }
+        }
+    }
 
     #[test]
     fn patterns_overlap_if_one_type_matches_both() {

@@ -26,6 +26,7 @@ pub use self::filter::Filter;
 pub use self::show::{Details, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, location};
+use crate::type_filter::check_type;
 use crate::{Caller, Operation, Outcome, Redaction};
 
 /// Whose dead letters are meant.
@@ -111,6 +112,9 @@ impl<'a> DeadLetters<'a> {
             };
             let complete = if filter == Filter::default() { limit } else { usize::MAX };
             let warning = self.read(&scope, |state| states.contains(&state), complete, each).await?;
+            if letters.is_empty() && more == 0 {
+                check_type(filter.event_type.as_deref())?;
+            }
             let remark = match more {
                 0 => letters.is_empty().then(|| self.store.none()),
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),

@@ -19,7 +19,7 @@ pub use self::fields::Fields;
 pub(crate) use self::fields::Templates;
 use self::fields::header;
 use crate::Redaction;
-use crate::type_filter::names_type;
+use crate::type_filter::{check_type, names_type};
 
 /// The pause before a lost connection is retried.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -73,6 +73,7 @@ pub fn tail<'a>(
     each: &'a mut dyn FnMut(&Event) -> Result<(), Failure>,
 ) -> Job<'a, ()> {
     Box::pin(async move {
+        check_type(request.event_type.as_deref())?;
         let (templates, stream) = (Templates::new(relay), relay.stream.stream.as_str());
         let client = waljet_jetstream::connect(&relay.nats).await?;
         let (space, filter) = (&relay.stream.subject_space, request.subject.as_deref());

@@ -1,6 +1,7 @@
 //! The endpoints of webhooks: list, show, test, pause, resume, send again and remove.
 
 pub(crate) mod monitor;
+pub(crate) mod patterns;
 mod settings_page;
 
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::StreamTimes;
 use waljet_job::{Failure, halt};
 
+use self::patterns::of_patterns;
 pub use self::settings_page::{
     AttemptReport, Attempts, DeadLettersDiscarded, DeadLettersResent, EventResent, TargetState,
 };
@@ -142,14 +144,17 @@ impl<'a> Targets<'a> {
     pub fn list(&self) -> Operation<'_, Vec<Target>> {
         Box::pin(async move {
             let mut all = Vec::new();
-            self.store
-                .each(|row, status| all.push(Target::new(row.with(&self.config.deliver.options), status)))
-                .await?;
+            let mut problems = Vec::new();
+            let add = |row: TargetRow, status| {
+                problems.extend(of_patterns(&row).map(|problem| problem.to_string()));
+                all.push(Target::new(row.with(&self.config.deliver.options), status));
+            };
+            self.store.each(add).await?;
             let none = all.is_empty().then_some(
                 "there are no targets; add one: INSERT INTO waljet.target (name, url) VALUES ('acme', \
                  'https://acme.example/hooks')",
             );
-            Ok(Outcome::of(all).remarks(none).remarks(self.without_deliverer().await?))
+            Ok(Outcome::of(all).remarks(none).remarks(problems).remarks(self.without_deliverer().await?))
         })
     }
 
@@ -166,7 +171,8 @@ impl<'a> Targets<'a> {
             let dead = (status.dead_letters > 0).then(|| {
                 format!("to see the dead letters: waljet dead-letters list {}", shell_option("--target", name))
             });
-            let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts });
+            let problem = of_patterns(&row).map(|problem| problem.to_string());
+            let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts }).remarks(problem);
             Ok(outcome.remarks(unread).remarks(dead).remarks(self.without_deliverer().await?))
         })
     }

@@ -1,10 +1,34 @@
 //! What `--type` selects.
 
+use waljet_config::error::CONFIG_VALUE;
+use waljet_event::{check_pattern, matches_pattern};
+use waljet_job::{Failure, halt};
+
+/// Refuses a type that is written in the style of another system, and so would select nothing without a word.
+///
+/// A command about stored things calls this only if it has found none, since a dead letter can have any type.
+pub(crate) fn check_type(wanted: Option<&str>) -> Result<(), Failure> {
+    let Some(wanted) = wanted else { return Ok(()) };
+    check_pattern(wanted)
+        .map_err(|why| Failure::usage([halt(CONFIG_VALUE, format!("the type {wanted:?} {why}")).hint(why.hint())]))
+}
+
 /// Returns whether `wanted` names the type of an event: as the outbox has it, such as `created`, or as workers and
-/// targets know it, such as `order.created`.
+/// targets know it, such as `order.created` or `order.*`.
 pub(crate) fn names_type(wanted: &str, aggregate_type: Option<&[u8]>, event_type: Option<&[u8]>) -> bool {
+    let Some(own) = event_type else { return false };
     let without_aggregate = aggregate_type.and_then(|first| wanted.as_bytes().strip_prefix(first)?.strip_prefix(b"."));
-    event_type.is_some_and(|own| own == wanted.as_bytes() || Some(own) == without_aggregate)
+    own == wanted.as_bytes()
+        || Some(own) == without_aggregate
+        || wanted.contains('*') && matches_pattern(wanted, &String::from_utf8_lossy(&full_type(aggregate_type, own)))
+}
+
+/// An event type that begins with its aggregate type is the whole type already.
+fn full_type(aggregate_type: Option<&[u8]>, event_type: &[u8]) -> Vec<u8> {
+    let Some(aggregate_type) = aggregate_type else { return event_type.to_vec() };
+    let prefix = [aggregate_type, b"."].concat();
+    let is_whole = event_type.get(..prefix.len()).is_some_and(|first| first.eq_ignore_ascii_case(&prefix));
+    if is_whole { event_type.to_vec() } else { [&prefix, event_type].concat() }
 }
 
 #[cfg(test)]
@@ -17,5 +41,14 @@ mod tests {
         assert_eq!(["created", "order.created"].map(is_named), [true; 2]);
         assert_eq!(["user.created", "order.paid", "ordercreated", "order", ""].map(is_named), [false; 5]);
         assert!(!names_type("order.created", Some(b"order"), None));
+    }
+
+    #[test]
+    fn a_pattern_selects_the_events_that_it_selects_for_a_worker() {
+        for event_type in ["created", "order.created"] {
+            let is_named = |wanted| names_type(wanted, Some(b"order"), Some(event_type.as_bytes()));
+            assert_eq!(["*", "order.*", "order.cr*", "*.created"].map(is_named), [true; 4]);
+            assert_eq!(["user.*", "cr*", "order.order.*"].map(is_named), [false; 3]);
+        }
     }
 }

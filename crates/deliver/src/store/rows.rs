@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use waljet_event::{InvalidPattern, check_pattern};
 use waljet_fault::Fault;
 
 use super::database::{Database, json, numbers};
@@ -67,6 +68,12 @@ pub struct TargetRow {
 }
 
 impl TargetRow {
+    /// Returns its first pattern that a new target could not have. An older schema or a backup lets such a row in.
+    #[must_use]
+    pub fn refused_pattern(&self) -> Option<(&str, InvalidPattern)> {
+        self.options.events.iter().find_map(|pattern| Some((pattern.as_str(), check_pattern(pattern).err()?)))
+    }
+
     /// Gives a target of the configuration its settings. If it is missing there, it has no URL and all events wait for
     /// it.
     #[must_use]

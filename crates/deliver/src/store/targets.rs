@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use waljet_event::check_pattern;
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
@@ -109,6 +110,21 @@ impl Targets {
             );
             self.0.select("read the targets", &query).await
         })
+    }
+
+    /// Reads at most `count` targets that have a [refused pattern](TargetRow::refused_pattern).
+    pub async fn with_refused_patterns(&self, count: usize) -> Result<Vec<TargetRow>, Fault> {
+        // The database only leaves out the patterns that are certainly good, which are nearly all.
+        let sql = r#"SELECT to_json(pattern) FROM (SELECT DISTINCT unnest(events) FROM waljet.target) used (pattern)
+            WHERE pattern COLLATE "C" !~ '^[[:alnum:]_*:-]+([.][[:alnum:]_*:-]+)*$'"#;
+        let unusual: Vec<String> = self.0.rows("read the types of the targets", sql).await?;
+        let refused = unusual.iter().filter(|pattern| check_pattern(pattern).is_err()).take(count);
+        let list = refused.map(|pattern| quote_literal(pattern)).collect::<Vec<_>>().join(", ");
+        if list.is_empty() {
+            return Ok(Vec::new());
+        }
+        let found = self.read(&format!("events && ARRAY[{list}]::text[] ORDER BY name LIMIT {count}")).await?;
+        Ok(found.into_iter().map(|(row, _)| row).collect())
     }
 
     /// Reads one target; it is a fault if there is none.

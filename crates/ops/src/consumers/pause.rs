@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
-use waljet_event::{matches_pattern, patterns_overlap};
+use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
 use waljet_fault::{Fault, plain_text, shell_option};
 use waljet_job::{Failure, halt};
 
@@ -106,6 +106,10 @@ impl Consumers {
         };
         // A pause can outlive its type, and has to be ended then, too.
         let is_paused = pauses.types.iter().any(|pause| pause == pattern);
+        let is_known = is_paused || types.iter().any(|declared| declared == pattern);
+        if let Some(why) = check_pattern(pattern).err().filter(|_| !is_known) {
+            return Err(halt(CONSUMER, format!("the type {pattern:?} {why}")).hint(why.hint()));
+        }
         if pattern != ALL_TYPES && !is_paused && !types.iter().any(|declared| patterns_overlap(declared, pattern)) {
             let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {types:?}");
             return Err(halt(CONSUMER, what).hint("name one of these, or no type for the whole consumer"));

@@ -12,6 +12,7 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
 
 use super::{DeadLetters, Filter, Store, history_entry};
 use crate::error::DEAD_LETTER;
+use crate::type_filter::check_type;
 use crate::{Caller, Effect, Operation, Outcome};
 
 /// How often [`DeadLetters::wait`] reads the state of the dead letters.
@@ -129,7 +130,9 @@ impl DeadLetters<'_> {
                     }
                 };
                 self.read(&Scope::Open, can_change, usize::MAX, each).await?;
-                if !found.is_empty() {
+                if found.is_empty() {
+                    check_type(filter.event_type.as_deref())?;
+                } else {
                     let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
                     effect.confirm(&format!("{} would be {verb}", counted(&found)))?;
                 }

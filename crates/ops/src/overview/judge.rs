@@ -16,6 +16,7 @@ use crate::consumers::ConsumerState;
 use crate::health::PartStatus;
 use crate::problem::{START_DELIVERER, dead_letters, events, late, late_after};
 use crate::targets::monitor::Webhooks;
+use crate::targets::patterns::of_patterns;
 
 /// A consumer stores its position only now and then, so a lag of fewer seconds says nothing.
 const NOTICEABLE: f64 = 5.0;
@@ -81,7 +82,8 @@ pub(super) fn of_webhooks(webhooks: &Webhooks, unread_since: Option<Timestamp>) 
             .hint("read the log of the deliverer, or ask its /readyz")
     });
     let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
-    stopped.into_iter().chain(behind).chain(of_targets).collect()
+    let of_types = webhooks.with_refused_patterns.iter().filter_map(of_patterns);
+    stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).collect()
 }
 
 fn late_webhook(stored_at: Timestamp) -> Option<String> {
@@ -154,8 +156,10 @@ mod tests {
                 "dead_letters": 0, "expired": 0, "waiting_since": waljet_deliver::Time(since.0),
             });
             let (owner, targets, totals) = (Some("host:1".to_owned()), Vec::new(), waljet_deliver::Totals::default());
-            let mut problems =
-                of_webhooks(&Webhooks { owner, target_count: 1, targets, totals, head: None }, Some(since));
+            let mut problems = of_webhooks(
+                &Webhooks { owner, target_count: 1, targets, totals, head: None, with_refused_patterns: Vec::new() },
+                Some(since),
+            );
             problems.extend(serde_json::from_value(target).ok().as_ref().and_then(of_target));
             assert_eq!(problems.iter().map(|problem| (problem.part, problem.state)).collect::<Vec<_>>(), expected);
         }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_deliver::error::TABLES;
-use waljet_deliver::{Overview, TargetStatus, Targets, Totals};
+use waljet_deliver::{Overview, TargetRow, TargetStatus, Targets, Totals};
 use waljet_dispatch::Problem;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -50,6 +50,9 @@ pub(crate) struct Webhooks {
     /// Up to where the deliverer has read the stream.
     #[serde(skip)]
     pub(crate) head: Option<u64>,
+    /// These seem healthy, so they need not be among `targets`.
+    #[serde(skip)]
+    pub(crate) with_refused_patterns: Vec<TargetRow>,
 }
 
 /// Has the last reading of the targets.
@@ -168,7 +171,8 @@ impl TargetReader {
         let in_use = overview.filter(|overview| overview.owner.is_some() || overview.target_count > 0);
         let Some(Overview { owner, target_count, head, .. }) = in_use else { return Ok(None) };
         let (targets, totals) = (self.list("").await?, self.store.totals().await?);
-        Ok(Some(Webhooks { owner, target_count, targets, totals, head }))
+        let with_refused_patterns = self.store.with_refused_patterns(IN_OVERVIEW).await?;
+        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_refused_patterns }))
     }
 
     async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {

@@ -4,6 +4,7 @@ use serde::Serialize;
 use waljet_postgres::timers::{TimerOptions, Timers};
 use waljet_relay::RelayOptions;
 
+use crate::type_filter::check_type;
 use crate::{Operation, Outcome};
 
 /// The timers whose pause has ended.
@@ -24,6 +25,9 @@ pub fn resume<'a>(relay: &'a RelayOptions, pattern: Option<&'a str>) -> Operatio
         let options = TimerOptions { connect: relay.source.connect.clone(), outbox: None, yields: false };
         let timers = Timers::connect(&options).await?;
         let resumed = if timers.are_used().await? { timers.resume(pattern).await? } else { 0 };
+        if resumed == 0 {
+            check_type(Some(pattern))?;
+        }
         let none = (resumed == 0).then(|| format!("no paused timer matches {pattern:?}"));
         Ok(Outcome::of(Resumed { pattern: pattern.to_owned(), resumed }).remarks(none))
     })

@@ -33,7 +33,8 @@ pub(crate) struct Tail {
     /// Only events of this aggregate, such as order/42
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Option<String>,
-    /// Only events of this type, such as order.created or just created
+    /// Only events of this type, such as order.created or just created, or of the types that match a pattern such as
+    /// 'order.*'
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
     /// Stop after this number of events

@@ -130,7 +130,8 @@ pub(super) struct Selection {
     /// Only events of this aggregate, such as order/42
     #[arg(long, value_name = "TYPE/ID")]
     pub(super) aggregate: Option<String>,
-    /// Only events of this type, such as order.created or just created
+    /// Only events of this type, such as order.created or just created, or of the types that match a pattern such as
+    /// 'order.*'
     #[arg(long = "type", value_name = "TYPE")]
     pub(super) event_type: Option<String>,
     /// Only events of this tenant

@@ -1,0 +1,14 @@
+//! Reports a target whose row has a pattern that matches no event. Nothing waits for it, so it seems healthy.
+
+use waljet_deliver::TargetRow;
+
+use crate::problem::{Condition, Part, Problem};
+
+/// Returns the problem of a target's types, if it has one.
+pub(crate) fn of_patterns(row: &TargetRow) -> Option<Problem> {
+    let (pattern, why) = row.refused_pattern()?;
+    let what = format!("its type {pattern:?} {why}, so it probably misses events");
+    // The id needs no quotes, whatever the name is.
+    let hint = format!("{}: UPDATE waljet.target SET events = '{{TYPE,TYPE}}' WHERE id = {}", why.hint(), row.id);
+    Some(Problem::new(Part::Target, &row.name, Condition::Attention, "wrong type", what).hint(hint))
+}
