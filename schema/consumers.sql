@@ -577,6 +577,11 @@ DECLARE
     END;
     counts_from timestamptz := clock_timestamp();
     declared record;
+    -- A control character, and a space of any width. In UTF-8 as hexadecimal digits, since the database's encoding may
+    -- lack these characters.
+    control constant text := '^(..)*([01].|7f|c2[89])';
+    space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
+    refused record;
 BEGIN
     IF wrong IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
@@ -584,6 +589,34 @@ BEGIN
     IF waljet.is_being_restored() THEN
         RAISE object_not_in_prerequisite_state USING
             MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
+    END IF;
+    -- Workers declare again at each start. So only what is new is refused, and no running service stops.
+    IF encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C" ~ (control || '|^' || space || '|' || space || '$')
+        AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)
+        AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = $1)
+    THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.add_consumer: the name %s has a control '
+            'character, or begins or ends with a space; remove that character', to_json($1));
+    END IF;
+    -- Patterns in the style of other systems would match no event.
+    SELECT * INTO refused FROM (
+        SELECT given, CASE
+            WHEN hex COLLATE "C" ~ control THEN 'has a control character; remove that character'
+            WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+                'begins or ends with a space; remove that character'
+            WHEN given ~ '(^|[.])[>#%]([.]|$)' THEN
+                'has a wildcard that waljet does not know; write * for any characters, as in order.*'
+            WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
+                'itself; if one type really has the separator, write * in its place'
+            WHEN given ~ '^[.]|^[^.]*[.]$' THEN
+                'has nothing on one side of its dot; write * for any characters, as in order.*'
+        END AS why
+        FROM unnest($2 COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
+    ) judged
+    WHERE why IS NOT NULL AND given NOT IN (SELECT pattern FROM waljet.consumer_type WHERE name = $1) LIMIT 1;
+    IF FOUND THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('waljet.add_consumer: the type %s %s', to_json(refused.given), refused.why);
     END IF;
     -- If a crash lost the declaration, events of its types would be skipped.
     IF current_setting('synchronous_commit') = 'off' THEN
@@ -644,7 +677,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
 
 -- ==== Triggers ====
 

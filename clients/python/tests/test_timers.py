@@ -148,7 +148,9 @@ def test_a_missing_privilege_or_function_names_the_command(postgres: Postgres, u
             waljet.publish(tx, "order.overdue", 1, delay=1)
             assert len(outbox.advance(1)) == 1
 
-        owner.execute("DROP FUNCTION waljet.schedule, waljet.cancel")
+        functions = "SELECT oid::regprocedure::text FROM pg_proc WHERE proname IN ('schedule', 'cancel')"
+        for (function,) in owner.execute(functions).fetchall():
+            owner.execute(f"DROP FUNCTION {function}".encode())
         asyncio.run(expect("need the schema of waljet 0.3.0"))
 
 

@@ -55,8 +55,11 @@ const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 const HEADING: &str = "-- ==== ";
 
 /// The releases, each with the versions of the parts that it printed.
-const RELEASES: [(&str, &[(&str, usize)]); 2] =
-    [("0.1.0", &[("inbox", 1), ("webhooks", 1)]), ("0.2.0", &[("inbox", 3), ("consumers", 4), ("webhooks", 4)])];
+const RELEASES: [(&str, &[(&str, usize)]); 3] = [
+    ("0.1.0", &[("inbox", 1), ("webhooks", 1)]),
+    ("0.2.0", &[("inbox", 3), ("consumers", 4), ("webhooks", 4)]),
+    ("0.3.0", &[("inbox", 3), ("consumers", 8), ("webhooks", 5), ("timers", 1)]),
+];
 
 /// What a service uses waljet for.
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +97,8 @@ impl PartFiles {
                  add it, run waljet init as the owner of the schema'; RETURN; END IF;",
                 self.part.name
             );
-        } else if let Some(version) = self.sufficient {
+        }
+        if let Some(version) = self.sufficient.map(|version| version.max(1)) {
             let _ = write!(
                 text,
                 "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version \

@@ -41,6 +41,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0022_limits",
     "0024_consumer_streams",
     "0025_fence_without_row_lock",
+    "0028_declared_values",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -61,6 +62,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0024_consumer_streams.up.sql"),
     "\n",
     include_str!("../migrations/0025_fence_without_row_lock.up.sql"),
+    "\n",
+    include_str!("../migrations/0028_declared_values.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.
@@ -70,11 +73,13 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0015_target_rules",
     "0016_target_credentials",
     "0026_target_repeats",
+    "0027_target_patterns",
 ]};
 
 /// The table and the functions of timers.
 pub const TIMERS: Part = part! { "timers", "timer", 1, [
     "0023_timers",
+    "0029_timer_values",
 ]};
 
 /// All parts.

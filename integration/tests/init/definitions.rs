@@ -82,7 +82,16 @@ async fn a_role_that_does_not_own_the_schema_leaves_a_sufficient_version_and_fai
     let rig = newest().await?;
     let (client, script) = (connect_and_prepare(&rig).await?, run_cli(&rig, &["schema"]).await?.out);
     let since = run_cli(&rig, &["schema", "--since", "0.2.0"]).await?.out;
-    let cases = [(&script, 21, Some(5)), (&script, 20, Some(4)), (&since, 20, Some(4)), (&script, 18, None)];
+    let since_last = run_cli(&rig, &["schema", "--since", "0.3.0"]).await?.out;
+    ensure!(since_last.contains("waljet.timers_version"), "{since_last}");
+    let cases = [
+        (&script, 21, Some(5)),
+        (&script, 20, Some(4)),
+        (&since, 20, Some(4)),
+        (&script, 26, Some(8)),
+        (&since_last, 26, Some(8)),
+        (&script, 18, None),
+    ];
     for (script, last_migration, expected) in cases {
         let mut applied = migrations()?;
         applied.retain(|migration| migration.number <= last_migration && !OF_RELAY.contains(&migration.number));

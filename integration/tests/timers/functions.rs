@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
+use tokio_postgres::types::Type;
 use waljet_integration::oldest;
 use waljet_testbed::connect;
 
@@ -24,6 +25,14 @@ async fn a_service_sets_replaces_and_cancels_timers_in_its_transactions() -> Res
     let shop = set_up(&mut rig, "").await?;
     one_timer_for_each_type_aggregate_and_key(&shop).await?;
     what_no_relay_could_publish_is_refused(&shop).await?;
+    an_id_is_a_text_a_number_or_a_uuid(&shop).await?;
+    // With such casts, these calls have always worked.
+    let casts =
+        ["uuid", "integer", "bigint"].map(|from| format!("CREATE CAST ({from} AS text) WITH INOUT AS IMPLICIT;"));
+    let admin = connect(&rig.postgres.url()).await?;
+    admin.batch_execute(&format!("BEGIN; {}", casts.concat())).await?;
+    an_id_is_a_text_a_number_or_a_uuid(&admin).await?;
+    admin.batch_execute("ROLLBACK").await?;
 
     // A timer that fires after the snapshot was taken must not count as cancelled.
     let other = connect(&url(&rig, "shop")).await?;
@@ -78,6 +87,38 @@ async fn one_timer_for_each_type_aggregate_and_key(shop: &Client) -> Result<()> 
     Ok(())
 }
 
+async fn an_id_is_a_text_a_number_or_a_uuid(shop: &Client) -> Result<()> {
+    for (id, expected) in [
+        ("'042'", "042"),
+        ("'a'::text", "a"),
+        ("'a'::varchar", "a"),
+        ("'a'::name", "a"),
+        ("2147483647", "2147483647"),
+        ("42::smallint", "42"),
+        ("42.0", "42"),
+        ("-9007199254740993", "-9007199254740993"),
+        ("'018F6B1E-0000-7000-8000-00000000000A'::uuid", "018f6b1e-0000-7000-8000-00000000000a"),
+    ] {
+        for more in ["", ", NULL, NULL, NULL, NULL, NULL, NULL, NULL", ", tenant_id => 't'::text, key => ''::varchar"] {
+            value(shop, &format!("waljet.schedule('a.b', {id}, 'epoch'{more})")).await?;
+            assert_eq!(value(shop, "SELECT aggregate_id FROM waljet.timer").await?, expected, "{id}");
+            assert_eq!(value(shop, &format!("waljet.cancel('a.b', {id})")).await?, "true", "{id}");
+        }
+    }
+
+    // Most drivers let the server choose the types of parameters. JDBC sends each text as varchar.
+    let all = "SELECT waljet.schedule($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+    let named = "SELECT waljet.schedule(type => $1, aggregate_id => $2, due_at => $3, tenant_id => $4)";
+    for (sql, texts) in [(all, &[0, 1, 4, 7][..]), (named, &[0, 1, 3]), ("SELECT waljet.cancel($1, $2)", &[0, 1])] {
+        let statement = shop.prepare(sql).await?;
+        ensure!(texts.iter().all(|at| statement.params()[*at] == Type::TEXT), "{sql}: {:?}", statement.params());
+        for given in [Type::VARCHAR, Type::INT4, Type::INT8, Type::UUID] {
+            shop.prepare_typed(sql, &[Type::VARCHAR, given]).await.context(sql)?;
+        }
+    }
+    Ok(())
+}
+
 async fn what_no_relay_could_publish_is_refused(shop: &Client) -> Result<()> {
     for (arguments, reason) in [
         ("'overdue', '1', now()", "two parts with a dot"),
@@ -89,6 +130,15 @@ async fn what_no_relay_could_publish_is_refused(shop: &Client) -> Result<()> {
         ("'a.b', '1', NULL", "due_at is NULL"),
         ("'a.b', '1', 'infinity'", "due_at is 'infinity'"),
         ("'a.b', '1', '-infinity'", "due_at is '-infinity'"),
+        ("'a.b', '1', to_timestamp(3600)", "a delay or a number in the wrong unit"),
+        ("'a.b', '1', to_timestamp(1800000000 / 1000)", "a delay or a number in the wrong unit"),
+        ("'a.b', '1', to_timestamp(1800000000000)", "not milliseconds"),
+        ("' a.b', '1', now()", "begins or ends with a space"),
+        ("'a.b\u{a0}', '1', now()", "begins or ends with a space"),
+        ("'a.b', NULL::bigint, now()", "the aggregate id"),
+        ("'a.b', 1.5, now()", "expected a whole number"),
+        ("'a.b', 'NaN'::float8, now()", "expected a whole number"),
+        ("'a.b', 9007199254740993::numeric, now()", "expected a whole number"),
         ("'a.b', '1', now(), key => repeat('k', 401)", "the key"),
         ("'a.b', '1', now(), schema_version => 0", "schema_version"),
         ("'a.b', '1', now(), headers => '[]'", "not a JSON object"),

@@ -153,3 +153,30 @@ async fn a_polling_relay_moves_timers_into_a_table_with_other_names_and_types() 
     assert_eq!([header(message, "Aggregate-Id")?, header(message, "Tenant-Id")?], ["42", "ours $$"]);
     until(&rig, "SELECT count(refusal) = 5 FROM waljet.timer").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_stored_refusal_of_a_timer_has_no_value_of_its_payload() -> Result<()> {
+    let mut rig = oldest().await?;
+    let shop = set_up(&mut rig, "").await?;
+    let refusing = "ALTER TABLE outbox ADD CONSTRAINT not_7 CHECK (payload ->> 'n' <> '7'),
+            ADD COLUMN total integer GENERATED ALWAYS AS ((payload ->> 'total')::integer) STORED;
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not valid: %', NEW.payload; END $$;
+        CREATE TRIGGER refuse BEFORE INSERT ON outbox FOR EACH ROW WHEN (NEW.payload ? 'a') EXECUTE FUNCTION refuse()";
+    sql_on(&rig, refusing).await?;
+    let cases = [
+        (r#"{"total": "DE89 (hunter"}"#.to_owned(), r#"invalid input syntax for type integer: "[hidden]""#),
+        (format!(r#"{{"total": "{}"}}"#, "hunter".repeat(500)), r#"invalid input syntax for type integer: "[hidden]"#),
+        (r#"{"a": [123, {"b": "x\"y\\"}]}"#.to_owned(), r#"not valid: {"a": [[hidden], {"b": "[hidden]"}]}"#),
+        (r#"{"n": 7}"#.to_owned(), r#"new row for relation "outbox" violates check constraint "not_7""#),
+    ];
+    for (number, (payload, _)) in cases.iter().enumerate() {
+        value(&shop, &format!("waljet.schedule('order.overdue', '{number}', now(), '{payload}')")).await?;
+    }
+    rig.start_relay()?;
+    until(&rig, "NOT EXISTS (SELECT FROM waljet.timer WHERE refusal IS NULL)").await?;
+    for (number, (_, expected)) in cases.iter().enumerate() {
+        let refusal = format!("SELECT refusal FROM waljet.timer WHERE aggregate_id = '{number}'");
+        assert_eq!(value(&shop, &refusal).await?, *expected);
+    }
+    Ok(())
+}

@@ -11,6 +11,7 @@ const SET: &str = "waljet.schedule('order.overdue', '1', now())";
 
 /// Takes from a database what release 0.2.0 did not have.
 const WITHOUT_TIMERS: &str = concat!(
+    include_str!("../../../migrations/0029_timer_values.down.sql"),
     include_str!("../../../migrations/0023_timers.down.sql"),
     "REVOKE INSERT ON outbox FROM relay; REVOKE USAGE ON SCHEMA waljet FROM shop"
 );

@@ -13,6 +13,7 @@ mod limits;
 mod many;
 mod monitoring;
 mod odd_input;
+mod patterns;
 mod polling;
 mod recovery;
 mod requests;

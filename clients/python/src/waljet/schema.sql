@@ -447,7 +447,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 8 THEN RETURN; END IF;
+IF installed >= 9 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -1035,6 +1035,11 @@ DECLARE
     END;
     counts_from timestamptz := clock_timestamp();
     declared record;
+    -- A control character, and a space of any width. In UTF-8 as hexadecimal digits, since the database's encoding may
+    -- lack these characters.
+    control constant text := '^(..)*([01].|7f|c2[89])';
+    space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
+    refused record;
 BEGIN
     IF wrong IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
@@ -1042,6 +1047,34 @@ BEGIN
     IF waljet.is_being_restored() THEN
         RAISE object_not_in_prerequisite_state USING
             MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
+    END IF;
+    -- Workers declare again at each start. So only what is new is refused, and no running service stops.
+    IF encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C" ~ (control || '|^' || space || '|' || space || '$')
+        AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)
+        AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = $1)
+    THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.add_consumer: the name %s has a control '
+            'character, or begins or ends with a space; remove that character', to_json($1));
+    END IF;
+    -- Patterns in the style of other systems would match no event.
+    SELECT * INTO refused FROM (
+        SELECT given, CASE
+            WHEN hex COLLATE "C" ~ control THEN 'has a control character; remove that character'
+            WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+                'begins or ends with a space; remove that character'
+            WHEN given ~ '(^|[.])[>#%]([.]|$)' THEN
+                'has a wildcard that waljet does not know; write * for any characters, as in order.*'
+            WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
+                'itself; if one type really has the separator, write * in its place'
+            WHEN given ~ '^[.]|^[^.]*[.]$' THEN
+                'has nothing on one side of its dot; write * for any characters, as in order.*'
+        END AS why
+        FROM unnest($2 COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
+    ) judged
+    WHERE why IS NOT NULL AND given NOT IN (SELECT pattern FROM waljet.consumer_type WHERE name = $1) LIMIT 1;
+    IF FOUND THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('waljet.add_consumer: the type %s %s', to_json(refused.given), refused.why);
     END IF;
     -- If a crash lost the declaration, events of its types would be skipped.
     IF current_setting('synchronous_commit') = 'off' THEN
@@ -1102,7 +1135,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1431,7 +1464,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 5 THEN RETURN; END IF;
+IF installed >= 6 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part webhooks of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -1810,6 +1843,10 @@ DECLARE
     -- What people copy together with a URL: spaces of all widths, soft hyphens, marks of direction and byte order.
     -- In UTF-8 as hexadecimal digits, since the database's encoding may lack these characters.
     blanks constant text := '(?:0[9a-d]|20|c2(?:85|a0|ad)|e280(?:8[0-9a-f]|a[89a-f])|e281(?:9f|a0)|e38080|efbbbf)*';
+    -- The same for the rules of patterns: a control character, and a space of any width.
+    control constant text := '^(..)*([01].|7f|c2[89])';
+    space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
+    refused record;
     digits text COLLATE "C";
     parts text[];
     host text COLLATE "C";
@@ -1823,6 +1860,31 @@ BEGIN
             RETURN NEW;
         END IF;
         NEW.credentials := NULL;
+    END IF;
+    -- Patterns in the style of other systems would match no event. One that the target has already may stay. The
+    -- constraint of the table refuses a list that is too long.
+    IF NEW.events IS DISTINCT FROM OLD.events AND length(NEW.events::text) <= 10000 THEN
+        SELECT * INTO refused FROM (
+            SELECT given, CASE
+                WHEN given = '' THEN 'is empty; write a type such as order.created, or * for all types'
+                WHEN hex COLLATE "C" ~ control THEN 'has a control character; remove that character'
+                WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+                    'begins or ends with a space; remove that character'
+                WHEN given ~ '(^|[.])[>#%]([.]|$)' THEN
+                    'has a wildcard that waljet does not know; write * for any characters, as in order.*'
+                WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
+                    'itself; if one type really has the separator, write * in its place'
+                WHEN given ~ '^[.]|^[^.]*[.]$' THEN
+                    'has nothing on one side of its dot; write * for any characters, as in order.*'
+            END AS why
+            FROM unnest(NEW.events COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
+            WHERE (given = ANY (OLD.events)) IS NOT TRUE
+        ) judged WHERE why IS NOT NULL LIMIT 1;
+        IF FOUND THEN
+            RAISE check_violation USING COLUMN = 'events', CONSTRAINT = 'events_can_match_a_type',
+                MESSAGE = format('events of target "%s": the type %s %s',
+                    left(NEW.name, 200), to_json(left(refused.given, 300)), refused.why);
+        END IF;
     END IF;
     IF length(NEW.tenant_id) > 1000 AND NEW.tenant_id IS DISTINCT FROM OLD.tenant_id THEN
         RAISE check_violation USING COLUMN = 'tenant_id', CONSTRAINT = 'tenant_id_has_at_most_1000_characters',
@@ -1875,7 +1937,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2154,8 +2216,9 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 1 THEN RETURN; END IF;
+IF installed >= 2 THEN RETURN; END IF;
 IF installed = 0 AND NOT coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE')) THEN RAISE WARNING 'part timers of schema waljet is left out; to add it, run waljet init as the owner of the schema'; RETURN; END IF;
+IF installed >= 1 AND NOT is_owner THEN RAISE WARNING 'part timers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
@@ -2303,7 +2366,17 @@ DECLARE
     wanted constant waljet.timer := ROW(coalesce(id, gen_random_uuid()), parts.aggregate_type, aggregate_id,
         parts.event_type, coalesce(key, ''), due_at, payload, tenant_id, schema_version, headers, clock_timestamp(),
         NULL, NULL);
-    fault constant text := waljet.timer_fault(wanted);
+    -- A space of any width. In UTF-8 as hexadecimal digits, since the database's encoding may lack these characters.
+    space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
+    fault constant text := coalesce(waljet.timer_fault(wanted), CASE
+        WHEN encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+            'its type begins or ends with a space'
+        WHEN due_at > '1970-01-01 00:00+00' AND due_at < '1971-01-01 00:00+00' THEN format(
+            'due_at is %L, which is a delay or a number in the wrong unit; expected a time such as now() + interval '
+            '''1 day''', due_at)
+        WHEN due_at >= '10000-01-01 00:00+00' THEN format(
+            'due_at is %L, expected a time before the year 10000; to_timestamp takes seconds, not milliseconds', due_at)
+    END);
 BEGIN
     IF fault IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = format('timer %s cannot be set: %s', left(type, 100), fault);
@@ -2321,7 +2394,7 @@ BEGIN
         = (wanted.aggregate_type, wanted.aggregate_id, wanted.event_type, wanted.key));
 END
 $$;
-COMMENT ON FUNCTION waljet.schedule IS 'Sets or replaces a timer in this transaction. Returns the id of its event.';
+COMMENT ON FUNCTION waljet.schedule(text, text, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb) IS 'Sets or replaces a timer in this transaction. Returns the id of its event.';
 
 -- Removes a waiting timer. True means that its event is never published, if the caller commits. False means that there
 -- was none, or that it has fired.
@@ -2341,7 +2414,7 @@ BEGIN
     RETURN FOUND;
 END
 $$;
-COMMENT ON FUNCTION waljet.cancel IS
+COMMENT ON FUNCTION waljet.cancel(text, text, text) IS
     'Removes a waiting timer in this transaction. False if there is none, or it has fired. Call it before you publish.';
 
 -- Lets time pass in a test: moves the timers that are due by then into the default outbox, and returns their ids in
@@ -2366,12 +2439,114 @@ BEGIN
 END
 $$;
 COMMENT ON FUNCTION waljet.fire_timers IS 'For tests: moves the timers that are due by then into the outbox.';
+
+-- Returns a number as the libraries write it in an id: 42.0 is 42. Beyond 2^53 - 1, this type has lost digits.
+CREATE OR REPLACE FUNCTION waljet.id_text(number float8) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF number <> trunc(number) OR abs(number) > 9007199254740991 THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'the aggregate id of the timer is %s, expected a whole number below 2^53; pass it as text', number);
+    END IF;
+    RETURN number::bigint::text;
+END
+$$;
+
+-- The same two functions for an aggregate id that is a number or a UUID. PostgreSQL chooses text for a literal, a NULL
+-- and a parameter without a type, and float8 for all numbers but bigint. One polymorphic function would be ambiguous in
+-- a database that has an implicit cast to text.
+CREATE OR REPLACE FUNCTION waljet.schedule(
+    type text, aggregate_id bigint, due_at timestamptz, payload jsonb DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
+) RETURNS uuid
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT waljet.schedule($1, $2::text, $3, $4, $5, $6, $7, $8, $9, $10) $$;
+
+CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id bigint, key text DEFAULT '') RETURNS boolean
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT waljet.cancel($1, $2::text, $3) $$;
+
+CREATE OR REPLACE FUNCTION waljet.schedule(
+    type text, aggregate_id uuid, due_at timestamptz, payload jsonb DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
+) RETURNS uuid
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT waljet.schedule($1, $2::text, $3, $4, $5, $6, $7, $8, $9, $10) $$;
+
+CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id uuid, key text DEFAULT '') RETURNS boolean
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT waljet.cancel($1, $2::text, $3) $$;
+
+CREATE OR REPLACE FUNCTION waljet.schedule(
+    type text, aggregate_id float8, due_at timestamptz, payload jsonb DEFAULT NULL,
+    key text DEFAULT '', replace boolean DEFAULT true, id uuid DEFAULT NULL, tenant_id text DEFAULT NULL,
+    schema_version integer DEFAULT NULL, headers jsonb DEFAULT NULL
+) RETURNS uuid
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT waljet.schedule($1, waljet.id_text($2), $3, $4, $5, $6, $7, $8, $9, $10) $$;
+
+CREATE OR REPLACE FUNCTION waljet.cancel(type text, aggregate_id float8, key text DEFAULT '') RETURNS boolean
+    LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT waljet.cancel($1, waljet.id_text($2), $3) $$;
+
+-- A cast or a trigger of the outbox may quote the value that it refuses, and commands show a refusal without the
+-- payload. The error can have any form and language, so this looks for the payload's values in it.
+CREATE OR REPLACE FUNCTION waljet.hide_refused_values() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- The relay keeps 1000 characters of an error, so its last value may be cut. So many characters identify one.
+    beginning constant integer := 32;
+    refusal text COLLATE "C" := CASE WHEN length(NEW.refusal) < 1000 THEN NEW.refusal ELSE left(NEW.refusal, -beginning) END;
+    searched constant text COLLATE "C" := NEW.refusal;
+    quoted text COLLATE "C";
+BEGIN
+    FOR quoted IN
+        SELECT form FROM jsonb_path_query(NEW.payload, 'strict $.** ? (@.type() == "string" || @.type() == "number")') value,
+            LATERAL (VALUES (value #>> '{}'), (btrim(value::text, '"'))) forms (form)
+        WHERE btrim(form) <> '' AND strpos(searched, left(form, beginning)) > 0
+        GROUP BY form ORDER BY length(form) DESC
+    LOOP
+        IF length(quoted) < beginning THEN
+            -- Only whole words, so that the value 7 leaves the name of the constraint not_7.
+            refusal := regexp_replace(refusal,
+                '(?<![[:alnum:]_])' || regexp_replace(quoted, '[[:punct:]]', E'\\\\\\&', 'g') || '(?![[:alnum:]_])', '[hidden]', 'g');
+        ELSE
+            refusal := replace(refusal, quoted, '[hidden]');
+        END IF;
+        IF length(quoted) >= beginning AND strpos(refusal, left(quoted, beginning)) > 0 THEN
+            refusal := split_part(refusal, left(quoted, beginning), 1) || '[hidden]';
+        END IF;
+    END LOOP;
+    NEW.refusal := refusal;
+    RETURN NEW;
+EXCEPTION WHEN OTHERS OR query_canceled THEN
+    -- An error here would stop all other timers.
+    NEW.refusal := 'the outbox has refused the event; the payload is too large to be removed from the error';
+    RETURN NEW;
+END
+$$;
+
+CREATE OR REPLACE FUNCTION waljet.timers_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 2, '0.1.0' $$;
 $sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Triggers ====
+
+CREATE TRIGGER hide_refused_values BEFORE UPDATE OF refusal ON waljet.timer
+    FOR EACH ROW WHEN (NEW.refusal IS NOT NULL) EXECUTE FUNCTION waljet.hide_refused_values();
+$sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
 -- ==== Privileges ====
 
-GRANT EXECUTE ON FUNCTION waljet.schedule, waljet.cancel, waljet.check_timer, waljet.timer_fault, waljet.fire_timers
+GRANT EXECUTE ON FUNCTION waljet.schedule(text, text, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb), waljet.cancel(text, text, text), waljet.check_timer, waljet.timer_fault, waljet.fire_timers
     TO PUBLIC;
 -- Whoever may write the table can publish events. So default privileges, such as those of anon on Supabase, must not
 -- apply to it.
@@ -2387,12 +2562,33 @@ BEGIN
     END LOOP;
 END
 $$;
+GRANT EXECUTE ON FUNCTION waljet.id_text,
+    waljet.schedule(text, bigint, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb),
+    waljet.cancel(text, bigint, text),
+    waljet.schedule(text, uuid, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb),
+    waljet.cancel(text, uuid, text),
+    waljet.schedule(text, float8, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb),
+    waljet.cancel(text, float8, text)
+    TO PUBLIC;
 $sql$; END IF;
 
 IF installed > 0 THEN
 -- ==== Only for an older database ====
 
 -- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+CREATE OR REPLACE TRIGGER hide_refused_values BEFORE UPDATE OF refusal ON waljet.timer
+    FOR EACH ROW WHEN (NEW.refusal IS NOT NULL) EXECUTE FUNCTION waljet.hide_refused_values();
+GRANT EXECUTE ON FUNCTION waljet.id_text,
+    waljet.schedule(text, bigint, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb),
+    waljet.cancel(text, bigint, text),
+    waljet.schedule(text, uuid, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb),
+    waljet.cancel(text, uuid, text),
+    waljet.schedule(text, float8, timestamptz, jsonb, text, boolean, uuid, text, integer, jsonb),
+    waljet.cancel(text, float8, text)
+    TO PUBLIC;
+$sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
 FOR revocation IN

@@ -78,7 +78,10 @@ impl Definitions {
                 Statement::AlterTable { table, actions } => self.table(table).alter(&piece, actions),
                 Statement::OfTable { table } => self.table(table).statements.push(without(" IF NOT EXISTS", &piece)),
                 Statement::DisableRowSecurity => self.row_security.push(bare()),
-                Statement::Function { name } => define(&mut self.functions, &name, replacing(&piece)),
+                Statement::Function { name } => {
+                    self.prepare_overload(&name);
+                    define(&mut self.functions, &name, replacing(&piece));
+                }
                 Statement::FunctionComment { name } => self.function(name).description = Some(piece.clone()),
                 Statement::View { name } => define(&mut self.views, name, replacing(&piece)),
                 Statement::Trigger { name } => define(&mut self.triggers, name, without(" OR REPLACE", &piece)),
@@ -92,6 +95,18 @@ impl Definitions {
 
     fn table(&mut self, name: &str) -> &mut Table {
         self.tables.iter_mut().find(|table| table.name == name).unwrap_or_else(|| panic!("there is no table {name}"))
+    }
+
+    /// Earlier statements may name a function without its types. That is ambiguous once another function has its name.
+    fn prepare_overload(&mut self, new: &str) {
+        let bare = without_types(new);
+        let is_namesake = |function: &&mut Object| function.name != new && without_types(&function.name) == bare;
+        let Some(first) = self.functions.iter_mut().find(is_namesake) else { return };
+        for piece in self.privileges.iter_mut().chain(&mut first.description) {
+            for next in [",", " ", "\n"] {
+                piece.code = piece.code.replace(&format!("{bare}{next}"), &format!("{}{next}", first.name));
+            }
+        }
     }
 
     /// Finds a function by its name, with or without the types.
