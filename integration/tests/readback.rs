@@ -12,8 +12,11 @@ use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::stream::{Config, ConsumerLimits, RetentionPolicy, SubjectTransform};
 use futures_util::{StreamExt, future};
 use serde_json::Value;
-use waljet_integration::{LIMIT, broker, commit_singly, confirmed, options, save_no_slot, status};
-use waljet_testbed::{Direction, Mode, Pair, Proxy, Rig, STREAM, connect, wait_for};
+use tokio_postgres::Client;
+use waljet_integration::{LIMIT, broker, commit_singly, confirmed, jetstream_at, options, save_no_slot, status};
+use waljet_testbed::{
+    Direction, Mode, Nats, NatsCluster, NatsOptions, Pair, Program, Proxy, Rig, STREAM, connect, http_get, wait_for,
+};
 
 /// The broker forgets ids after this.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -53,6 +56,18 @@ async fn last_sequence(rig: &Rig) -> Result<u64> {
 
 /// Stores events whose confirmation does not reach PostgreSQL, and kills the relay.
 async fn store_unconfirmed(rig: &mut Rig, proxy: &Proxy) -> Result<()> {
+    store_unconfirmed_with(rig, proxy, async |client| commit_singly(client, EVENTS).await).await?;
+    // After this, the duplicate window cannot be the reason why the broker refuses a message.
+    tokio::time::sleep(WINDOW * 2).await;
+    Ok(())
+}
+
+/// The same for the events that `commit` writes, without waiting for the end of the duplicate window.
+async fn store_unconfirmed_with(
+    rig: &mut Rig,
+    proxy: &Proxy,
+    commit: impl AsyncFnOnce(&Client) -> Result<()>,
+) -> Result<()> {
     rig.start_relay()?;
     rig.ready().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -60,7 +75,7 @@ async fn store_unconfirmed(rig: &mut Rig, proxy: &Proxy) -> Result<()> {
     // A confirmation that is still in flight covers none of the following events.
     let end: i64 = client.query_one("SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint", &[]).await?.try_get(0)?;
     let last = last_sequence(rig).await?;
-    commit_singly(&client, EVENTS).await?;
+    commit(&client).await?;
     wait_for("the events to be stored", LIMIT, async || {
         Ok::<_, anyhow::Error>(last_sequence(rig).await? == last + u64::from(EVENTS))
     })
@@ -69,8 +84,6 @@ async fn store_unconfirmed(rig: &mut Rig, proxy: &Proxy) -> Result<()> {
     proxy.reset_connections()?;
     proxy.set(Mode::Pass)?;
     ensure!(confirmed(&client).await? <= end, "the position was confirmed to PostgreSQL");
-    // After this, the duplicate window cannot be the reason why the broker refuses a message.
-    tokio::time::sleep(WINDOW * 2).await;
     Ok(())
 }
 
@@ -263,6 +276,102 @@ async fn a_broker_that_was_started_again_after_a_purge_does_not_know_the_ids_any
     let status = restart_and_settle(&mut rig).await?;
     assert_eq!(rig.stored().await?, u64::from(EVENTS), "the broker refused them");
     warned(&rig, &status, EVENTS.into(), "the stream had messages, and none that is left is from a relay").await
+}
+
+/// Returns how many messages and requests the server has received.
+fn received(server: &Nats) -> Result<u64> {
+    let counters: Value = serde_json::from_str(&http_get(server.monitor_port(), "/varz")?.body)?;
+    counters["in_msgs"].as_u64().context("the server does not count its messages")
+}
+
+/// In each mode, the relay restarts after the stream has lost sight of its unconfirmed events. NATS still knows their ids.
+async fn emptied_within_the_duplicate_window(pair: &Pair, modes: &[&str]) -> Result<()> {
+    let (mut rig, proxy) = rig(pair, |config| config.retention = RetentionPolicy::WorkQueue).await?;
+    let stream = broker(&rig).await?.get_stream(STREAM).await?;
+    // As JSON, so that no setting is lost that the client does not know.
+    let mut info: Value = broker(&rig).await?.request(format!("STREAM.INFO.{STREAM}"), &()).await?;
+    info["config"]["duplicate_window"] = 600_000_000_000_u64.into();
+    for (setting, mode) in [("allow_batched", "fast"), ("allow_atomic", "atomic")] {
+        info["config"][setting] = modes.contains(&mode).into();
+    }
+    let updated: Value = broker(&rig).await?.request(format!("STREAM.UPDATE.{STREAM}"), &info["config"]).await?;
+    ensure!(updated["error"].is_null(), "{updated}");
+    // Transactions of one event, of a few, and of many.
+    let transactions = "DO $$ DECLARE size integer; BEGIN
+        FOREACH size IN ARRAY array_fill(1, '{40}') || array_fill(3, '{20}') || 100 LOOP
+            INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+            SELECT 'order', n % 7, 'placed', '{}' FROM generate_series(1, size) n;
+            COMMIT;
+        END LOOP; END $$";
+    for mode in modes {
+        rig.set("publisher.mode", mode)?;
+        store_unconfirmed_with(&mut rig, &proxy, async |client| Ok(client.batch_execute(transactions).await?)).await?;
+        stream.purge().await?;
+        let last = last_sequence(&rig).await?;
+        commit_singly(&connect(&rig.postgres.url()).await?, 1).await?;
+
+        let before = received(&rig.nats)?;
+        rig.start_relay()?;
+        // The admin endpoint is asked, because questions to NATS would count as messages.
+        wait_for("the duplicates and the later event", LIMIT, async || {
+            let events = &status(&rig).await?["events"];
+            ensure!(events["duplicate"] == EVENTS && events["stored"] == 1, "{mode}: {events}");
+            Ok(true)
+        })
+        .await?;
+        let messages = received(&rig.nats)? - before;
+        println!("{mode}: {messages} messages");
+        ensure!(messages <= 5 * u64::from(EVENTS), "{mode}: {messages} messages for {EVENTS} events\n{}", rig.log());
+        assert_eq!(last_sequence(&rig).await?, last + 1, "{mode}");
+        rig.relay()?.terminate(LIMIT)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_after_the_stream_was_emptied_takes_a_few_messages_for_each_event() -> Result<()> {
+    emptied_within_the_duplicate_window(&Pair::newest()?, &["chain", "fast", "serial", "lanes", "atomic"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_after_the_stream_was_emptied_takes_a_few_messages_on_the_oldest_servers() -> Result<()> {
+    emptied_within_the_duplicate_window(&Pair::oldest()?, &["chain"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_after_a_replicated_stream_was_emptied_reads_it_back_only_a_few_times() -> Result<()> {
+    let pair = Pair::newest()?;
+    let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
+    let (mut rig, proxy) = rig(&pair, |_| {}).await?;
+    rig.use_broker(&cluster.url())?;
+    rig.set_raw("nats.replicas", "3")?;
+    rig.set("publisher.mode", "fast")?;
+    rig.set("nats.duplicate_window", "10m")?;
+    rig.up().await?;
+    let count = async |rig: &Rig, name: &str, events: u32| {
+        wait_for("the events", LIMIT, async || anyhow::Ok(status(rig).await?["events"][name] == events)).await
+    };
+    let client = connect(&rig.postgres.url()).await?;
+    proxy.set(Mode::Stall(Direction::ToServer))?;
+    commit_singly(&client, EVENTS).await?;
+    count(&rig, "stored", EVENTS).await?;
+    rig.relay()?.kill()?;
+    proxy.reset_connections()?;
+    proxy.set(Mode::Pass)?;
+    let mut stream = jetstream_at(&cluster.url()).await?.get_stream(STREAM).await?;
+    stream.purge().await?;
+
+    let before = rig.log().len();
+    let mut options = rig.program_options(&["run"]);
+    options.env.push(("RUST_LOG".into(), "info,waljet_pipeline=debug".into()));
+    let _relay = Program::start(options)?;
+    count(&rig, "duplicate", EVENTS).await?;
+    commit_singly(&client, 1).await?;
+    count(&rig, "stored", 1).await?;
+    let openings = rig.log().split_off(before).matches("stream open").count();
+    ensure!((1..=10).contains(&openings), "the stream was opened {openings} times");
+    assert_eq!(stream.info().await?.state.last_sequence, u64::from(EVENTS) + 1);
+    Ok(())
 }
 
 /// A stream that refuses the consumer with which the relay would read it.

@@ -24,6 +24,9 @@ pub struct ReadBack {
     /// The duplicate window: how long the broker itself remembers ids.
     #[serde(skip)]
     pub duplicate_window: Duration,
+    /// The stream has removed all messages before this sequence.
+    #[serde(skip)]
+    pub first_sequence: u64,
 }
 
 /// Why a stream does not show for every event past a position whether it was stored.

@@ -23,7 +23,8 @@ use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 ///   too); what was sent before a generation ended may still be stored later, under the same rule. In
 ///   [`PublisherMode::Lanes`] this rule does not hold, and the caller keeps one message of a key in flight;
 /// - an acknowledgement of an ended generation is never returned;
-/// - a message that is in the stream already, by its id, counts as stored.
+/// - a message that is in the stream already, by its id, counts as stored. It gets no sequence, so the messages that
+///   are in flight behind it may be refused. If there are none, the generation continues.
 ///
 /// After an error the caller opens a new generation and sends again from the first message that is not
 /// known to be stored.

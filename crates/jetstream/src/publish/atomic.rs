@@ -16,7 +16,8 @@
 //!
 //! Before a batch is sent again, the stream is read back: the broker refuses a batch that it has already stored, but
 //! also one with an id of another event. If the broker refuses a batch because of its ids although the stream does not
-//! contain its events, they are sent one by one.
+//! contain its events, they are sent one by one. Directly after a duplicate, this happens without another read-back: a
+//! stream that has removed the unconfirmed events causes such a refusal for each of their transactions.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -163,6 +164,8 @@ pub(crate) struct Units {
     begun: u64,
     /// The stream's last sequence, if all sent messages are stored.
     expected: u64,
+    /// Whether the last acknowledged message was a duplicate.
+    pub(crate) follows_duplicate: bool,
     /// The first event of a batch that was refused because of its ids.
     refused: Option<Position>,
     /// The maximum size of a batch that the server reported when it refused one.
@@ -205,6 +208,7 @@ impl Units {
             next: 0,
             begun: 0,
             expected: base,
+            follows_duplicate: false,
             refused: None,
             too_large: None,
             stored: None,
@@ -295,6 +299,7 @@ impl Units {
     /// Handles an answer to the message of `token`; `silent` means that the answer is empty.
     pub(crate) fn take(&mut self, token: u64, answer: &Answer, silent: bool, now: Instant) -> AtomicOutcome {
         let oldest = self.under_way.front().map(|sent| sent.first);
+        let may_repeat = self.follows_duplicate && self.under_way.len() == 1;
         let Some(sent) = self.under_way.iter_mut().find(|sent| (sent.first..sent.first + sent.len).contains(&token))
         else {
             return AtomicOutcome::Alone;
@@ -321,6 +326,10 @@ impl Units {
                 )
                 .hint("upgrade all nats-servers of the cluster to 2.12.1 or newer, or set publisher.mode to auto"),
             ),
+            Answer::Error { err_code: DUPLICATE, .. } if may_repeat && token == last => {
+                self.repeat_singly();
+                AtomicOutcome::On
+            }
             Answer::Error { err_code: DUPLICATE, .. } => {
                 self.refused = Some(position);
                 AtomicOutcome::Alone
@@ -333,6 +342,15 @@ impl Units {
             }
             _ => AtomicOutcome::Alone,
         }
+    }
+
+    /// Takes back the only unit in flight, which the broker has refused, to send it message by message.
+    fn repeat_singly(&mut self) {
+        let Some(Sent { first, len, .. }) = self.under_way.pop_front() else { return };
+        self.next = first;
+        self.expected -= len;
+        let unsent = usize::try_from(len).unwrap_or(MOST);
+        self.waiting.push_front(Unit { unsent, complete: true, whole: false, singly: true });
     }
 
     /// Removes stored units; `last_sequence` is the stream's last one by now.

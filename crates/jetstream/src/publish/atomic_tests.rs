@@ -141,6 +141,19 @@ fn a_batch_refused_twice_because_of_its_ids_is_sent_message_by_message() {
 }
 
 #[test]
+fn after_a_duplicate_a_batch_that_is_refused_because_of_its_ids_is_repeated_at_once() {
+    let mut units = units(false);
+    units.units.follows_duplicate = true;
+    push(&mut units, 10, 2, true, true);
+    begin(&mut units);
+    let duplicate = Answer::Error { err_code: 10201, description: String::new() };
+    assert!(matches!(take(&mut units, 1, &duplicate), AtomicOutcome::On));
+    assert_eq!(begin(&mut units), [("0".to_owned(), None, false, some("100"), true)]);
+    units.units.acknowledged(0, BASE, Instant::now());
+    assert_eq!(begin(&mut units), [("1".to_owned(), None, false, some("100"), true)]);
+}
+
+#[test]
 fn the_maximum_batch_size_of_the_server_is_used() {
     for (description, most) in [("atomic publish batch is too large: 50", 50), ("too large", 100)] {
         let mut memory = Memory::default();

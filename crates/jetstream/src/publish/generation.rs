@@ -36,8 +36,10 @@ pub(crate) struct Generation {
     pub(crate) batches: Option<Batches>,
     /// The units in atomic mode.
     pub(crate) units: Option<Units>,
-    /// The stream's last sequence at the start, from which later ones are predicted.
+    /// The stream's last sequence at the start.
     pub(crate) base: u64,
+    /// In chain mode: the stream's last sequence if all sent messages are stored.
+    pub(crate) expected: u64,
     pub(crate) limits: Limits,
     pub(crate) max_in_flight: usize,
     pub(crate) in_flight: InFlight,
@@ -257,7 +259,12 @@ impl Generation {
         let count = self.in_flight.acknowledge_through(ack.token);
         self.stored += if ack.duplicate { 0 } else { count };
         self.last_sequence = self.last_sequence.max(ack.sequence);
+        if self.in_flight.is_empty() {
+            // A duplicate got no sequence.
+            self.expected = self.last_sequence;
+        }
         if let Some(units) = &mut self.units {
+            units.follows_duplicate = ack.duplicate;
             units.acknowledged(ack.token, self.last_sequence, Instant::now());
         }
         Consequence::Ack(ack)

@@ -88,6 +88,7 @@ impl JetStreamSink {
             batches,
             units,
             base,
+            expected: base,
             limits: Limits::of(max_payload, &info),
             max_in_flight,
             in_flight: InFlight::with_capacity(max_in_flight),

@@ -20,7 +20,7 @@ impl JetStreamSink {
         let chained = generation.mode == PublisherMode::Chain;
         self.added.clear();
         if chained {
-            encode::expect(&mut self.added, generation.base + token);
+            encode::expect(&mut self.added, generation.expected);
         }
         let mut digits = itoa::Buffer::new();
         let reply = digits.format(token);
@@ -31,6 +31,7 @@ impl JetStreamSink {
         // This comes first: after the next step, it is unknown whether the message was sent.
         generation.in_flight.push(message.clone());
         if chained {
+            generation.expected += 1;
             self.guard.next_out = generation.in_flight.next_token();
             link.publish(&Outgoing::event(message, (&generation.prefix, reply), &self.added));
         }

@@ -77,6 +77,7 @@ pub(crate) async fn read_back(
         took: began.elapsed(),
         missing,
         duplicate_window: nanos(info.config.duplicate_window),
+        first_sequence: info.state.first_seq,
     };
     tracing::debug!(%stream, from = start, to = tail.marked, complete = stored.through.is_none(), "stream read back");
     Ok((stored, read_back))

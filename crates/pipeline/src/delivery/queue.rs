@@ -1,5 +1,6 @@
 //! The state of a lane: the window, what fills it, and what is known about its entries.
 
+mod allowance;
 pub(crate) mod dead_letters;
 mod generation;
 mod in_flight;
@@ -17,6 +18,7 @@ use tracing::{debug, warn};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
+use self::allowance::Allowance;
 use self::dead_letters::DeadLetterTracker;
 use self::generation::Generation;
 use self::opening::Takeover;
@@ -83,6 +85,7 @@ pub(crate) struct Queue {
     pub(crate) deadline: Option<Instant>,
     /// The state of the current generation.
     pub(crate) generation: Generation,
+    allowance: Allowance,
     /// Where the next generation starts to read the stream, if that is known before the first event.
     begin_from: Option<Position>,
     /// The state of the dead letters.
@@ -130,6 +133,7 @@ impl Queue {
             checkpoint: None,
             deadline: None,
             generation: Generation::none(),
+            allowance: Allowance::UNLIMITED,
             begin_from: None,
             dead_letters: DeadLetterTracker::new(options, seed),
             skipped: Skipped::default(),
@@ -279,7 +283,7 @@ impl Queue {
     /// Returns the next entry to send, if there is one. If it cannot be sent, the caller must return it with
     /// [`hold`](Self::hold).
     pub(crate) fn next(&mut self) -> Option<u64> {
-        self.generation.next(&self.window)
+        self.generation.next(&self.window, self.allowance)
     }
 
     /// Takes back an entry that cannot be sent yet. It will be the next one again.

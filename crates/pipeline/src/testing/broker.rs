@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 
-pub use self::sink::SimulatedSink;
+pub use self::sink::{MAX_IN_FLIGHT, SimulatedSink};
 use crate::recovery::Remains;
-use crate::{Ack, IdDigest, Rejection, StoredEvent, StoredIds, StreamMark};
+use crate::{Ack, IdDigest, Missing, Rejection, StoredEvent, StoredIds, StreamMark};
 
 /// The probabilities of the broker's faults.
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,6 +72,8 @@ struct State {
     acks: Vec<(u64, Instant, Result<Ack, Rejection>)>,
     full_until: Instant,
     generations: u64,
+    /// How many messages all sinks have sent, also those that were lost or refused.
+    sent: usize,
     /// The events that it acknowledged and lost later.
     lost: HashSet<String>,
     /// The last generation before the broker was restarted.
@@ -110,7 +112,7 @@ struct InFlight {
     messages: Vec<Option<Message>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Message {
     id: String,
     position: Position,
@@ -147,6 +149,7 @@ impl Broker {
             acks: Vec::new(),
             full_until: Instant::now(),
             generations: 0,
+            sent: 0,
             lost: HashSet::new(),
             ended: 0,
             made: 1,
@@ -160,6 +163,28 @@ impl Broker {
         let mut state = self.lock();
         state.faults = BrokerFaults::default();
         state.full_until = Instant::now();
+    }
+
+    /// Lets one read-back return all events.
+    pub fn read_back_at_once(&self) {
+        self.lock().read_back = usize::MAX;
+    }
+
+    /// Replaces the probabilities of the faults.
+    pub fn set_faults(&self, faults: BrokerFaults) {
+        self.lock().faults = faults;
+    }
+
+    /// Returns how many messages all sinks have sent, also those that were lost or refused.
+    #[must_use]
+    pub fn messages_sent(&self) -> usize {
+        self.lock().sent
+    }
+
+    /// Returns how often the stream was opened and read back.
+    #[must_use]
+    pub fn generations(&self) -> u64 {
+        self.lock().generations
     }
 
     /// Loses every message from now on, without an answer.
@@ -414,6 +439,21 @@ impl State {
     fn all(&self) -> StoredIds {
         let events = self.stream.iter().filter(|record| record.position.is_some() && !record.removed);
         StoredIds { ids: events.map(|record| IdDigest::of(&record.id)).collect(), ..StoredIds::default() }
+    }
+
+    /// Returns whether an event at or past a position may have been stored and removed.
+    fn missing(&self, from: &Position) -> Option<Missing> {
+        let kept = |record: &Record| record.position.filter(|_| !record.late && !record.removed);
+        let is_before = |record: &Record| kept(record).is_some_and(|position| !from.at_or_before(&position));
+        let last_removed = self.stream.iter().rposition(|record| record.removed)?;
+        if let Some(before) = self.stream.iter().rposition(is_before) {
+            return (last_removed > before).then_some(Missing::Between);
+        }
+        Some(match self.stream.iter().find_map(kept) {
+            None => Missing::Everything,
+            Some(first) if self.stream[0].removed => Missing::Before(first),
+            Some(_) => Missing::Between,
+        })
     }
 
     fn stored(&self, from: &Position) -> StoredIds {

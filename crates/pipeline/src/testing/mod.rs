@@ -10,7 +10,7 @@ mod message;
 mod options;
 mod recovery;
 
-pub use broker::{Broker, BrokerFaults, Fence, SimulatedSink, Together};
+pub use broker::{Broker, BrokerFaults, Fence, MAX_IN_FLIGHT, SimulatedSink, Together};
 pub use checkpoints::MemoryCheckpoints;
 pub use database::{Database, ScriptedSource, SourceFaults, Transaction, key};
 pub use dead_letters::MemoryDeadLetters;

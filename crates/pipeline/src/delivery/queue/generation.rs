@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 use waljet_event::{Lsn, Position};
 
+use super::allowance::Allowance;
 use super::in_flight::InFlight;
 use crate::delivery::grouping::{Grouping, Readiness, View};
 use crate::delivery::keys::Keys;
@@ -21,6 +22,14 @@ pub(crate) struct Generation {
     pub(super) missing: Option<Missing>,
     /// The stream's last sequence at the start: everything that was stored up to there is known.
     pub(super) opened_at: u64,
+    /// The stream's first sequence at the start.
+    first_sequence: u64,
+    /// The position of the stream's last event at the start.
+    tail: Option<Position>,
+    /// Whether an event was skipped because it was stored already.
+    pub(super) has_skipped: bool,
+    /// Whether the broker has stored a message of this generation.
+    pub(super) has_stored: bool,
     /// The number of the first entry that was not checked yet.
     cursor: u64,
     /// The next entry to send, if it could not be sent yet.
@@ -30,6 +39,10 @@ pub(crate) struct Generation {
     /// The entries that are stored together; only used in mode `atomic`.
     grouping: Grouping,
     pub(super) in_flight: InFlight,
+    /// The token of the last message that was the first of those that are stored together.
+    last_group: u64,
+    /// Whether the sink waits for the rest of these messages.
+    is_in_group: bool,
     /// Whether an event was sent that an earlier generation had already sent: duplicates are expected then.
     pub(super) sent_again: bool,
     pace: Pace,
@@ -65,11 +78,17 @@ impl Generation {
             stored: StoredIds::default(),
             missing: None,
             opened_at: 0,
+            first_sequence: 0,
+            tail: None,
+            has_skipped: false,
+            has_stored: false,
             cursor: 0,
             held: None,
             keys: Keys::default(),
             grouping: Grouping::default(),
             in_flight: InFlight::default(),
+            last_group: 0,
+            is_in_group: false,
             sent_again: false,
             pace: Pace::Steady,
             batch_at: None,
@@ -80,7 +99,7 @@ impl Generation {
     /// Creates the state from what the sink found. Everything committed before `checkpoint` is stored, whatever the
     /// stream contains.
     pub(super) fn new(opened: Opened, checkpoint: Option<Lsn>, window: &Window) -> Self {
-        let Opened { mode, stored, last_sequence, read_back, max_in_flight, max_batch, .. } = opened;
+        let Opened { mode, stored, last_sequence, tail, read_back, max_in_flight, max_batch, .. } = opened;
         let max_in_flight = max_in_flight.max(1);
         let mut stored = StoredIds { before: checkpoint, ..stored };
         for entry in (window.front()..window.end()).filter_map(|number| window.get(number)) {
@@ -94,6 +113,8 @@ impl Generation {
             stored,
             missing: read_back.missing,
             opened_at: last_sequence,
+            first_sequence: read_back.first_sequence,
+            tail: tail.map(|tail| tail.position),
             cursor: window.front(),
             grouping: Grouping::new(max_batch.min(max_in_flight)),
             ..Self::none()
@@ -117,8 +138,9 @@ impl Generation {
 
     /// Returns the next entry to send, if there is one. If it cannot be sent, the caller must return it with
     /// [`hold`](Self::hold).
-    pub(super) fn next(&mut self, window: &Window) -> Option<u64> {
-        if self.in_flight.len() >= self.max_in_flight || self.pace == Pace::Waiting {
+    pub(super) fn next(&mut self, window: &Window, allowance: Allowance) -> Option<u64> {
+        let is_allowed = self.is_in_group || allowance.permits(self.in_flight.len());
+        if !is_allowed || self.in_flight.len() >= self.max_in_flight || self.pace == Pace::Waiting {
             return None;
         }
         if let Some(number) = self.held.take().or_else(|| self.keys.next_ready()) {
@@ -175,8 +197,23 @@ impl Generation {
         if self.pace == Pace::Alone && placement.last {
             self.pace = Pace::Waiting;
         }
+        if placement.first {
+            self.last_group = self.in_flight.next_token();
+        }
+        self.is_in_group = !placement.last;
         self.sent_again |= again;
         self.in_flight.sent(number);
+    }
+
+    /// Returns whether the broker answers to each message, whatever it has answered to the one before.
+    pub(super) fn has_independent_messages(&self) -> bool {
+        matches!(self.mode, PublisherMode::Lanes | PublisherMode::Serial)
+    }
+
+    /// Notes that a message was a duplicate. It got no sequence, so the broker refuses those in flight that expect one
+    /// for it.
+    pub(super) fn got_no_sequence(&mut self, token: u64) {
+        self.void |= matches!(self.mode, PublisherMode::Chain | PublisherMode::Atomic) && self.last_group > token;
     }
 
     /// Allows messages to be sent without waiting again, once nothing is in flight.
@@ -194,6 +231,19 @@ impl Generation {
         {
             self.keys.stored(key);
         }
+    }
+
+    /// Returns whether a read-back from an event would also find that its message may have been removed. An earlier
+    /// event that the stream still has can prove the opposite.
+    pub(super) fn still_may_be_removed(&self, position: &Position) -> bool {
+        let is_before_tail = self.tail.is_some_and(|tail| !tail.at_or_before(position));
+        self.may_be_removed(position) && !self.has_stored && (!self.has_skipped || is_before_tail)
+    }
+
+    /// Returns whether the stream has removed the message with this sequence, and that message may have overtaken
+    /// earlier events. The events that the stream still has then prove nothing about it.
+    pub(super) fn was_removed_out_of_order(&self, sequence: u64) -> bool {
+        self.mode == PublisherMode::Lanes && self.missing.is_some() && sequence < self.first_sequence
     }
 
     /// Returns whether the stream may have contained an event at this position that was removed later.

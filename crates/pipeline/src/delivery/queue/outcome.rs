@@ -12,6 +12,7 @@ use waljet_fault::{Action, Fault};
 
 pub(super) use self::same_id::same_id;
 use super::Queue;
+use super::allowance::Allowance;
 use crate::delivery::window::{Entry, KnownId};
 use crate::metrics::ByLabel;
 use crate::observer::report;
@@ -53,11 +54,25 @@ impl Queue {
         } else {
             self.generation.in_flight.first_token()
         };
-        if self.is_only_progress(&ack) || ack.duplicate && self.ends_to_check(first..=ack.token) {
+        if self.is_only_progress(&ack) {
             return;
         }
+        if ack.duplicate {
+            self.generation.got_no_sequence(ack.token);
+            if !self.generation.has_independent_messages() {
+                self.allowance = Allowance::ONE;
+            }
+            if first == ack.token && self.takes_as_removed(ack) || self.ends_to_check(first..=ack.token) {
+                return;
+            }
+        }
+        self.generation.has_stored |= !ack.duplicate;
+        let in_flight = self.generation.in_flight.len();
         let acknowledged = self.generation.in_flight.number(ack.token);
         let settled = (first..=ack.token).filter_map(|token| self.settle(token, ack, now)).last();
+        if !ack.duplicate || self.generation.has_independent_messages() {
+            self.allowance.raise(in_flight - self.generation.in_flight.len());
+        }
         if let Some(number) = settled {
             if let Some(entry) = self.window.get(number) {
                 let event = StoredEvent { sequence: ack.sequence, position: entry.position };
@@ -113,6 +128,7 @@ impl Queue {
 
     /// Notes that an entry was already in the stream.
     pub(crate) fn found_stored(&mut self, number: u64) {
+        self.generation.has_skipped = true;
         if let Some(entry) = self.window.get(number) {
             self.generation.stored.take(entry);
         }
@@ -159,6 +175,9 @@ impl Queue {
     /// Handles a refusal of the broker, and returns it as a failure of the generation.
     pub(crate) fn rejected(&mut self, rejection: Rejection) -> Fault {
         let Rejection { token, fault } = rejection;
+        if token.is_some() {
+            self.allowance = Allowance::ONE;
+        }
         match (fault.action, token.and_then(|token| self.generation.in_flight.number(token))) {
             (Action::DeadLetter, Some(number)) => {
                 let again = Fault::acting(fault.code, Action::Retry, fault.message.clone());

@@ -1,6 +1,6 @@
 //! The connection to a simulated broker.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use waljet_event::{Position, headers};
 use waljet_fault::{Action, Code, Fault};
 
-use super::{Broker, Fence, InFlight, Message, Record, fault};
+use super::{Broker, Fence, InFlight, Message, Record, State, fault};
 use crate::dead_letter::LetterSearch;
 use crate::{
     Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, StreamMark,
@@ -27,10 +27,25 @@ pub struct SimulatedSink {
     heard: Instant,
     /// Messages that wait for the last one of their batch; `None` for one that will be lost.
     batch: Vec<Option<Message>>,
+    /// The last batch that was sent.
+    last_batch: Vec<Option<Message>>,
+    /// What is sent only when nothing is in flight, each with the token of its last message.
+    waiting: VecDeque<(u64, Vec<Option<Message>>)>,
+    /// How many messages of this generation got no sequence, because they were duplicates.
+    duplicates: u64,
+    /// Whether the last answer was about an id that the broker knows. Like a real sink, this one then repeats a batch
+    /// message by message if the broker refuses its ids.
+    follows_known_id: bool,
 }
+
+/// How many messages may be in flight.
+pub const MAX_IN_FLIGHT: usize = 32;
 
 /// How many messages the simulated broker stores together.
 const MAX_BATCH: usize = 24;
+
+/// How long a message takes on a working connection.
+const LATENCY: Duration = Duration::from_millis(1);
 
 /// How soon a sink detects that its connection was lost.
 const NOTICE_WITHIN: Duration = Duration::from_secs(1);
@@ -50,6 +65,10 @@ impl Broker {
             in_flight: 0,
             heard: Instant::now(),
             batch: Vec::new(),
+            last_batch: Vec::new(),
+            waiting: VecDeque::new(),
+            duplicates: 0,
+            follows_known_id: false,
         }
     }
 
@@ -64,6 +83,47 @@ impl SimulatedSink {
     fn deadline(&self) -> Instant {
         let idle = Duration::from_secs(3600);
         self.heard + if self.in_flight > 0 { ACK_TIMEOUT } else { idle }
+    }
+
+    /// Sends a message or a batch, which arrives after `delay`. `token` is that of its last message.
+    fn transmit(&mut self, state: &mut State, token: u64, messages: Vec<Option<Message>>, delay: Duration) {
+        let Some(generation) = self.generation else { return };
+        if self.in_flight == 0 {
+            self.heard = Instant::now();
+        }
+        self.in_flight += 1;
+        state.sent += messages.len();
+        // A batch without its last message is never answered, and never stored.
+        if messages.last().is_some_and(Option::is_some) || state.fence == Fence::Torn {
+            let expected = self.last_sequence + token + 1 - messages.len() as u64 - self.duplicates;
+            self.last_batch.clone_from(&messages);
+            state.wire.push(InFlight { generation, token, expected, arrives: Instant::now() + delay, messages });
+        }
+    }
+
+    /// Handles an answer, and returns it if it concerns the caller.
+    fn answered(&mut self, state: &mut State, answer: Result<Ack, Rejection>) -> Option<Result<Ack, Rejection>> {
+        self.heard = Instant::now();
+        self.in_flight = self.in_flight.saturating_sub(1);
+        let is_duplicate = answer.as_ref().is_ok_and(|ack| ack.duplicate);
+        let refusal = answer.as_ref().err().filter(|rejection| rejection.fault.code.name() == "batch-duplicate");
+        let repeated =
+            refusal.and_then(|refusal| refusal.token).filter(|_| self.follows_known_id && self.in_flight == 0);
+        self.follows_known_id = is_duplicate || refusal.is_some();
+        if let Some(last) = repeated {
+            for (message, token) in std::mem::take(&mut self.last_batch).into_iter().rev().zip((0..=last).rev()) {
+                self.waiting.push_front((token, vec![message.map(|message| Message { split: true, ..message })]));
+            }
+        } else if answer.is_err() {
+            self.generation = None;
+        }
+        if self.in_flight == 0 {
+            self.duplicates += u64::from(is_duplicate);
+            if let Some((token, messages)) = self.waiting.pop_front() {
+                self.transmit(state, token, messages, LATENCY);
+            }
+        }
+        repeated.is_none().then_some(answer)
     }
 }
 
@@ -88,9 +148,12 @@ impl Sink for SimulatedSink {
         self.last_sequence = state.stream.len() as u64;
         self.in_flight = 0;
         self.batch.clear();
+        self.waiting.clear();
+        self.duplicates = 0;
         self.heard = Instant::now();
         let stored = if self.by_id { state.all() } else { state.stored(from) };
         let found = stored.ids.len() as u64;
+        let first_sequence = state.stream.iter().take_while(|record| record.removed).count() as u64 + 1;
         Ok(Opened {
             stream: mark.stream,
             created: mark.created,
@@ -103,15 +166,22 @@ impl Sink for SimulatedSink {
             last_sequence: self.last_sequence,
             tail: mark.event,
             stored,
-            read_back: ReadBack { messages: found, found, ..ReadBack::default() },
-            max_in_flight: if state.fence == Fence::OneInFlight { 1 } else { 32 },
+            read_back: ReadBack {
+                messages: found,
+                found,
+                missing: state.missing(from),
+                first_sequence,
+                ..ReadBack::default()
+            },
+            max_in_flight: if state.fence == Fence::OneInFlight { 1 } else { MAX_IN_FLIGHT },
             max_batch: if matches!(state.fence, Fence::Atomic | Fence::Torn) { MAX_BATCH } else { 1 },
         })
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
         let Some(generation) = self.generation else { return Err(fault("no-generation")) };
-        let mut state = self.broker.lock();
+        let broker = self.broker.clone();
+        let mut state = broker.lock();
         if generation <= state.ended {
             self.generation = None;
             return Err(fault("disconnected"));
@@ -130,27 +200,17 @@ impl Sink for SimulatedSink {
         let arrived = !state.chance(faults.message_lost);
         let late = message.headers.get(headers::DEAD_LETTER).is_some();
         self.batch.push(arrived.then_some(Message { id, position, commit_time, split: !whole, late }));
-        // A batch without its last message is never answered, and never stored.
-        if last && (arrived || state.fence == Fence::Torn) {
+        if last {
             // Messages that were sent before the connection broke may still arrive, even much later.
             let longest = u64::try_from(state.longest_delay.as_millis()).unwrap_or(u64::MAX);
-            let delay = if broken { state.random.u64(0..longest) } else { 1 };
+            let is_late = broken && (arrived || state.fence == Fence::Torn);
+            let delay = if is_late { Duration::from_millis(state.random.u64(0..longest)) } else { LATENCY };
             let messages = std::mem::take(&mut self.batch);
-            state.wire.push(InFlight {
-                generation,
-                token,
-                expected: self.last_sequence + token + 1 - messages.len() as u64,
-                arrives: Instant::now() + Duration::from_millis(delay),
-                messages,
-            });
-        } else if last {
-            self.batch.clear();
-        }
-        if last {
-            if self.in_flight == 0 {
-                self.heard = Instant::now();
+            if self.waiting.is_empty() {
+                self.transmit(&mut state, token, messages, delay);
+            } else {
+                self.waiting.push_back((token, messages));
             }
-            self.in_flight += 1;
         }
         if broken {
             self.generation = None;
@@ -188,7 +248,8 @@ impl Sink for SimulatedSink {
                 return Err(Rejection { token: None, fault: fault("no-generation") });
             };
             {
-                let mut state = self.broker.lock();
+                let broker = self.broker.clone();
+                let mut state = broker.lock();
                 if generation <= state.ended {
                     self.generation = None;
                     return Err(Rejection { token: None, fault: fault("disconnected") });
@@ -198,12 +259,10 @@ impl Sink for SimulatedSink {
                 state.acks.retain(|(of, _, _)| *of >= generation);
                 if let Some(index) = state.acks.iter().position(|(of, at, _)| *of == generation && *at <= now) {
                     let (_, _, answer) = state.acks.remove(index);
-                    self.heard = now;
-                    self.in_flight = self.in_flight.saturating_sub(1);
-                    if answer.is_err() {
-                        self.generation = None;
+                    match self.answered(&mut state, answer) {
+                        Some(answer) => return answer,
+                        None => continue,
                     }
-                    return answer;
                 }
             }
             if Instant::now() >= self.deadline() {

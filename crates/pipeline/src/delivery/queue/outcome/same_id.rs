@@ -5,6 +5,10 @@
 //! same id, only one of the two events is stored. The stream shows which one: it is read back when a generation begins,
 //! and each event is identified there by its id and its transaction. So a duplicate ends the generation, and an event
 //! that is not in the stream then becomes a dead letter. Without duplicates, this costs nothing.
+//!
+//! A stream that removes messages, such as a work queue, may have neither of the two events. The event then counts as
+//! stored. After a restart, this can be so for every unconfirmed event. So the generation continues if its own
+//! read-back has already shown that.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -15,6 +19,7 @@ use waljet_event::Position;
 use waljet_fault::{Action, Fault};
 
 use crate::delivery::queue::Queue;
+use crate::delivery::queue::allowance::Allowance;
 use crate::delivery::window::KnownId;
 use crate::{Ack, PublisherMode, error};
 
@@ -57,6 +62,28 @@ impl Queue {
         !self.omits_refused && !self.dead_letters.options.by_id
     }
 
+    /// Counts a duplicate as stored if another read-back could only show that its message was removed. Returns whether
+    /// it does.
+    pub(super) fn takes_as_removed(&mut self, ack: Ack) -> bool {
+        let Some(number) = self.generation.in_flight.number(ack.token) else { return false };
+        let Some(entry) = self.window.get(number).filter(|entry| entry.dead_letter.is_none()) else { return false };
+        let may_be_repeated = entry.attempts > 1 || entry.position.commit_lsn < self.takeover.wal_end;
+        let position = entry.position;
+        let was_read_back = ack.sequence <= self.generation.opened_at;
+        let is_removed = self.identifies_by_position()
+            && (was_read_back && self.generation.still_may_be_removed(&position)
+                || may_be_repeated && self.generation.was_removed_out_of_order(ack.sequence));
+        if is_removed {
+            self.generation.in_flight.stored(ack.token);
+            self.generation.acknowledged();
+            if self.generation.has_independent_messages() {
+                self.allowance.raise(1);
+            }
+            self.count_as_stored(number, position);
+        }
+        is_removed
+    }
+
     /// Ends the generation, so that the next one finds out which messages are stored, if the broker already had the id
     /// of one. `false` if events are identified by their ids alone.
     pub(super) fn ends_to_check(&mut self, tokens: RangeInclusive<u64>) -> bool {
@@ -77,6 +104,7 @@ impl Queue {
             }
         }
         self.generation.void = true;
+        self.allowance = Allowance::ONE;
         true
     }
 
@@ -89,6 +117,12 @@ impl Queue {
         if !self.generation.may_be_removed(&position) {
             return !self.refuse(number, same_id());
         }
+        self.count_as_stored(number, position);
+        false
+    }
+
+    /// Lets an event leave the window whose id the broker knows, and whose message the stream may have removed.
+    fn count_as_stored(&mut self, number: u64, position: Position) {
         if self.same_id_logged.should_log(error::SAME_ID) {
             let Position { commit_lsn, ordinal, .. } = position;
             warn!(%commit_lsn, ordinal, code = %error::SAME_ID, "the broker knows the id of an event, and the stream no longer has the message; the ids of two events may be the same");
@@ -98,6 +132,5 @@ impl Queue {
         self.report_end(number);
         self.done(number);
         self.confirm();
-        false
     }
 }
