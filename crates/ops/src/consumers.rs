@@ -2,6 +2,8 @@
 
 pub(crate) mod causes;
 pub(crate) mod cleanup;
+mod gap;
+pub(crate) mod given_up;
 mod handlers;
 pub(crate) mod location;
 pub(crate) mod monitor;
@@ -23,8 +25,10 @@ use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
+use waljet_relay::RelayOptions;
 
 pub use self::causes::Cause;
+pub use self::given_up::GivenUp;
 pub use self::handlers::{Handler, HandlerState};
 use self::location::{Location, find, locate};
 pub use self::pause::{PauseChange, PauseRequest};
@@ -43,6 +47,8 @@ pub struct Consumers {
     /// Where they are.
     pub databases: Vec<ConnectOptions>,
     nats: NatsOptions,
+    /// The relay whose outbox can fill a gap.
+    relay: Box<RelayOptions>,
 }
 
 /// How far a consumer is to go back.
@@ -101,7 +107,7 @@ impl Consumers {
         let others =
             if config.dispatch.names_databases { served.iter().filter(is_new).collect() } else { Vec::from_iter(own) };
         let databases = database.map_or_else(|| watched.iter().chain(others).cloned().collect(), |named| vec![named]);
-        Self { databases, nats: config.relay.nats.clone() }
+        Self { databases, nats: config.relay.nats.clone(), relay: Box::new(config.relay.clone()) }
     }
 
     /// Keeps only the database with this name, such as `db:5432/shop`.

@@ -102,7 +102,10 @@ pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, S
 /// Reads the slot, and fails if it does not exist.
 async fn existing(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> Result<SlotState, Fault> {
     slot::show(connect, name).await?.ok_or_else(|| {
-        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint("waljet init or waljet slot create creates it")
+        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(
+            "if the relay has run before, waljet run --catch-up creates it and publishes the missing events; otherwise \
+             waljet init or waljet slot create creates it",
+        )
     })
 }
 

@@ -1,19 +1,28 @@
 //! What the relay is doing. If no relay runs, the state of the slot and the stream.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use serde::Serialize;
+use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_fault::Fault;
+use waljet_job::Exit;
 use waljet_pipeline::poll::Lease;
 use waljet_postgres::{PolledDatabase, SlotState, slot};
-use waljet_relay::RelayOptions;
+use waljet_relay::{RelayOptions, gap};
 
-use crate::overview::{self, Condition, Problem};
+use crate::consumers::{Consumers, GivenUp, given_up};
+use crate::overview::{self, Condition, Part, Problem};
 use crate::running_relay::{self, RunningRelay};
 use crate::{Operation, Outcome};
 
 /// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
 /// the new process.
 pub const STANDBY_TOO: &str = "standby=ok";
+
+/// How long a database may take to say which events were given up. If it does not answer, a problem says so.
+const NOTES_WITHIN: Duration = Duration::from_secs(3);
 
 /// The status, and who was asked for it.
 #[derive(Debug, Serialize)]
@@ -23,8 +32,10 @@ pub struct Status {
     /// What it has said.
     #[serde(flatten)]
     pub answer: Answer,
-    /// What needs attention at consumers and targets.
+    /// What needs attention: first the gap of a relay that has ended, then consumers and targets.
     pub problems: Vec<Problem>,
+    /// The gaps after which consumers have continued without some events.
+    pub given_up: Vec<GivenUp>,
 }
 
 /// What the relay or the servers have said. A member that could not be read is `None`.
@@ -71,42 +82,63 @@ pub struct StreamState {
 /// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
-        let (relay, problems) = tokio::join!(relay_status(config), overview::problems(config));
+        let (relay, problems, given_up) =
+            tokio::join!(relay_status(config), overview::problems(config), all_given_up(config));
         let problems = problems?.report;
         let mut relay = relay?;
         // The faults already say that a server cannot be read.
         let is_news = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
         relay.report.problems.extend(problems.into_iter().filter(is_news));
+        relay.report.given_up = given_up;
         Ok(relay)
     })
 }
 
-/// Asks the running relay, or both servers if no relay answers.
+async fn all_given_up(config: &Config) -> Vec<GivenUp> {
+    let databases = Consumers::new(config, None).databases;
+    let answers = join_all(databases.iter().map(|database| timeout(NOTES_WITHIN, given_up::read(database)))).await;
+    answers.into_iter().flatten().flatten().flatten().collect()
+}
+
+/// Asks the running relay, or both servers if no relay answers. It ends like `waljet run` if the relay has a gap.
 pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
         let why = match running_relay::status(config).await {
             Ok((relay, listen)) => {
                 let problems = relay.details.parts.iter().filter_map(overview::of_companion).collect();
                 let (from, answer) = (format!("the relay at {listen}"), Answer::Relay(Box::new(relay)));
-                return Ok(Outcome::of(Status { from, answer, problems }));
+                return Ok(Outcome::of(Status { from, answer, problems, given_up: Vec::new() }));
             }
             Err(why) => why,
         };
-        let (relay, mut faults) = (&config.relay, Vec::new());
-        let answer = if relay.polls() {
-            let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream_state(relay));
-            let checkpoint = checkpoint.map_err(|fault| faults.push(fault)).ok();
-            let stream = stream.map_err(|fault| faults.push(fault)).ok();
-            Answer::Polled { polling: true, slot: (), checkpoint, stream }
-        } else {
-            let (slot, stream) =
-                tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream_state(relay));
-            let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
-            Answer::Replicated { slot, stream: stream.map_err(|fault| faults.push(fault)).ok() }
-        };
-        Ok(Outcome::of(Status { from: format!("the servers, since {why}"), answer, problems: Vec::new() })
-            .missing(faults))
+        let ((answer, faults), gap) = tokio::join!(ask_servers(&config.relay), gap::pending(&config.relay));
+        let has_gap = gap.is_some();
+        let problems = Vec::from_iter(gap.map(gap_problem));
+        let status = Status { from: format!("the servers, since {why}"), answer, problems, given_up: Vec::new() };
+        let outcome = Outcome::of(status).missing(faults);
+        Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome })
     })
+}
+
+/// Returns what the servers say, and why a part of that is missing.
+async fn ask_servers(relay: &RelayOptions) -> (Answer, Vec<Fault>) {
+    let mut faults = Vec::new();
+    let answer = if relay.polls() {
+        let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream_state(relay));
+        let checkpoint = checkpoint.map_err(|fault| faults.push(fault)).ok();
+        let stream = stream.map_err(|fault| faults.push(fault)).ok();
+        Answer::Polled { polling: true, slot: (), checkpoint, stream }
+    } else {
+        let (slot, stream) = tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream_state(relay));
+        let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
+        Answer::Replicated { slot, stream: stream.map_err(|fault| faults.push(fault)).ok() }
+    };
+    (answer, faults)
+}
+
+fn gap_problem(fault: Fault) -> Problem {
+    let what = format!("events may be missing: {} [{}]", fault.summary(), fault.code);
+    Problem { hint: fault.hint, ..Problem::new(Part::Relay, "", Condition::Stuck, "gap", what) }
 }
 
 /// Asks the running relay the question of a path such as `/livez`, and reports the text of its answer.

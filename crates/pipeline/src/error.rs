@@ -49,7 +49,7 @@ pub const READ_BACK: Code = Code::retry("read-back-stuck");
 /// The stream does not show whether events are stored.
 pub const READ_BACK_INCOMPLETE: Code = Code::retry("read-back-incomplete");
 /// The hint if the stream contains events of another database.
-pub(crate) const OTHER_DATABASES_STREAM: &str =
+pub const OTHER_DATABASES_STREAM: &str =
     "use another stream for this database, or continue with this one: waljet run --accept-gap";
 /// The stream has another event of the same id.
 pub const SAME_ID: Code = Code::dead_letter("same-id");

@@ -12,6 +12,7 @@
 //! `outbox` reads the outbox tables and cleans them up. [`timers`] moves due timers into them.
 //! [`installation`] looks at all parts together, for copies of a database. [`error`] lists all faults.
 
+mod accepted_gaps;
 mod connect;
 pub mod consumers;
 pub mod error;
@@ -26,6 +27,7 @@ pub mod sql;
 mod store;
 pub mod timers;
 
+pub use accepted_gaps::accepted_gaps;
 pub use connect::conninfo::Conninfo;
 pub use connect::control::SharedControl;
 pub use connect::identify::{identify, timeline_start};

@@ -1,12 +1,12 @@
-//! Decides whether a lost slot leaves a gap. It does if the stream shows that a relay has read from the slot.
+//! Finds gaps without running a relay. A lost slot leaves one if the stream shows that a relay has read from the slot.
 
-use waljet_event::Position;
+use waljet_event::{Lsn, Position};
 use waljet_fault::{Action, Check, Fault, Finding};
-use waljet_pipeline::Checkpoints;
-use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_pipeline::error::{CHECKPOINT_MISSING, OTHER_DATABASES_STREAM, PUBLICATION_CHANGED, STREAM_AHEAD};
 use waljet_pipeline::gap::{self, SlotView};
-use waljet_postgres::SharedControl;
-use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING};
+use waljet_pipeline::{Checkpoint, Checkpoints, pending_gap};
+use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
+use waljet_postgres::{SharedControl, SqlSession};
 
 use crate::checkpoint::{self, Store};
 use crate::{Call, RelayOptions};
@@ -22,6 +22,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         _ => None,
     });
     let Some(fault) = gone else { return };
+    hint_at_catch_up(fault);
     // If the broker does not answer, another check reports that.
     if let Ok(Some(last)) = last_stored(config).await {
         if config.polls() {
@@ -41,6 +42,77 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
             gap::add_time(fault, &stored);
         }
     }
+}
+
+/// Names the repair in the fault of a slot that lacks WAL. The source only knows that the slot is useless.
+pub(crate) fn hint_at_catch_up(fault: &mut Fault) {
+    if [SLOT_INVALIDATED, WAL_REMOVED].contains(&fault.code) {
+        let hint = "waljet run --catch-up publishes what is missing from the table; to continue without it: \
+            waljet slot drop --yes, waljet slot create, and waljet run --accept-gap";
+        fault.hint = Some(hint.to_owned());
+    }
+}
+
+/// Returns the gap at which a relay has ended, or would end at its start. `None` also if the servers do not say.
+pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
+    Box::pin(async move {
+        let stored = checkpoint::load(config).await;
+        let lost = if config.polls() {
+            matches!(stored, Ok(None)).then(|| Fault::new(CHECKPOINT_MISSING, "the relay has no checkpoint"))
+        } else {
+            let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await.ok()?;
+            slot.map_or_else(|| Some(Fault::new(SLOT_MISSING, "the slot does not exist")), |slot| slot.invalidated())
+        };
+        if let Some(lost) = lost {
+            let mut checks = [Check::fault("slot", lost)];
+            mark_lost_slot(config, &mut checks).await;
+            if let [Check { finding: Finding::Fault(fault), .. }] = checks
+                && fault.action == Action::Gap
+            {
+                return Some(fault);
+            }
+        }
+        // Without the checkpoint, a stream of another database cannot be told from one that an operator has accepted.
+        let stored = stored.ok()?;
+        if let Some(gap) = stored.as_ref().and_then(|stored| stored.gap.as_deref()) {
+            return Some(pending_gap(gap));
+        }
+        // A relay repairs a changed publication by itself.
+        match find(config).await.filter(|fault| fault.action == Action::Gap && fault.code != PUBLICATION_CHANGED) {
+            None => stream_ahead(config, stored).await,
+            found => found,
+        }
+    })
+}
+
+/// Detects that the stream ends with an event that the database cannot have. A relay does not store this gap.
+async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Option<Fault> {
+    let client = waljet_jetstream::connect(&config.nats).await.ok()?;
+    let now = waljet_jetstream::mark(&client, &config.nats, &config.stream).await.ok()?;
+    let last = now.event?;
+    if stored.and_then(|stored| stored.stream).is_some_and(|known| known.includes(&now.created, last)) {
+        return None;
+    }
+    let history = waljet_postgres::identify(&config.source.connect).await.ok()?;
+    let hint = if history.system_id != last.position.history.system_id {
+        OTHER_DATABASES_STREAM
+    } else if !config.polls() && last.position.commit_lsn > wal_end(config).await? {
+        "waljet run --catch-up publishes what this database has and the stream lacks"
+    } else {
+        return None;
+    };
+    let what = format!(
+        "the last event in stream {:?} is at {}, which is not part of the database's history {history}",
+        now.stream, last.position
+    );
+    Some(Fault::new(STREAM_AHEAD, what).hint(hint))
+}
+
+/// Reads where the WAL ends, without writing any.
+async fn wal_end(config: &RelayOptions) -> Option<Lsn> {
+    let session = SqlSession::read_only(&config.source.connect).await.ok()?;
+    let query = "SELECT pg_current_wal_insert_lsn()::text WHERE NOT pg_is_in_recovery()";
+    session.first_column("find the end of the WAL", query).await.ok()?.first()?.parse().ok()
 }
 
 /// Reads the position of the last event that the stream holds.

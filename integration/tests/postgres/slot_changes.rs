@@ -35,7 +35,10 @@ async fn a_slot_that_was_idle_for_too_long_is_a_gap_with_its_reason() -> Result<
     insert(&rig, 4..=6).await?;
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     sql_on(&rig, "CHECKPOINT").await?;
-    run_ends(&mut rig, 4, "slot-invalidated").await?.says(&["slot \"waljet\"", "idle_timeout"]);
+    run_ends(&mut rig, 4, "slot-invalidated")
+        .await?
+        .says(&["slot \"waljet\"", "idle_timeout"])
+        .hints(&["waljet run --catch-up"]);
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{
-    LIMIT, confirmed_lsn, fails, found, good, insert, newest, run_cli, run_ends, slot_free, sql_on, stored,
+    LIMIT, broker, confirmed_lsn, fails, found, good, insert, newest, run_cli, run_ends, slot_free, sql_on, stored,
 };
-use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, connect};
+use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, STREAM, connect};
 
 /// Starts everything, delivers events and stops cleanly.
 async fn delivered(events: u32) -> Result<Rig> {
@@ -17,6 +17,32 @@ async fn delivered(events: u32) -> Result<Rig> {
     Ok(rig)
 }
 
+/// Checks that `status` begins with the gap and its repair, and ends like the relay.
+async fn status_names_the_gap(rig: &Rig, code: &str, repair: &str) -> Result<()> {
+    let status = run_cli(rig, &["status"]).await?;
+    let first = status.out.lines().next().unwrap_or_default();
+    let is_named = first.starts_with("STUCK ") && first.contains(&format!("[{code}]")) && first.contains(repair);
+    ensure!(status.code == 4 && is_named, "status ended with {}:\n{}{}", status.code, status.out, status.err);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_fails_from_the_loss_of_a_stream_until_the_catch_up() -> Result<()> {
+    let mut rig = delivered(3).await?;
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    broker(&rig).await?.delete_stream(STREAM).await?;
+    rig.init().await?;
+    run_ends(&mut rig, 4, "stream-went-back").await?;
+    status_names_the_gap(&rig, "stream-went-back", "waljet run --catch-up").await?;
+
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    rig.ready().await?;
+    rig.settle(LIMIT).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_was_dropped_after_events_were_stored_is_a_gap() -> Result<()> {
     let mut rig = delivered(3).await?;
@@ -26,6 +52,8 @@ async fn a_slot_that_was_dropped_after_events_were_stored_is_a_gap() -> Result<(
     let hint = ["Nats-Msg-Id", "waljet slot create, and waljet run --accept-gap"];
     run_ends(&mut rig, 4, "slot-missing").await?.says(&message).hints(&hint);
     found(&rig, "slot-missing").await?.says(&message).hints(&hint);
+    status_names_the_gap(&rig, "slot-missing", "waljet run --catch-up").await?;
+    fails(&rig, &["slot", "drop"], 1, "slot-missing").await?.hints(&["waljet run --catch-up"]);
     stored(&rig, 3).await?;
 
     // A slot that `init` recreates is not treated as the old one.
@@ -61,6 +89,7 @@ async fn another_database_behind_the_same_stream_is_a_gap_until_the_operator_say
     reported
         .says(&["stream \"OUTBOX\"", &position, &format!("{new}:1")])
         .hints(&["another stream", "waljet run --accept-gap"]);
+    status_names_the_gap(&rig, "stream-not-of-this-database", "another stream").await?;
     stored(&rig, 3).await?;
     rig.start_relay_with(&["run", "--accept-gap"])?;
     rig.ready().await?;

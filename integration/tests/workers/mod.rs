@@ -6,6 +6,7 @@ mod commands;
 mod databases;
 mod declarations;
 mod fence;
+mod gaps;
 mod guard;
 mod hints;
 mod limits;

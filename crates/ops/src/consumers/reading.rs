@@ -178,7 +178,7 @@ impl ConsumerState {
         self.gap = gap(row, stream).await?.or(self.gap);
         // An owner may have read the messages after its stored position before they were removed. It stops if not.
         let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.last;
-        if may_have_holes && Box::pin(has_holes(Requests::new(client.clone(), &nats.js_prefix()), row)).await? {
+        if may_have_holes && Box::pin(removed_after(client, nats, row)).await? > 0 {
             self.gap = Some(EVENTS_EXPIRED);
         }
         if self.gap.is_some() {
@@ -283,11 +283,13 @@ pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Optio
     }))
 }
 
-/// Returns whether messages after the consumer's position were removed behind an older one that stays.
-async fn has_holes(requests: Requests, row: &ConsumerRow) -> Result<bool, Fault> {
+/// Returns how many messages after the consumer's position were removed behind an older one that stays.
+pub(super) async fn removed_after(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<u64, Fault> {
+    let requests = Requests::new(client.clone(), &nats.js_prefix());
     let broker = Broker::find(requests, Some(row.stream.clone()), row.subjects.clone()).await?;
     let seen = broker.inspect_ahead(StreamPosition::default(), row.position, u64::MAX).await;
-    Ok(!seen.map_err(|refused| refused.fault("look for removed messages"))?.removed.is_empty())
+    let removed = seen.map_err(|refused| refused.fault("look for removed messages"))?.removed;
+    Ok(removed.iter().map(|(first, last)| last - first + 1).sum())
 }
 
 /// Reads the state of a consumer's stream.

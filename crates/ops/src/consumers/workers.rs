@@ -6,15 +6,14 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
-use waljet_event::headers::commit_time;
-use waljet_event::{Timestamp, matches_pattern};
-use waljet_fault::{Fault, shell_operand, shell_option};
-use waljet_job::halt;
+use waljet_event::matches_pattern;
+use waljet_fault::{Fault, shell_operand};
+use waljet_job::{Job, halt};
 
 use super::Consumers;
 use super::location::{Location, locate};
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
-use crate::{Effect, Operation, Outcome, earlier};
+use crate::{Effect, Operation, Outcome};
 
 /// A dispatcher that has just started needs a moment to find a gap.
 const GAP_WAIT: Duration = Duration::from_secs(3);
@@ -39,6 +38,10 @@ pub struct GapAcceptance {
     pub gap: String,
     /// The runs of `waljet replay` whose copies it gets from now on.
     pub replays: Vec<String>,
+    /// The most events that it misses if it continues like this; `None` if that is not known.
+    pub missed: Option<u64>,
+    /// The most events that may take effect twice; `None` if that is not known.
+    pub repeated: Option<u64>,
     /// `false` in a dry run.
     pub accepted: bool,
 }
@@ -59,9 +62,9 @@ pub struct TypeRemoval {
 
 impl Consumers {
     /// Lets a consumer continue after the gap at which its dispatcher has stopped.
-    pub fn accept_gap<'a>(&'a self, decision: GapDecision<'a>, effect: Effect) -> Operation<'a, GapAcceptance> {
+    pub fn accept_gap<'a>(&'a self, decision: GapDecision<'a>, effect: Effect) -> Job<'a, Outcome<GapAcceptance>> {
         Box::pin(async move {
-            let GapDecision { name, replays, was_restored } = decision;
+            let GapDecision { name, was_restored, .. } = decision;
             let (tables, mut declaration, consumer) = self.declared(name).await?;
             let deadline = Instant::now() + GAP_WAIT;
             while declaration.gap.is_none() && Instant::now() < deadline {
@@ -83,21 +86,7 @@ impl Consumers {
                     format!("consumer {name:?} has stopped because its stream has lost events, not at a new type");
                 return Err(halt(CONSUMER, what).hint("leave out --restored").into());
             }
-            let accepted = effect.is_confirmed();
-            if accepted {
-                tables.accept_gap(name, &gap, replays).await?;
-            }
-            let again = "copies take effect after later events of their aggregates. Unless the workers have the option \
-                inbox, an event that has left the stream takes effect again if a replay or a catch-up brings it back";
-            let (position, since) = gap_start(consumer.as_ref());
-            let filling = (!accepted && replays.is_empty()).then(|| how_to_fill(name, position, &since));
-            let later = replays.iter().map(|run| {
-                let command = format!("waljet replay --since {since} {} --yes", shell_option("--run", run));
-                format!("copies of run {run:?} also count if they come later: {command}")
-            });
-            let what = format!("consumer {name:?} would continue without the events that the stream has lost");
-            let report = GapAcceptance { name: declaration.name, gap, replays: replays.to_vec(), accepted };
-            Ok(Outcome::of(report).remarks(filling).remarks(later).remark(again).and(effect.confirm(&what)))
+            Ok(super::gap::accept(&self.relay, (&tables, consumer.as_ref()), decision, gap, effect).await?)
         })
     }
 
@@ -160,23 +149,7 @@ async fn decide_about_types(
     });
     let verb = if was_restored { "process" } else { "skip" };
     let what = format!("consumer {name:?} would {verb} the events from before the declaration of its new types");
-    let report = GapAcceptance { name: name.to_owned(), gap, replays: replays.to_vec(), accepted };
+    let replays = replays.to_vec();
+    let report = GapAcceptance { name: name.to_owned(), gap, replays, missed: None, repeated: None, accepted };
     Ok(Outcome::of(report).remarks(choice).and(effect.confirm(&what)))
-}
-
-/// Returns the position after which a consumer has lost events, and the `--since` of a replay that has them.
-fn gap_start(consumer: Option<&ConsumerRow>) -> (u64, String) {
-    let (position, stored_at) = consumer.map_or((0, None), |row| (row.position, row.stored_at));
-    let since = stored_at.filter(|_| position > 0).map_or(Timestamp(0), earlier);
-    (position, commit_time(since).unwrap_or_default())
-}
-
-/// Returns the two commands that bring the lost events back from the outbox.
-fn how_to_fill(name: &str, position: u64, since: &str) -> String {
-    let name = shell_operand(name);
-    format!(
-        "to fill the gap from the outbox instead (choose an earlier time if the relay was over a minute behind):\n  \
-         waljet replay --since {since} --run gap{position} --yes\n  \
-         waljet consumers accept-gap --replay gap{position} --yes {name}"
-    )
 }

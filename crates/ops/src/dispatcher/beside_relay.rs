@@ -12,6 +12,7 @@ use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
 use waljet_relay::service::OnGap;
 
+use crate::consumers::given_up;
 use crate::consumers::reading::{connect, database_name};
 
 /// The pause before a dispatcher is started again that could not connect.
@@ -73,6 +74,8 @@ async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables
         if gap.starts_with(UNSURE_TYPE_GAP) {
             // The flag follows a loss of data, and this choice skips no event.
             tables.decide_unsure_types(&declaration.name, true).await?;
+        } else {
+            given_up::note(&tables, &declaration.name, gap, None, None).await?;
         }
         tables.accept_gap(&declaration.name, gap, &[]).await?;
         let (consumer, database) = (&declaration.name, database_name(database));

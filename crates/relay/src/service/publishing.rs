@@ -17,6 +17,7 @@ use super::{Service, staying_alive};
 use crate::assemble::{Gap, Views, assemble};
 use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
+use crate::gap::hint_at_catch_up;
 use crate::preflight::Preflight;
 use crate::source::RelaySource;
 use crate::spans::Traces;
@@ -109,7 +110,10 @@ async fn pipeline(
             // 3. The work itself.
             Some(ended) = running.join_next() => {
                 let ended = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-                return ended.map_err(Failure::from);
+                return ended.map_err(|mut fault| {
+                    hint_at_catch_up(&mut fault);
+                    fault.into()
+                });
             }
         }
     }

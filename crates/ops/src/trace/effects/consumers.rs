@@ -12,8 +12,8 @@ use waljet_postgres::consumers::EventProgress;
 use super::step::{Obstacle, Step, StepState};
 use super::{Verdict, Verdicts, other_stream};
 use crate::Redaction;
-use crate::consumers::ConsumerState;
 use crate::consumers::reading::{Reader, connect};
+use crate::consumers::{ConsumerState, GivenUp, given_up};
 use crate::overview::{Part, of_durable};
 use crate::trace::finding::Finding;
 use crate::trace::stored::Stored;
@@ -28,6 +28,8 @@ struct Consumer {
     types: Option<Vec<DeclaredType>>,
     /// The replays whose copies its workers get. A service with the crate names them in its code.
     replays: Vec<String>,
+    /// The gaps after which it has continued without some events.
+    given_up: Vec<GivenUp>,
 }
 
 /// Asks the consumers of one database.
@@ -49,6 +51,8 @@ pub(super) async fn of_database(
         .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
         .collect();
     let has_copies = events.iter().any(|found| found.stored().is_some_and(Stored::is_copy));
+    let has_missing = events.iter().any(|found| found.stored().is_none_or(Stored::is_copy));
+    let all_given_up = if has_missing { given_up::read(database).await? } else { Vec::new() };
     let (redaction, own) = (Redaction::of(config), config.relay.stream.stream.as_str());
     let stream = other_stream(events).unwrap_or(own);
     // A consumer has no stream until a dispatcher has served it, unless its workers name one.
@@ -60,7 +64,8 @@ pub(super) async fn of_database(
         let types = if state.of_workers.is_some() { Some(tables.declared_types(&state.name).await?) } else { None };
         let replays =
             if types.is_some() && has_copies { tables.accepted_replays(&state.name).await? } else { Vec::new() };
-        let consumer = Consumer { state, types, replays };
+        let given_up = all_given_up.iter().filter(|gap| gap.consumer == state.name).cloned().collect();
+        let consumer = Consumer { state, types, replays, given_up };
         for (index, (found, progress)) in events.iter().zip(progress).enumerate() {
             verdicts.extend(consumer.judge(found, progress, &redaction).map(|verdict| (index, verdict)));
         }
@@ -69,9 +74,13 @@ pub(super) async fn of_database(
 }
 
 impl Consumer {
-    /// `None` if neither the stream nor the consumer's database has the event.
+    /// `None` if neither the stream nor the consumer's database knows the event.
     fn judge(&self, found: &Finding, progress: EventProgress, redaction: &Redaction) -> Option<Verdict> {
         let name = &self.state.name;
+        if let Some(gap) = self.gave_up(found).filter(|_| !matches!(progress, EventProgress::Open(_))) {
+            let step = Step::new(name, StepState::Unknown, format!("it may have given this event up: {gap}"));
+            return Some(Verdict::Wants(Step { database: Some(self.state.database.clone()), ..step }));
+        }
         if !matches!(progress, EventProgress::Open(_))
             && let Some(why) = self.mismatch(found.stored()?)
         {
@@ -95,6 +104,19 @@ impl Consumer {
             (EventProgress::Done, None) => Step::new(name, StepState::Done, "processed"),
         };
         Some(Verdict::Wants(Step { database: Some(self.state.database.clone()), ..step }))
+    }
+
+    /// Returns the gap at which it has continued without the events of that time, unless it gets the event anyway.
+    fn gave_up(&self, found: &Finding) -> Option<&GivenUp> {
+        let is_accepted =
+            |copy: &Stored| copy.event.replay().is_some_and(|run| self.replays.iter().any(|own| *own == run));
+        if found.message.is_some() || found.copies.iter().any(is_accepted) {
+            return None;
+        }
+        let full_type = found.event.full_type();
+        self.types.as_ref()?.iter().find(|declared| matches_pattern(&declared.pattern, &full_type))?;
+        let created_at = found.row.as_ref()?.row.created_at?;
+        self.given_up.iter().find(|gap| gap.rows.is_some_and(|rows| rows.contains(created_at)))
     }
 
     /// Says why it does not want an event, if it does not.

@@ -1,7 +1,7 @@
 //! The status as text, one line for each item.
 
 use waljet_job::units::human_bytes;
-use waljet_ops::overview::{Condition, Problem};
+use waljet_ops::overview::{Condition, Part, Problem};
 use waljet_ops::running_relay::{
     Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot,
 };
@@ -14,7 +14,13 @@ type Line = (&'static str, String);
 const UNREAD: &str = "does not exist, or cannot be read";
 
 pub(super) fn text(status: &Status, style: Style) -> String {
-    let mut rows = vec![("from", status.from.clone())];
+    let problem = |problem: &Problem| {
+        (if problem.condition == Condition::Stuck { "STUCK" } else { "attention" }, problem.to_string())
+    };
+    // The gap of a relay is the cause of most other problems, and has to be repaired before them.
+    let (of_relay, others): (Vec<_>, Vec<_>) = status.problems.iter().partition(|problem| problem.part == Part::Relay);
+    let mut rows: Vec<Line> = of_relay.into_iter().map(problem).collect();
+    rows.push(("from", status.from.clone()));
     match &status.answer {
         Answer::Relay(relay) => {
             rows.extend(readiness(relay));
@@ -36,8 +42,8 @@ pub(super) fn text(status: &Status, style: Style) -> String {
             rows.extend(stream(stream_state.as_ref()));
         }
     }
-    let label = |problem: &Problem| if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
-    rows.extend(status.problems.iter().map(|problem| (label(problem), problem.to_string())));
+    rows.extend(others.into_iter().map(problem));
+    rows.extend(status.given_up.iter().map(|gap| ("given up", format!("consumer {}: {gap}", gap.consumer))));
     let paint = |line: &str| match &status.answer {
         Answer::Relay(relay) if line.starts_with("ready ") && !relay.ready => style.red(line) + "\n",
         Answer::Relay(_) if line.starts_with("ready ") && status.problems.is_empty() => style.green(line) + "\n",
@@ -185,7 +191,12 @@ mod tests {
             "nats": { "server": "n1", "server_version": "2.12.0", "stream": "OUTBOX" },
         });
         let answer = Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap()));
-        let status = Status { from: "the relay at 127.0.0.1:9464".to_owned(), answer, problems: Vec::new() };
+        let status = Status {
+            from: "the relay at 127.0.0.1:9464".to_owned(),
+            answer,
+            problems: Vec::new(),
+            given_up: Vec::new(),
+        };
         let expected = "\
 from          the relay at 127.0.0.1:9464
 ready         no: publishing: no stream [stream-missing]
@@ -228,8 +239,12 @@ slot          does not exist, or cannot be read
             server_version: "2.12.0".into(),
         };
         let answer = Answer::Replicated { slot: Some(Box::new(slot)), stream: Some(stream) };
-        let status =
-            Status { from: "the servers, since admin.listen is \"off\"".to_owned(), answer, problems: Vec::new() };
+        let status = Status {
+            from: "the servers, since admin.listen is \"off\"".to_owned(),
+            answer,
+            problems: Vec::new(),
+            given_up: Vec::new(),
+        };
         let expected = "\
 from        the servers, since admin.listen is \"off\"
 slot        waljet, nobody reads it, confirmed 0/10, WAL kept 4.0 KiB (no limit), wal_status reserved

@@ -10,6 +10,8 @@ use waljet_config::Config;
 use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::Outcome;
+use waljet_ops::consumers::GivenUp;
+use waljet_ops::overview::{Part, Problem};
 use waljet_ops::running_relay::RunningRelay;
 use waljet_ops::status::{Answer, Status, relay_status, status};
 
@@ -48,16 +50,21 @@ impl Screen {
 /// Refreshes until Ctrl-C, which counts as success.
 pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: Shutdown) -> Result<Exit, Failure> {
     let (screen, interval) = (Screen::new(args.json), args.interval);
-    let (mut before, mut problems) = (None, None);
+    let mut before = None;
+    let mut others: Option<(Instant, Vec<Problem>, Vec<GivenUp>)> = None;
     loop {
         let refresh = async {
             // Other parts need new connections to the servers, so they are read less often.
-            let is_whole = problems.as_ref().is_none_or(|(at, _): &(Instant, _)| at.elapsed() >= PAUSE_WITHOUT_RELAY);
+            let is_whole = others.as_ref().is_none_or(|(at, ..)| at.elapsed() >= PAUSE_WITHOUT_RELAY);
             let read = if is_whole { status(config) } else { relay_status(config) };
             let Outcome { report: mut status, faults, .. } = read.await?;
-            match &problems {
-                Some((_, earlier)) if !is_whole => status.problems = Vec::clone(earlier),
-                _ => problems = Some((Instant::now(), status.problems.clone())),
+            match &others {
+                Some((_, problems, given_up)) if !is_whole => {
+                    status.problems.retain(|problem| problem.part == Part::Relay);
+                    status.problems.extend(problems.iter().filter(|problem| problem.part != Part::Relay).cloned());
+                    status.given_up.clone_from(given_up);
+                }
+                _ => others = Some((Instant::now(), status.problems.clone(), status.given_up.clone())),
             }
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
@@ -108,7 +115,8 @@ fn rate(before: Option<(u64, Instant)>, now: Option<(u64, Instant)>) -> Option<f
 /// Formats a summary of one line.
 fn line(status: &Status, rate: Option<f64>) -> String {
     let (Answer::Relay(relay), Some(settled)) = (&status.answer, settled(status)) else {
-        return format!("no relay: from {}", status.from);
+        let gap = status.problems.iter().find(|problem| problem.part == Part::Relay);
+        return format!("no relay: from {}{}", status.from, gap.map(|gap| format!("; {gap}")).unwrap_or_default());
     };
     let RunningRelay { ready, details, .. } = &**relay;
     let ready = if *ready { "ready" } else { "not ready" };
@@ -136,7 +144,8 @@ mod tests {
         });
         let expected =
             "not ready, lag 2.0 KiB and 3.2 s, in flight 7, settled 6, 2 a second: sink: no stream [stream-missing]";
-        let from = |answer| Status { from: "the servers".to_owned(), answer, problems: Vec::new() };
+        let from =
+            |answer| Status { from: "the servers".to_owned(), answer, problems: Vec::new(), given_up: Vec::new() };
         let status = from(Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap())));
         assert_eq!(line(&status, Some(2.0)), expected);
         assert_eq!(line(&from(Answer::Replicated { slot: None, stream: None }), None), "no relay: from the servers");

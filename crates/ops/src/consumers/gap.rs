@@ -1,0 +1,58 @@
+//! Lets a consumer of workers continue after its stream has lost events.
+
+mod advice;
+mod loss;
+
+use waljet_fault::Fault;
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
+use waljet_relay::RelayOptions;
+
+use self::advice::{Advice, Cost};
+use self::loss::Loss;
+use super::{GapAcceptance, GapDecision, given_up};
+use crate::{Effect, Outcome};
+
+/// What the numbers of an advice do not say.
+const ORDER_AND_REPEATS: &str = "copies take effect after later events of their aggregates. Unless the workers have the \
+    option inbox, an event that has left the stream takes effect again if a replay or a catch-up brings it back";
+
+/// Says what the decision costs, and accepts the gap if that is confirmed.
+pub(super) async fn accept(
+    relay: &RelayOptions,
+    (tables, consumer): (&ConsumerTables, Option<&ConsumerRow>),
+    GapDecision { name, replays, .. }: GapDecision<'_>,
+    gap: String,
+    effect: Effect,
+) -> Result<Outcome<GapAcceptance>, Fault> {
+    // This comes first, because the position moves as soon as the gap is accepted.
+    let loss = Box::pin(Loss::find(relay, consumer, replays)).await;
+    let position = consumer.map_or(0, |consumer| consumer.position);
+    let advice = Advice { name, position, start: loss::start(consumer), loss };
+    let fills = !replays.is_empty();
+    let cost = if fills { advice.cost_with_replay() } else { advice.cost_without_replay() };
+    let Cost { missed, repeated } = cost;
+    let stays_open = fills && advice.cannot_be_filled();
+
+    let accepted = effect.is_confirmed();
+    if accepted {
+        if stays_open || !fills && missed != Some(0) {
+            // A replay has a copy of each event that still has its row.
+            given_up::note(tables, name, &gap, missed, advice.lost_rows().filter(|_| !fills)).await?;
+        }
+        tables.accept_gap(name, &gap, replays).await?;
+    }
+    let remarks = match (fills, accepted) {
+        (true, _) => advice.check_of(replays),
+        (false, false) => advice.choices(),
+        (false, true) => Vec::new(),
+    };
+    let how = if fills { "with the copies" } else { "without a replay" };
+    let result = format!("if it continues {how}, consumer {name:?} {}", cost.text());
+    let report = GapAcceptance { name: name.to_owned(), gap, replays: replays.to_vec(), missed, repeated, accepted };
+    Ok(Outcome::of(report)
+        .remarks(remarks)
+        .remark(ORDER_AND_REPEATS)
+        .remarks(accepted.then(|| format!("consumer {name:?} continues {how}: it {}", cost.text())))
+        .shows_fault(stays_open)
+        .and(effect.confirm(&result)))
+}

@@ -1,0 +1,264 @@
+//! Finds out what a consumer has lost at a gap, by comparing its position, the stream and the outbox.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_jetstream::{Client, Gap, StreamSearch, StreamTimes};
+use waljet_job::halt;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::error::DEAD_LETTERS_MISSING;
+use waljet_pipeline::{DeadLetterState, IdDigest, Step};
+use waljet_postgres::consumers::ConsumerRow;
+use waljet_postgres::{RowTime, ScanOptions, ScannedRow, TableScan};
+use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_relay::{RelayOptions, checkpoint};
+use waljet_stream::{Event, Message};
+
+use crate::consumers::given_up::Span;
+use crate::consumers::reading::{removed_after, stream_of};
+use crate::earlier;
+use crate::error::CONSUMER;
+
+/// How long the comparison with the outbox may take. A gap can be accepted without it.
+const LIMIT: Duration = Duration::from_secs(120);
+/// How far the broker's clock may be behind the time in a row, in microseconds.
+const BROKER_BEHIND: i64 = 15 * 60 * 1_000_000;
+/// The same, where a wrong guess would count rows as lost that the relay has yet to publish.
+const BROKER_SLIGHTLY_BEHIND: i64 = 1_000_000;
+
+/// What a consumer has lost.
+#[derive(Debug)]
+pub(super) struct Loss {
+    /// `None` if the stream could not be read.
+    pub(super) damage: Option<Damage>,
+    pub(super) outbox: Outbox,
+}
+
+/// What has happened to the stream.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Damage {
+    /// It has removed this many messages that the consumer has not read. They need not be events of its types.
+    Removed(u64),
+    /// It has lost its newest messages, or all. Nothing says how many there were.
+    WentBack {
+        /// The most messages that it has stored again after the consumer had read them.
+        stored_again: u64,
+    },
+}
+
+/// What the outbox can do about a loss.
+#[derive(Debug)]
+pub(super) enum Outbox {
+    Compared(Comparison),
+    /// The relay has not repaired its own gap yet, and would publish the lost events a second time after a replay.
+    RelayHasGap,
+    /// It could not be compared, for this reason.
+    Unknown(String),
+}
+
+/// The rows from the consumer's position on, compared with the stream.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// The rows whose events the stream lacks.
+    pub(super) lost: u64,
+    /// When they were inserted.
+    pub(super) span: Option<Span>,
+    /// Those of them of which the named replays have no copy.
+    pub(super) without_copy: u64,
+    /// The copies of lost events whose rows were removed after the replay.
+    pub(super) only_copied: u64,
+    /// The rows of the span whose events the consumer has had, or gets without a replay.
+    pub(super) needless: u64,
+    /// Whether clean-up may have removed rows after the consumer's position.
+    pub(super) may_be_cleaned_up: bool,
+}
+
+/// Returns when the stream stored the last message that a consumer has read.
+fn read_at(consumer: &ConsumerRow) -> Option<Timestamp> {
+    consumer.stored_at.filter(|_| consumer.position > 0)
+}
+
+/// Returns a time before the rows of all events that a consumer has not read.
+pub(super) fn start(consumer: Option<&ConsumerRow>) -> Timestamp {
+    consumer.and_then(read_at).map_or(Timestamp(0), earlier)
+}
+
+impl Loss {
+    /// Reads the servers. `replays` are the runs whose copies are looked for.
+    pub(super) async fn find(relay: &RelayOptions, consumer: Option<&ConsumerRow>, replays: &[String]) -> Self {
+        let Some(consumer) = consumer else {
+            return Self { damage: None, outbox: Outbox::Unknown("the consumer has no position".to_owned()) };
+        };
+        let search = match Search::open(relay, consumer).await {
+            Ok(search) => search,
+            Err(fault) => return Self { damage: None, outbox: Outbox::Unknown(fault.summary()) },
+        };
+        let outbox = match timeout(LIMIT, Box::pin(search.outbox(replays))).await {
+            Ok(outbox) => outbox.unwrap_or_else(|fault| Outbox::Unknown(fault.summary())),
+            Err(_) => Outbox::Unknown(format!("the comparison took more than {} s", LIMIT.as_secs())),
+        };
+        Self { damage: Some(search.damage), outbox }
+    }
+}
+
+/// A consumer's stream, and what it shows without the outbox.
+struct Search<'a> {
+    relay: &'a RelayOptions,
+    consumer: &'a ConsumerRow,
+    client: Client,
+    stream: StreamTimes,
+    damage: Damage,
+    /// The consumer continues after this sequence.
+    continues_after: u64,
+}
+
+/// The events of the stream from some time on.
+#[derive(Default)]
+struct Stored {
+    events: HashSet<IdDigest>,
+    /// The events of which the named replays have a copy.
+    copied: HashSet<IdDigest>,
+    /// The latest commit of an event after the gap.
+    last_commit: Option<Timestamp>,
+}
+
+impl<'a> Search<'a> {
+    async fn open(relay: &'a RelayOptions, consumer: &'a ConsumerRow) -> Result<Self, Fault> {
+        let client = waljet_jetstream::connect(&relay.nats).await?;
+        let stream = stream_of(&client, &relay.nats, consumer).await?;
+        let position = consumer.position;
+        let gap = stream.gap(consumer.stream_created, position, consumer.stored_at).await?;
+        if matches!(gap, Some(Gap::Recreated | Gap::WentBack)) {
+            let read_at = consumer.stored_at.unwrap_or_default();
+            let continues_after = stream.last_before(Timestamp(read_at.0 + 1)).await?;
+            let damage = Damage::WentBack { stored_again: position.min(stream.last).saturating_sub(continues_after) };
+            return Ok(Self { relay, consumer, client, stream, damage, continues_after });
+        }
+        let in_front = stream.first.saturating_sub(position + 1);
+        let damage = Damage::Removed(in_front + removed_after(&client, &relay.nats, consumer).await?);
+        Ok(Self { relay, consumer, client, stream, damage, continues_after: position })
+    }
+
+    async fn outbox(&self, replays: &[String]) -> Result<Outbox, Fault> {
+        let name = &self.consumer.stream;
+        if *name != self.relay.stream.stream {
+            return Err(halt(CONSUMER, format!("this configuration is not that of the relay of stream {name:?}")));
+        }
+        if matches!(self.damage, Damage::WentBack { .. }) && self.relay_has_gap().await? {
+            return Ok(Outbox::RelayHasGap);
+        }
+        // In the order in which an event moves, so that one that moves meanwhile does not count as lost.
+        let rows = self.rows().await?;
+        let dead_letters = self.dead_letters().await?;
+        let stored = self.stored(replays).await?;
+        Ok(Outbox::Compared(self.compare(&rows, &dead_letters, stored)))
+    }
+
+    /// A relay that has not run since the loss has not stored its gap, but its checkpoint is ahead of the stream.
+    async fn relay_has_gap(&self) -> Result<bool, Fault> {
+        let known = checkpoint::load(self.relay).await.ok().flatten().and_then(|checkpoint| checkpoint.stream);
+        let last = stream_of(&self.client, &self.relay.nats, self.consumer).await?.last;
+        let is_ahead = known.is_some_and(|known| known.stream == self.consumer.stream && known.last_sequence > last);
+        Ok(is_ahead || waljet_relay::gap::pending(self.relay).await.is_some())
+    }
+
+    /// Returns the event of each row that the consumer may not have had, and when the row was inserted.
+    async fn rows(&self) -> Result<Vec<(IdDigest, Timestamp)>, Fault> {
+        let relay = self.relay.fitted().await?;
+        if relay.outbox.tables.is_empty() {
+            return Err(halt(CONSUMER, "the events are logical messages, which have no rows"));
+        }
+        let options = ScanOptions { since: Some(start(Some(self.consumer))), ..ScanOptions::default() };
+        let mut rows = Vec::new();
+        for (table, name) in relay.tables() {
+            let mut scan =
+                TableScan::open(&relay.source, relay.message_options(), name, &table.columns, options).await?;
+            if scan.time() != RowTime::Exact {
+                let what = format!("outbox.columns.created_at names no column of {name} with the type timestamptz");
+                return Err(halt(CONSUMER, what));
+            }
+            let mut take = |row: ScannedRow| {
+                if let (Step::Event(message), Some(created_at)) = (row.step, row.created_at) {
+                    rows.push((IdDigest::of(&message.id), created_at));
+                }
+                Ok(())
+            };
+            while scan.read(&mut take).await? {}
+        }
+        Ok(rows)
+    }
+
+    /// Returns the events that were never in the stream, because they are dead letters of the relay.
+    async fn dead_letters(&self) -> Result<HashSet<IdDigest>, Fault> {
+        let mut ids = HashSet::new();
+        let each = |DeadLetterRecord { letter, .. }| {
+            ids.extend(letter.event.id_digest().filter(|_| letter.state != DeadLetterState::Stored));
+        };
+        match RelayDeadLetters::new(self.relay).list(&Scope::All, each).await {
+            Err(fault) if fault.code != DEAD_LETTERS_MISSING => Err(fault),
+            _ => Ok(ids),
+        }
+    }
+
+    async fn stored(&self, replays: &[String]) -> Result<Stored, Fault> {
+        let name = self.consumer.stream.as_str();
+        let search =
+            StreamSearch::open(&self.client, &self.relay.nats, (name, &self.relay.stream.subject_space)).await?;
+        let first = self.stream.last_before(Timestamp(start(Some(self.consumer)).0 - BROKER_BEHIND)).await? + 1;
+        let mut stored = Stored::default();
+        let mut take = |message: Message| {
+            let is_after_gap = message.position.sequence > self.continues_after;
+            let event = Event::new(message, name);
+            let id = IdDigest::of(event.original_id());
+            match event.replay() {
+                Some(run) if is_after_gap && replays.iter().any(|named| *named == run) => _ = stored.copied.insert(id),
+                Some(_) => {}
+                None => {
+                    stored.events.insert(id);
+                    let commit = event.commit_time().filter(|_| is_after_gap).map(Timestamp);
+                    stored.last_commit = stored.last_commit.max(commit);
+                }
+            }
+        };
+        search.read(first..search.sequences().end, &mut take).await?;
+        Ok(stored)
+    }
+
+    fn compare(&self, rows: &[(IdDigest, Timestamp)], dead_letters: &HashSet<IdDigest>, stored: Stored) -> Comparison {
+        let Stored { events, mut copied, last_commit } = stored;
+        // The relay has yet to publish later rows. An empty stream still knows the time of its last message.
+        let published_until = last_commit.or(match self.damage {
+            Damage::Removed(_) => self.stream.last_at.map(|at| Timestamp(at.0 + BROKER_SLIGHTLY_BEHIND)),
+            Damage::WentBack { .. } => None,
+        });
+        let is_lost = |(id, created_at): &(IdDigest, Timestamp)| {
+            !events.contains(id)
+                && !dead_letters.contains(id)
+                && published_until.is_none_or(|until| *created_at <= until)
+        };
+        let read_at = read_at(self.consumer);
+        let may_be_read =
+            |(_, created_at): &(IdDigest, Timestamp)| read_at.is_some_and(|read_at| *created_at <= read_at);
+        let lost = || rows.iter().filter(|row| is_lost(row));
+        let times = || lost().map(|(_, created_at)| *created_at);
+        let span = times().min().zip(times().max()).map(|(first, last)| Span { first, last });
+        let replayed = rows.iter().filter(|(_, created_at)| span.is_some_and(|span| span.contains(*created_at)));
+        let without_copy = lost().filter(|(id, _)| !copied.contains(id)).count() as u64;
+        for (id, _) in rows {
+            copied.remove(id);
+        }
+        // Clean-up begins with the oldest rows.
+        let has_older_rows = rows.iter().any(may_be_read);
+        Comparison {
+            lost: lost().count() as u64,
+            span,
+            without_copy,
+            only_copied: copied.difference(&events).count() as u64,
+            needless: replayed.filter(|row| !is_lost(row) || may_be_read(row)).count() as u64,
+            may_be_cleaned_up: !has_older_rows && (read_at.is_some() || self.relay.retention.mode.is_some()),
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! What `waljet consumers accept-gap` advises. Each test runs the commands that it prints.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use waljet_integration::{LIMIT, broker, keep_streams, newest, run_cli, sql_on, stored, take_streams_back};
+use waljet_testbed::{STREAM, connect};
+
+use super::puppet::Puppet;
+use super::shop::Shop;
+
+const ONE: &str = "generate_series(1, 1)";
+
+/// Opens a shop whose consumer has processed event 1.
+async fn after_one_event() -> Result<(Shop, Puppet)> {
+    let shop = Shop::open(newest().await?).await?;
+    let mut billing = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    shop.publish("created", ONE, 1).await?;
+    billing.work().await?;
+    billing.asking(shop.until("(SELECT done_to = 1 FROM waljet.consumer_position)")).await?;
+    Ok((shop, billing))
+}
+
+/// Lets events 1 to 4 expire, of which the consumer has read the first. Event 5 is in the stream.
+async fn after_an_expiry() -> Result<(Shop, Puppet)> {
+    let (mut shop, billing) = after_one_event().await?;
+    shop.dispatcher.terminate(LIMIT)?;
+    shop.publish("created", ONE, 3).await?;
+    stored(&shop.rig, 4).await?;
+    broker(&shop.rig).await?.get_stream(STREAM).await?.purge().await?;
+    shop.publish("created", ONE, 1).await?;
+    stored(&shop.rig, 1).await?;
+    start_until_the_gap(&mut shop).await?;
+    Ok((shop, billing))
+}
+
+/// Lets the stream lose event 2, which the consumer has processed, and event 3, which it has not. The relay is stopped.
+async fn after_a_power_cut() -> Result<(Shop, Puppet)> {
+    let (mut shop, mut billing) = after_one_event().await?;
+    let kept = keep_streams(&shop.rig).await?;
+    shop.publish("created", ONE, 1).await?;
+    billing.work().await?;
+    billing.asking(shop.until("(SELECT done_to = 2 FROM waljet.consumer_position)")).await?;
+    shop.dispatcher.terminate(LIMIT)?;
+    shop.publish("created", ONE, 1).await?;
+    shop.rig.settle(LIMIT).await?;
+    shop.rig.relay()?.terminate(LIMIT)?;
+    take_streams_back(&shop.rig, &kept).await?;
+    start_until_the_gap(&mut shop).await?;
+    // A new connection, so that no reply from before the loss is left.
+    let billing = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    Ok((shop, billing))
+}
+
+async fn start_until_the_gap(shop: &mut Shop) -> Result<()> {
+    shop.dispatcher.start_again()?;
+    shop.until("(SELECT gap IS NOT NULL FROM waljet.consumer_dispatch)").await
+}
+
+/// Returns what the command says without `--yes`, and the commands that it prints.
+async fn advice(shop: &Shop) -> Result<(String, Vec<String>)> {
+    let said = run_cli(&shop.rig, &["consumers", "accept-gap", "billing"]).await?.err;
+    let commands = said.lines().filter_map(|line| line.strip_prefix("  waljet ")).map(str::to_owned).collect();
+    Ok((said, commands))
+}
+
+/// Runs printed commands, and returns the exit code of the last one with what it has said.
+async fn follow(shop: &Shop, commands: &[String]) -> Result<(i32, String)> {
+    let mut last = (0, String::new());
+    for command in commands {
+        ensure!(last.0 == 0, "{}", last.1);
+        let output = run_cli(&shop.rig, &command.split(' ').collect::<Vec<_>>()).await?;
+        last = (output.code, output.err);
+    }
+    Ok(last)
+}
+
+/// Commits a last event, and returns the events that the worker gets up to that one.
+async fn rest(shop: &Shop, billing: &mut Puppet, last: i32) -> Result<Vec<i32>> {
+    shop.publish("created", ONE, 1).await?;
+    let mut numbers = Vec::new();
+    while numbers.last() != Some(&last) {
+        numbers.extend(tokio::time::timeout(LIMIT, billing.work()).await??.numbers);
+    }
+    Ok(numbers)
+}
+
+async fn given_up(shop: &Shop) -> Result<Value> {
+    let status: Value = serde_json::from_str(&run_cli(&shop.rig, &["status", "--json"]).await?.out)?;
+    Ok(status["given_up"].clone())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_catch_up_no_replay_is_advised() -> Result<()> {
+    let (mut shop, mut billing) = after_a_power_cut().await?;
+    shop.publish("created", ONE, 2).await?;
+    let (said, commands) = advice(&shop).await?;
+    ensure!(commands.is_empty() && said.contains("waljet run --catch-up"), "{said}");
+
+    shop.rig.start_relay_with(&["run", "--catch-up"])?;
+    stored(&shop.rig, 5).await?;
+    shop.until("(SELECT gap IS NULL FROM waljet.checkpoint)").await?;
+    let (said, commands) = advice(&shop).await?;
+    assert_eq!(commands, ["consumers accept-gap --yes billing"], "{said}");
+    ensure!(said.contains("misses no event, and may repeat up to 1 event"), "{said}");
+    assert_eq!(follow(&shop, &commands).await?.0, 0);
+    assert_eq!(rest(&shop, &mut billing, 6).await?, [2, 3, 4, 5, 6]);
+    assert_eq!(given_up(&shop).await?, json!([]));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_catch_up_the_replay_has_only_the_lost_events() -> Result<()> {
+    let (mut shop, mut billing) = after_a_power_cut().await?;
+    shop.publish("created", ONE, 2).await?;
+    shop.rig.start_relay_with(&["run", "--accept-gap"])?;
+    stored(&shop.rig, 3).await?;
+    shop.until("(SELECT gap IS NULL AND stream_sequence = 3 FROM waljet.checkpoint)").await?;
+
+    let (said, commands) = advice(&shop).await?;
+    ensure!(said.contains("the rows of 2 events") && said.contains("With their copies, the consumer misses no event"));
+    let (code, said) = follow(&shop, &commands).await?;
+    ensure!(code == 0 && said.contains("the stream has the copies of 2 events"), "{said}");
+    assert_eq!(shop.rig.stored().await?, 5);
+    assert_eq!(rest(&shop, &mut billing, 6).await?, [4, 5, 2, 3, 6]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_whose_rows_were_removed_is_not_reported_as_filled() -> Result<()> {
+    let (shop, mut billing) = after_an_expiry().await?;
+    let (said, _) = advice(&shop).await?;
+    ensure!(said.contains("With their copies, the consumer misses no event, and may repeat up to 1 event"), "{said}");
+
+    sql_on(&shop.rig, "DELETE FROM outbox WHERE payload::text::integer <= 3").await?;
+    let (said, commands) = advice(&shop).await?;
+    ensure!(said.contains("no replay brings back up to 2 events: clean-up"), "{said}");
+    let early = run_cli(&shop.rig, &["consumers", "accept-gap", "billing", "--replay", "gap1"]).await?.err;
+    ensure!(early.contains("not filled yet: no copy of 1 event"), "{early}");
+    let (code, said) = follow(&shop, &commands).await?;
+    ensure!(code == 3 && said.contains("misses up to 2 events"), "{code}: {said}");
+    assert_eq!(rest(&shop, &mut billing, 6).await?, [5, 4, 6]);
+    assert_eq!(given_up(&shop).await?[0]["events"], 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_were_given_up_stay_visible() -> Result<()> {
+    let (shop, mut billing) = after_an_expiry().await?;
+    let said = shop.run(&["consumers", "accept-gap", "billing", "--yes"]).await?;
+    ensure!(said.contains("misses up to 3 events, and may repeat no event"), "{said}");
+    assert_eq!(rest(&shop, &mut billing, 6).await?, [5, 6]);
+
+    let status = shop.run(&["status"]).await?;
+    let is_shown = |line: &str| line.starts_with("given up ") && line.ends_with("without up to 3 events");
+    ensure!(status.lines().any(is_shown), "{status}");
+    let database = connect(&shop.rig.postgres.url()).await?;
+    for (number, is_given_up) in [("3", true), ("5", false)] {
+        let row = database.query_one("SELECT id::text FROM outbox WHERE payload::text = $1", &[&number]).await?;
+        let traced = run_cli(&shop.rig, &["trace", row.try_get(0)?]).await?.out;
+        assert_eq!(traced.contains("it may have given this event up"), is_given_up, "{traced}");
+    }
+    Ok(())
+}
