@@ -41,7 +41,9 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn seeds(usual: u64) -> std::ops::Range<u64> {
-    number("WALJET_SIM_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
+    let first = number("WALJET_SIM_FIRST_SEED").unwrap_or(0);
+    let count = number("WALJET_SIM_SEEDS").unwrap_or(usual);
+    number("WALJET_SIM_SEED").map_or(first..first + count, |seed| seed..seed + 1)
 }
 
 /// Runs the seeds, and shows each finished world to `add`. Returns whether they were at least the usual number.

@@ -6,10 +6,13 @@ use std::thread;
 
 use tokio::runtime::Builder;
 
-/// Returns the seeds to run. `WALJET_SIM_SEEDS=5000` sets their number, and `WALJET_SIM_SEED=7` repeats one.
+/// Returns the seeds to run. `WALJET_SIM_SEEDS=5000` sets their number, `WALJET_SIM_FIRST_SEED=500` sets the first one,
+/// and `WALJET_SIM_SEED=7` repeats one.
 pub(crate) fn seeds(usual: u64) -> Range<u64> {
     let number = |variable| std::env::var(variable).ok().map(|value| value.parse::<u64>().unwrap());
-    number("WALJET_SIM_SEED").map_or_else(|| 0..number("WALJET_SIM_SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
+    let first = number("WALJET_SIM_FIRST_SEED").unwrap_or(0);
+    let count = number("WALJET_SIM_SEEDS").unwrap_or(usual);
+    number("WALJET_SIM_SEED").map_or(first..first + count, |seed| seed..seed + 1)
 }
 
 /// Runs one simulation on a new thread. Each thread counts its beats from its first timer, so on a thread that has run

@@ -8,7 +8,9 @@ use crate::rules::{AfterDeadLetter, Instruction, Limits, Ordering, Policy, Targe
 #[test]
 fn every_event_arrives_in_order_whatever_targets_and_operators_do() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds = number("WALJET_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(100), |seed| seed..seed + 1);
+    let first = number("WALJET_SIM_FIRST_SEED").unwrap_or(0);
+    let count = number("WALJET_SIM_SEEDS").unwrap_or(100);
+    let seeds = number("WALJET_SEED").map_or(first..first + count, |seed| seed..seed + 1);
     for seed in seeds {
         let result = std::panic::catch_unwind(|| assert_eq!(repaired(disturbed(seed, |_| ())).missing(), []));
         assert!(result.is_ok(), "repeat it with WALJET_SEED={seed}");
