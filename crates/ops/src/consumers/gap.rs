@@ -3,8 +3,8 @@
 mod advice;
 mod loss;
 
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
 use waljet_fault::Fault;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 use waljet_relay::RelayOptions;
 
 use self::advice::{Advice, Cost};

@@ -6,11 +6,11 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use waljet_dispatch::store::ConsumerTables;
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::Fault;
 use waljet_job::now;
-use waljet_postgres::consumers::ConsumerTables;
 use waljet_postgres::{ConnectOptions, accepted_gaps};
 
 use super::reading::database_name;

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use waljet_dispatch::store::ConsumerRow;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_jetstream::{Client, Gap, StreamSearch, StreamTimes};
@@ -11,7 +12,6 @@ use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::{DeadLetterState, IdDigest, Step};
-use waljet_postgres::consumers::ConsumerRow;
 use waljet_postgres::{RowTime, ScanOptions, ScannedRow, TableScan};
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, checkpoint};
