@@ -1,12 +1,13 @@
 //! The layer of the configuration file: TOML, flattened to dotted paths with their lines.
 
 use toml::Spanned;
-use toml::de::{DeInteger, DeTable, DeValue};
+use toml::de::{DeTable, DeValue};
 use waljet_deliver::HeaderSource;
 use waljet_fault::Fault;
 use waljet_job::halt;
 
 use super::key::{Key, Kind};
+use super::list::{integer, item};
 use super::lookup::{is_list, is_section, nearest_section};
 use super::origin::{Given, ValueOrigin};
 use super::value::Raw;
@@ -124,20 +125,6 @@ fn headers(table: &DeTable<'_>) -> Option<Vec<(String, HeaderSource)>> {
         _ => item(value)?.parse().ok().map(HeaderSource::Value),
     };
     table.iter().map(|(name, value)| Some((name.get_ref().to_string(), source(value)?))).collect()
-}
-
-/// Takes an item of an array as text.
-pub(super) fn item(value: &Spanned<DeValue<'_>>) -> Option<String> {
-    match value.get_ref() {
-        DeValue::String(text) => Some(text.to_string()),
-        DeValue::Integer(value) => integer(value).map(|value| value.to_string()),
-        _ => None,
-    }
-}
-
-/// Reads a TOML integer of any base.
-fn integer(value: &DeInteger<'_>) -> Option<i64> {
-    i64::from_str_radix(value.as_str(), value.radix()).ok()
 }
 
 /// Returns the line, from 1, of a byte of the text.

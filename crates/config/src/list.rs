@@ -2,9 +2,8 @@
 
 use std::net::Ipv6Addr;
 
-use toml::de::{DeTable, DeValue};
-
-use super::file::item;
+use toml::Spanned;
+use toml::de::{DeInteger, DeTable, DeValue};
 
 /// What a message advises if [`is_in_other_notation`] is true.
 pub(super) const NOTATIONS: &str = r#"write a list as a, b or as ["a", "b"]"#;
@@ -23,6 +22,20 @@ pub(super) fn array(text: &str) -> Option<Vec<String>> {
     let table = DeTable::parse(&document).ok().filter(|table| table.get_ref().len() == 1)?;
     let DeValue::Array(items) = table.get_ref().get("list")?.get_ref() else { return None };
     items.iter().map(item).collect()
+}
+
+/// Takes an item of an array as text.
+pub(super) fn item(value: &Spanned<DeValue<'_>>) -> Option<String> {
+    match value.get_ref() {
+        DeValue::String(text) => Some(text.to_string()),
+        DeValue::Integer(value) => integer(value).map(|value| value.to_string()),
+        _ => None,
+    }
+}
+
+/// Reads a TOML integer of any base.
+pub(super) fn integer(value: &DeInteger<'_>) -> Option<i64> {
+    i64::from_str_radix(value.as_str(), value.radix()).ok()
 }
 
 /// Returns whether a text is a list such as `[a, b]` of YAML, `{a,b}` of PostgreSQL, or `"a", "b"`.
