@@ -79,6 +79,11 @@ pub(crate) fn base64(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
+/// Translates a pattern of types for `LIKE`.
+pub fn like_pattern(pattern: &str) -> String {
+    pattern.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_").replace('*', "%")
+}
+
 /// Why a statement failed.
 #[derive(Debug)]
 pub struct SqlError {

@@ -20,7 +20,7 @@ mod timestamp;
 
 pub use lsn::{Lsn, ParseLsnError};
 pub use ordering_key::OrderingKey;
-pub use pattern::{InvalidPattern, check_pattern, matches_pattern, patterns_overlap};
+pub use pattern::{InvalidPattern, check_pattern, is_space, matches_pattern, patterns_overlap};
 pub use position::{History, ParsePositionError, Position};
 pub use rate::Rate;
 pub use replayed::{original_id, replayed_id};

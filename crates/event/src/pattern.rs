@@ -76,7 +76,6 @@ impl InvalidPattern {
 ///
 /// The first rule that the pattern breaks.
 pub fn check_pattern(pattern: &str) -> Result<(), InvalidPattern> {
-    let is_space = |character: char| character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}');
     // The arguments of a generic class may have commas and blanks.
     let outer = pattern.split_once('<').map_or(pattern, |(outer, _)| outer);
     let between_dots = outer.split_once('.').and_then(|(_, rest)| rest.rsplit_once('.'));
@@ -95,6 +94,12 @@ pub fn check_pattern(pattern: &str) -> Result<(), InvalidPattern> {
     } else {
         Ok(())
     }
+}
+
+/// Returns whether a character is white space, or one of the invisible characters that come with copied text.
+#[must_use]
+pub fn is_space(character: char) -> bool {
+    character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}')
 }
 
 #[cfg(test)]

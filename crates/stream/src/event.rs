@@ -2,6 +2,7 @@
 //! workers, webhooks and commands agree on them.
 
 mod key;
+mod payload_error;
 mod stored_head;
 
 use std::borrow::Cow;
@@ -114,14 +115,15 @@ impl Event {
         &self.payload
     }
 
-    /// Reads the payload as JSON. Fails if it is not JSON, or not of this type; the error then names the field.
+    /// Reads the payload as JSON. Fails if it is not JSON, or not of this type; the error then names the field, but
+    /// not its value.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
         serde_json::from_slice(&self.payload).map_err(|error| {
             // Keeping track of the path takes time, so only a payload that does not fit is read again.
             let again =
                 serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&self.payload));
             match again {
-                Err(with_path) if error.is_data() => serde::de::Error::custom(with_path),
+                Err(with_path) if error.is_data() => payload_error::without_value(&with_path),
                 _ => error,
             }
         })

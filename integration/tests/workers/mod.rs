@@ -20,6 +20,7 @@ mod puppet;
 mod restores;
 mod separate_roles;
 mod shop;
+mod starting;
 mod states;
 mod streams;
 mod tenants;

@@ -2,6 +2,9 @@
 
 mod check;
 mod limits;
+#[cfg(test)]
+#[cfg(feature = "tokio-postgres")]
+mod options_tests;
 
 use std::fmt;
 use std::future::Future;
@@ -71,7 +74,12 @@ pub struct Consumer<P> {
     team: Team,
     claims: Arc<ClaimLog>,
     limits: Limits,
-    only_new: bool,
+    /// Where a new consumer begins, if the service has said so.
+    start: Option<Start>,
+    /// Whether this handler has its effect outside the database.
+    calls_provider: bool,
+    /// Becomes true when the database knows the consumer and its types. All handlers of a worker share it.
+    is_declared: watch::Sender<bool>,
     replays: Vec<String>,
     accepted: Vec<String>,
     stop: Option<BoxFuture<'static, ()>>,
@@ -104,7 +112,9 @@ impl<P: Pool + Clone> Consumer<P> {
             team: Team::new(),
             claims: Arc::new(ClaimLog::new(Instant::now())),
             limits: Limits::new(DEFAULT_LANES, retries),
-            only_new: false,
+            start: None,
+            calls_provider: false,
+            is_declared: watch::Sender::new(false),
             replays: Vec::new(),
             accepted: Vec::new(),
             stop: None,
@@ -162,7 +172,8 @@ impl<P: Pool + Clone> Consumer<P> {
     pub fn another_handler(&self, event_type: impl Into<String>) -> Self {
         let team = self.team.invite();
         let claims = self.claims.clone();
-        Self { team, claims, timeout: self.timeout, ..Self::new(self.requests.clone(), self.pool.clone()) }
+        let is_declared = self.is_declared.clone();
+        Self { team, claims, is_declared, timeout: self.timeout, ..Self::new(self.requests.clone(), self.pool.clone()) }
             .worker_for(event_type)
     }
 
@@ -211,8 +222,44 @@ impl<P: Pool + Clone> Consumer<P> {
     ///
     /// It has no meaning for a consumer that the database knows.
     pub fn only_new(mut self) -> Self {
-        self.only_new = true;
+        self.start = Some(Start::New);
         self
+    }
+
+    /// Begins with the oldest event of the stream, which is the default. Without this, a new
+    /// [worker](Self::worker_for) that uses `call` logs a warning, since it would for example mail all past customers.
+    pub fn with_old_events(mut self) -> Self {
+        self.start = Some(Start::First);
+        self
+    }
+
+    /// Returns a future that is ready when the database knows the consumer and its types.
+    ///
+    /// A new type counts only for the events that are committed after that. So a program that also publishes has to
+    /// wait for it, while the consumer runs:
+    ///
+    /// ```no_run
+    /// # async fn serve_requests() -> anyhow::Result<()> { Ok(()) }
+    /// # async fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) -> anyhow::Result<()> {
+    /// let worker = consumer.named("billing").worker_for("order.*");
+    /// let declared = worker.declared();
+    /// let billing = tokio::spawn(worker.run(async |tx, event| anyhow::Ok(())));
+    /// declared.await?;
+    /// serve_requests().await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The consumer has ended before that. Its own result says why.
+    pub fn declared(&self) -> impl Future<Output = Result<(), Error>> + Send + use<P> {
+        let mut is_declared = self.is_declared.subscribe();
+        async move {
+            is_declared.wait_for(|is_declared| *is_declared).await.map(drop).map_err(|_| {
+                let hint = "the result of its `run`, `run_batches`, `call` or `events` says why";
+                Fault::new(SETTINGS, "the consumer has ended before it was declared").hint(hint).into()
+            })
+        }
     }
 
     /// Sets how long a failing event is tried in memory, 30 s unless set. Then it is stored in the database, and tried
@@ -274,6 +321,12 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Asks the dispatcher for up to so many events in a task.
     pub(crate) fn with_batches(mut self, size: usize) -> Self {
         self.batch = Some(size);
+        self
+    }
+
+    /// Notes that the handler has its effect outside the database.
+    pub(crate) fn calling_provider(mut self) -> Self {
+        self.calls_provider = true;
         self
     }
 
@@ -347,7 +400,7 @@ impl<P: Pool + Clone> Consumer<P> {
         let service = Service {
             name: self.name,
             limits: Limits { retries: Retries { attempts, ..retries }, ..self.limits },
-            start: if self.only_new { Start::New } else { Start::First },
+            start: self.start.unwrap_or(Start::First),
             origin: None,
             abandoned: Abandoned::Old,
             replays: self.replays,
@@ -357,7 +410,10 @@ impl<P: Pool + Clone> Consumer<P> {
             broker,
             stop,
         };
-        Ok(Events { deliveries: receiver, engine: Some(tokio::spawn(local::run(service, deliveries))) })
+        Ok(Events {
+            deliveries: receiver,
+            engine: Some(tokio::spawn(local::run(service, deliveries, self.is_declared))),
+        })
     }
 
     /// Returns the task that runs the worker. There is none for a further handler, or if the service has stopped.
@@ -370,12 +426,15 @@ impl<P: Pool + Clone> Consumer<P> {
             group: self.group,
             ..self.handler_limits.read()?
         };
-        let Some(members) = self.team.join(Member { handler, deliveries }).await? else { return Ok(None) };
+        let member = Member { handler, deliveries, calls_provider: self.calls_provider };
+        let Some(members) = self.team.join(member).await? else { return Ok(None) };
+        let calling = members.iter().filter(|member| member.calls_provider && self.start.is_none());
         let declarer = Declarer {
             pool: Arc::new(self.pool),
             name: self.name,
             types: members.iter().flat_map(|member| member.handler.types.clone()).collect(),
-            only_new: self.only_new,
+            only_new: self.start == Some(Start::New),
+            warned_types: calling.flat_map(|member| member.handler.types.clone()).collect(),
             stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
         };
@@ -391,6 +450,7 @@ impl<P: Pool + Clone> Consumer<P> {
             worker = Worker::declare(self.requests.client().clone(), declarer, options) => worker?,
             () = stopped(&mut stop) => return Ok(None),
         };
+        self.is_declared.send_replace(true);
         Ok(Some(tokio::spawn(worker.run(stop))))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep_until;
 use waljet_engine::keeper::Job;
 use waljet_engine::outlet::{End, Outlet};
@@ -15,15 +15,22 @@ use waljet_stream::Event;
 use super::delivery::{Delivery, Outcome};
 
 /// Gives events to the handlers of this process until the service stops, or the consumer cannot continue.
-pub(crate) async fn run(mut service: Service, deliveries: mpsc::Sender<Delivery>) -> Result<(), Fault> {
+///
+/// `is_declared` becomes true when the database has a position for the consumer.
+pub(crate) async fn run(
+    mut service: Service,
+    deliveries: mpsc::Sender<Delivery>,
+    is_declared: watch::Sender<bool>,
+) -> Result<(), Fault> {
     let mut may_add = true;
     loop {
         let mut stop = service.stop.clone();
         let (ownership, takeover) = tokio::select! {
-            takeover = service.stand_by(may_add, || ()) => takeover?,
+            takeover = service.stand_by(may_add, || _ = is_declared.send_replace(true)) => takeover?,
             () = stopped(&mut stop) => return Ok(()),
             () = deliveries.closed() => return Ok(()),
         };
+        is_declared.send_replace(true);
         may_add = false;
         let owned = takeover.owned;
         let guard = Box::pin(service.keeper.guard(owned));

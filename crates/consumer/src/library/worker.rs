@@ -1,6 +1,7 @@
 //! This crate as one of the workers of `waljet dispatch`: it follows `docs/worker-protocol.md`, and has no rules.
 
 pub(super) mod declaration;
+mod old_events;
 pub(super) mod team;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -23,7 +24,7 @@ use waljet_engine::sql::SqlError;
 use waljet_engine::ticks;
 use waljet_fault::{Fault, process_name};
 
-use self::declaration::Declarer;
+use self::declaration::{Declared, Declarer};
 use self::team::Member;
 use super::delivery::Delivery;
 use super::task::Task;
@@ -52,7 +53,7 @@ pub(crate) struct Options {
 
 impl Options {
     /// Returns an option that a dispatcher with this revision of the protocol ignores.
-    fn unknown_to(&self, revision: u32) -> Option<&'static str> {
+    pub(super) fn unknown_to(&self, revision: u32) -> Option<&'static str> {
         let any = |has: fn(&Handler) -> bool| self.members.iter().any(|member| has(&member.handler));
         let options = [
             ("max_silence", self.max_silence.is_some(), REVISION_WITH_SILENCE),
@@ -105,7 +106,10 @@ pub(crate) struct Worker {
 impl Worker {
     /// Declares the consumer, and waits for the database if that is necessary.
     pub(crate) async fn declare(client: Client, declarer: Declarer, options: Options) -> Result<Self, Fault> {
-        let subject = declarer.declare_first().await?;
+        let Declared { subject, is_new } = declarer.declare_first().await?;
+        if is_new {
+            old_events::warn(&declarer).await;
+        }
         let reply_subject = client.new_inbox();
         let replies = client.subscribe(reply_subject.clone()).await;
         Ok(Self {

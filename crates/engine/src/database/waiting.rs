@@ -11,7 +11,7 @@ use waljet_stream::{Event, StoredHead};
 use super::{BY_INDEX, Owned};
 use crate::LOG;
 use crate::rules::{EarlyRetry, Loaded, Record, StoredEvent, Tried, Waiting};
-use crate::sql::{Connection, Row, SqlError, base64};
+use crate::sql::{Connection, Row, SqlError, base64, like_pattern};
 
 /// After so many bytes, a load reads no further event.
 const LOADED_BYTES: usize = 2 << 20;
@@ -139,7 +139,7 @@ impl Owned {
                 AND (event_type IS NULL OR event_type LIKE ANY (
                     ARRAY(SELECT decode(pattern, 'base64') FROM json_array_elements_text($1::json) pattern)))"
         );
-        let patterns: Value = early_retry.types.iter().map(|pattern| base64(like(pattern))).collect();
+        let patterns: Value = early_retry.types.iter().map(|pattern| base64(like_pattern(pattern))).collect();
         tx.rows(&statement, &[patterns.to_string()]).await.map(drop)
     }
 
@@ -210,9 +210,4 @@ fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
         events.push(StoredEvent { row: number, record, kind, tenant, size, message: Arc::new(event) });
     }
     Ok(if events.is_empty() { Loaded::Blocked } else { Loaded::Events(events) })
-}
-
-/// Translates a pattern of types for `LIKE`.
-fn like(pattern: &str) -> String {
-    pattern.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_").replace('*', "%")
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use waljet_engine::protocol::{DEFAULT_SILENCE, LONGEST_RETRY_FOR, LONGEST_SILENCE, MOST};
+use waljet_event::{check_pattern, is_space};
 use waljet_fault::Fault;
 
 use super::{Consumer, DEFAULT_LANES, MOST_LANES};
@@ -12,10 +13,11 @@ use crate::error::SETTINGS;
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// The longest name of a consumer, in bytes.
 const LONGEST_NAME: usize = 200;
+/// The longest type or pattern, in bytes.
+const LONGEST_PATTERN: usize = 255;
 
 impl<P> Consumer<P> {
     pub(super) fn check(&self) -> Result<(), Fault> {
-        let name = self.name.len();
         let has_limits = self.handler_limits.is_any_set() || self.is_fair;
         let retry_for = self.limits.retries.retry_for;
         let needs_worker = has_limits
@@ -30,8 +32,10 @@ impl<P> Consumer<P> {
             "a handler from `another_handler` has only its types, `timeout` and limits, expected all other settings \
              at the first handler"
                 .to_owned()
-        } else if self.team.is_first() && (name == 0 || name > LONGEST_NAME || self.name.contains('\0')) {
-            format!("the consumer's name has {name} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`")
+        } else if let Some(wrong) = wrong_name(&self.name).filter(|_| self.team.is_first()) {
+            wrong
+        } else if let Some(wrong) = self.types.iter().find_map(|pattern| wrong_pattern(pattern)) {
+            wrong
         } else if reads_stream && !self.types.is_empty() {
             "a worker does not read the stream, expected none of `subject`, `replay`, `accept_gap`".to_owned()
         } else if self.types.is_empty() && needs_worker {
@@ -66,7 +70,30 @@ impl<P> Consumer<P> {
     fn has_common_settings(&self) -> bool {
         let has_retries = self.attempts.is_some() || self.limits.retries.retry_for.is_some();
         let has_limits = self.limits.lanes != DEFAULT_LANES || has_retries || self.is_fair;
-        let has_options = self.has_inbox || self.only_new || self.max_silence.is_some() || self.stop.is_some();
+        let has_options = self.has_inbox || self.start.is_some() || self.max_silence.is_some() || self.stop.is_some();
         !self.name.is_empty() || self.stream.is_some() || has_limits || has_options
     }
+}
+
+/// Says what is wrong with the name of a consumer. With a line end or a space, it would be another consumer, which
+/// processes the whole stream again.
+fn wrong_name(name: &str) -> Option<String> {
+    let bytes = name.len();
+    if !(1..=LONGEST_NAME).contains(&bytes) {
+        Some(format!(
+            "the consumer's name has {bytes} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`"
+        ))
+    } else if name.contains(char::is_control) || name.starts_with(is_space) || name.ends_with(is_space) {
+        Some(format!("the consumer's name is {name:?}, expected no control character, and no space at either end"))
+    } else {
+        None
+    }
+}
+
+/// Says what is wrong with a type or pattern. The events of one that matches nothing would be skipped.
+fn wrong_pattern(pattern: &str) -> Option<String> {
+    if pattern.len() > LONGEST_PATTERN {
+        return Some(format!("a type has {} bytes, expected at most {LONGEST_PATTERN}", pattern.len()));
+    }
+    check_pattern(pattern).err().map(|wrong| format!("the type {pattern:?} {wrong}; {}", wrong.hint()))
 }

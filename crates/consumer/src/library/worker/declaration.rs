@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tokio::time::{sleep, timeout};
-use waljet_engine::sql::{Pool, SqlError, error_text};
+use waljet_engine::sql::{Pool, Row, SqlError, error_text};
 use waljet_fault::Fault;
 
 use super::HEARTBEAT;
@@ -18,18 +18,28 @@ pub(crate) struct Declarer {
     pub(crate) name: String,
     pub(crate) types: Vec<String>,
     pub(crate) only_new: bool,
+    /// The patterns of the handlers for which old events deserve a warning.
+    pub(crate) warned_types: Vec<String>,
     pub(crate) attempts: u32,
     pub(crate) stream: Option<String>,
+}
+
+/// The answer to the first declaration of a worker.
+pub(super) struct Declared {
+    /// Where the worker sends its requests.
+    pub(super) subject: String,
+    /// Whether the database did not know the consumer. It is found out only if there are `warned_types`.
+    pub(super) is_new: bool,
 }
 
 impl Declarer {
     /// Declares the consumer at the worker's start. It waits for a database that is unavailable, but ends at a mistake
     /// of set-up, so that a deployment shows it.
-    pub(super) async fn declare_first(&self) -> Result<String, Fault> {
+    pub(super) async fn declare_first(&self) -> Result<Declared, Fault> {
         let mut has_warned = false;
         loop {
-            let error = match self.clone().declare().await {
-                Ok(subject) => return Ok(subject),
+            let error = match self.declare_and_compare().await {
+                Ok(declared) => return Ok(declared),
                 Err(error) => error,
             };
             if let Some(hint) = hint_at_mistake(&error, self.stream.is_some()) {
@@ -40,8 +50,19 @@ impl Declarer {
         }
     }
 
+    /// A new consumer gets a random subject. So it is new if a trial that is rolled back has got another one.
+    async fn declare_and_compare(&self) -> Result<Declared, SqlError> {
+        let trial = if self.warned_types.is_empty() { None } else { Some(self.add_consumer("ROLLBACK").await?) };
+        let subject = self.add_consumer("COMMIT").await?;
+        Ok(Declared { is_new: trial.is_some_and(|trial| trial != subject), subject })
+    }
+
     /// Returns the subject for requests.
     pub(super) async fn declare(self) -> Result<String, SqlError> {
+        self.add_consumer("COMMIT").await
+    }
+
+    async fn add_consumer(&self, end: &str) -> Result<String, SqlError> {
         // The tables of release 0.2.0 have only the function without a stream.
         let stream = if self.stream.is_some() { ", $5" } else { "" };
         let statement = &format!(
@@ -49,17 +70,20 @@ impl Declarer {
         );
         let start = if self.only_new { "new" } else { "first" };
         let attempts = self.attempts.min(i32::MAX as u32);
-        let mut parameters = vec![self.name, json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
-        parameters.extend(self.stream);
-        let declared = async {
-            let mut connection = self.pool.dedicated().await?;
-            // Outside of a transaction, a pooler may give the steps of one statement to different sessions.
-            connection.rows("BEGIN", &[]).await?;
-            let rows = connection.rows(statement, &parameters).await?;
-            connection.rows("COMMIT", &[]).await?;
-            rows.first().ok_or_else(SqlError::unexpected)?.get(0)
-        };
-        timeout(LIMIT, declared).await.map_err(|_| SqlError::no_answer())?
+        let mut parameters =
+            vec![self.name.clone(), json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
+        parameters.extend(self.stream.clone());
+        timeout(LIMIT, self.transact(statement, &parameters, end)).await.map_err(|_| SqlError::no_answer())??.get(0)
+    }
+
+    /// Runs a statement in a transaction that ends with `end`, and returns its first row.
+    pub(super) async fn transact(&self, statement: &str, parameters: &[String], end: &str) -> Result<Row, SqlError> {
+        let mut connection = self.pool.dedicated().await?;
+        // Outside of a transaction, a pooler may give the steps of one statement to different sessions.
+        connection.rows("BEGIN", &[]).await?;
+        let rows = connection.rows(statement, parameters).await?;
+        connection.rows(end, &[]).await?;
+        rows.into_iter().next().ok_or_else(SqlError::unexpected)
     }
 
     /// Logs the first failure of a series.

@@ -20,6 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) struct Member {
     pub(crate) handler: Handler,
     pub(crate) deliveries: mpsc::Sender<Delivery>,
+    /// Whether it has its effect outside the database.
+    pub(crate) calls_provider: bool,
 }
 
 /// A handler's link to the others, until it begins.
@@ -79,7 +81,7 @@ mod tests {
 
     fn member(pattern: &str) -> Member {
         let handler = Handler { types: vec![pattern.to_owned()], ..Handler::default() };
-        Member { handler, deliveries: mpsc::channel(1).0 }
+        Member { handler, deliveries: mpsc::channel(1).0, calls_provider: false }
     }
 
     #[tokio::test]

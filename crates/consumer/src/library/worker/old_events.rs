@@ -1,0 +1,65 @@
+//! Warns if a new consumer is about to repeat the past: a handler that sends mail would write to all past customers.
+
+use serde_json::json;
+use tokio::time::timeout;
+use waljet_engine::sql::Row;
+
+use super::declaration::Declarer;
+use crate::library::claim::LIMIT;
+
+/// A larger outbox would hold the start up.
+const MOST_ROWS: u64 = 1_000_000;
+
+/// Logs how many old events the handlers of `call` get, unless the database shows that there are none.
+///
+/// A worker cannot ask the stream itself, so the number is an estimate.
+pub(super) async fn warn(declarer: &Declarer) {
+    let patterns = &declarer.warned_types;
+    let (matching, rows) = count_rows(declarer, patterns).await.unwrap_or_default();
+    let amount = match count_stored(declarer).await {
+        _ if matching > 0 => format!("{} {matching} old events", if rows < MOST_ROWS { "about" } else { "at least" }),
+        Some(stored) if stored > rows => format!("up to {} old events", stored - rows),
+        None if rows == 0 || rows == MOST_ROWS => "all old events that the stream has".to_owned(),
+        _ => return,
+    };
+    let hint = "with `.only_new()`, a new consumer gets only the events that follow; to get the old events without \
+        this warning, call `.with_old_events()`";
+    let types = patterns.join(", ");
+    tracing::warn!(
+        consumer = declarer.name,
+        types,
+        hint,
+        "this consumer is new, so its handlers of `call` get {amount}"
+    );
+}
+
+/// Returns how many rows of the outbox match, and how many it has.
+async fn count_rows(declarer: &Declarer, patterns: &[String]) -> Option<(u64, u64)> {
+    // A query that the role may not run would leave an error in the server's log.
+    let may_read = "SELECT has_table_privilege(to_regclass('public.outbox'), 'SELECT')::text";
+    if declarer.stream.is_some() || !ask(declarer, may_read, &[]).await?.get::<bool>(0).ok()? {
+        return None;
+    }
+    let statement = format!(
+        "SELECT (count(*) FILTER (
+                WHERE aggregate_type || '.' || event_type LIKE ANY (wanted) OR event_type LIKE ANY (wanted)))::text,
+            count(*)::text
+        FROM (SELECT aggregate_type, event_type FROM public.outbox LIMIT {MOST_ROWS}) sample,
+            (SELECT ARRAY(SELECT json_array_elements_text($1::json))) patterns (wanted)"
+    );
+    let patterns: Vec<_> = patterns.iter().map(|pattern| waljet_engine::sql::like_pattern(pattern)).collect();
+    let row = ask(declarer, &statement, &[json!(patterns).to_string()]).await?;
+    Some((row.get(0).ok()?, row.get(1).ok()?))
+}
+
+/// Returns how many events the relay of this database has stored, if the worker's role may know that.
+async fn count_stored(declarer: &Declarer) -> Option<u64> {
+    let statement = "SELECT coalesce(max((mark ->> 'sequence')::bigint)::text, '')
+        FROM jsonb_array_elements(waljet.stream_marks()) mark WHERE $1 IN ('', mark ->> 'stream')";
+    ask(declarer, statement, &[declarer.stream.clone().unwrap_or_default()]).await?.get(0).ok()
+}
+
+/// Returns the first row of a query. Any failure, as of an outbox with other columns, only costs the number.
+async fn ask(declarer: &Declarer, statement: &str, parameters: &[String]) -> Option<Row> {
+    timeout(LIMIT, declarer.transact(statement, parameters, "ROLLBACK")).await.ok()?.ok()
+}
