@@ -34,7 +34,9 @@ pub use read::durable::{DurableConsumer, DurableConsumers, StuckMessage};
 pub use read::follow::{Arrived, Begin, FollowOptions, Follower};
 pub use read::removed::remains;
 pub use read::search::StreamSearch;
-pub use read::seek::{Consumer, Found, SeekTarget, commits, consumer, ids_since, place_consumer, seek, seek_event};
+pub use read::seek::{
+    Consumer, SeekResult, SeekTarget, commits, consumer, ids_since, place_consumer, seek, seek_event,
+};
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::times::StreamTimes;
 pub use setup::check::check;

@@ -17,7 +17,7 @@ pub use self::resume::{Resumed, resume};
 use crate::Redaction;
 use crate::cache::{Cache, Reader, Schedule};
 use crate::metrics::{Families, Metric};
-use crate::overview::{Condition, Part, Problem};
+use crate::problem::{Condition, Part, Problem};
 
 /// A timer is overdue so many seconds after its time, and stuck after so many.
 const OVERDUE: f64 = 5.0;

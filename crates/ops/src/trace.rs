@@ -9,11 +9,11 @@
 mod content;
 mod effects;
 mod finding;
+mod found_message;
 mod names;
 mod outbox;
 mod report;
 mod search;
-mod stored;
 mod wanted;
 
 use std::time::Duration;
@@ -28,11 +28,11 @@ pub use self::effects::{Effects, PassedOver, Step, StepState};
 use self::effects::{Thoroughness, follow};
 use self::finding::Finding;
 pub use self::finding::{Letter, State};
+use self::found_message::FoundMessage;
 pub use self::names::Names;
 pub use self::report::{InStream, InTable, ListedTimer, Listing, Readiness, RelayAnswer, ReplayedCopy, Summary, Trace};
 use self::search::{Results, open_stream};
 pub use self::search::{SearchRequest, Searched};
-use self::stored::Stored;
 pub use self::wanted::Wanted;
 use crate::problem::why_unread;
 use crate::{Operation, Outcome, Redaction};
@@ -40,7 +40,7 @@ use crate::{Operation, Outcome, Redaction};
 /// What a search for a text has found.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub enum Found {
+pub enum SearchResult {
     /// The text is the id of an event.
     Event(Box<Trace>),
     /// It is an aggregate.
@@ -68,14 +68,18 @@ pub struct TraceRequest {
 }
 
 /// Traces the event with the wanted id. If there is none, and an aggregate is wanted, too, lists that one's events.
-pub fn look_up<'a>(config: &'a Config, request: &'a SearchRequest, reporter: &'a dyn Reporter) -> Operation<'a, Found> {
+pub fn look_up<'a>(
+    config: &'a Config,
+    request: &'a SearchRequest,
+    reporter: &'a dyn Reporter,
+) -> Operation<'a, SearchResult> {
     Box::pin(async move {
         let results = search::run(config, request, None, reporter).await?;
         Ok(match request.wanted.id() {
             Some(id) if results.has_the_id() || request.wanted.aggregate().is_none() => {
-                Box::pin(one(config, id, results)).await.map(|trace| Found::Event(Box::new(trace)))
+                Box::pin(one(config, id, results)).await.map(|trace| SearchResult::Event(Box::new(trace)))
             }
-            _ => Box::pin(all(config, results)).await.map(|listing| Found::Aggregate(Box::new(listing))),
+            _ => Box::pin(all(config, results)).await.map(|listing| SearchResult::Aggregate(Box::new(listing))),
         })
     })
 }
@@ -94,7 +98,7 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
             EventName::Sequence(sequence) => {
                 let message = open_stream(&config.relay).await?.1.next(sequence).await?;
                 let message = message.filter(|message| message.position.sequence == sequence);
-                let known = message.map(|message| Stored::new(message, stream));
+                let known = message.map(|message| FoundMessage::new(message, stream));
                 let id = known.as_ref().map(|known| known.event.original_id().to_owned());
                 (id.unwrap_or_else(|| format!("{stream}:{sequence}")), known)
             }

@@ -87,11 +87,11 @@ pub fn parse<T: DeserializeOwned>(answer: &[u8]) -> Result<T, AnswerError> {
 /// Parses an answer to `STREAM.MSG.GET`; `None` if the message does not exist.
 pub fn message(answer: &[u8]) -> Result<Option<EncodedMessage>, AnswerError> {
     #[derive(Deserialize)]
-    struct Found {
+    struct MessageAnswer {
         message: EncodedMessage,
     }
     match parse(answer) {
-        Ok(Found { message }) => Ok(Some(message)),
+        Ok(MessageAnswer { message }) => Ok(Some(message)),
         Err(AnswerError::Server { err_code, .. }) if NO_MESSAGE.contains(&err_code) => Ok(None),
         // For a deleted sequence, 2.9 answers with a 404 and the text of its storage layer.
         Err(AnswerError::Server { description, .. })

@@ -55,7 +55,7 @@ impl Comparison {
         Ok(())
     }
 
-    fn of(committed: &HashMap<String, Committed>, stored: &[Stored]) -> Self {
+    fn of(committed: &HashMap<String, Committed>, stored: &[StreamMessage]) -> Self {
         let mut seen = HashSet::with_capacity(stored.len());
         let mut last_version: HashMap<&str, i64> = HashMap::new();
         let mut last_position = (0, 0);
@@ -102,7 +102,7 @@ struct Committed {
 
 /// A message of the stream.
 #[derive(Debug, Clone)]
-struct Stored {
+struct StreamMessage {
     id: String,
     /// Commit LSN and ordinal.
     position: Option<(u64, u64)>,
@@ -135,7 +135,7 @@ pub async fn committed_ids(nats: &str, stream: &str) -> Result<Vec<String>> {
 
 /// Reads the copies that replays published, in stream order.
 pub async fn copies(nats: &str, stream: &str) -> Result<Vec<Copied>> {
-    let copied = |message: Stored| Some(Copied { of: message.copy_of?, id: message.id });
+    let copied = |message: StreamMessage| Some(Copied { of: message.copy_of?, id: message.id });
     Ok(stored(nats, stream).await?.into_iter().filter_map(copied).collect())
 }
 
@@ -152,7 +152,7 @@ async fn committed(url: &str) -> Result<HashMap<String, Committed>> {
     rows.map(|row| event(row?)).try_collect().await.map_err(|error: tokio_postgres::Error| error.into())
 }
 
-async fn stored(url: &str, name: &str) -> Result<Vec<Stored>> {
+async fn stored(url: &str, name: &str) -> Result<Vec<StreamMessage>> {
     let client = async_nats::connect(addresses(url)).await.context("connect to NATS")?;
     let context = jetstream::new(client);
     let mut stream = context.get_stream(name).await.with_context(|| format!("read stream {name}"))?;
@@ -175,7 +175,7 @@ async fn stored(url: &str, name: &str) -> Result<Vec<Stored>> {
             let header = |name| message.headers.as_ref().and_then(|headers| headers.get(name)).map(|v| v.as_str());
             let id = header("Nats-Msg-Id").unwrap_or_default().to_owned();
             let copy_of = header("Waljet-Replay").and_then(|_| header("Waljet-Replay-Id")).map(str::to_owned);
-            messages.push(Stored { id, position: header("Waljet-Position").and_then(position), copy_of });
+            messages.push(StreamMessage { id, position: header("Waljet-Position").and_then(position), copy_of });
             if sequence >= last {
                 return Ok(messages);
             }
@@ -203,8 +203,8 @@ mod tests {
         events.iter().map(event).collect()
     }
 
-    fn stream(messages: &[(&str, u64)]) -> Vec<Stored> {
-        let message = |(id, lsn): &(&str, u64)| Stored {
+    fn stream(messages: &[(&str, u64)]) -> Vec<StreamMessage> {
+        let message = |(id, lsn): &(&str, u64)| StreamMessage {
             id: (*id).to_owned(),
             position: Some((*lsn, 0)),
             copy_of: id.split_once(':').map(|(of, _)| of.to_owned()),

@@ -39,7 +39,7 @@ pub enum SeekTarget {
 
 /// The result of a search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct SeekResult {
     /// The sequence to start at: all events before it are before the searched position.
     pub sequence: u64,
     /// The position of the event at that sequence; `None` if the searched position is after the last event.
@@ -57,7 +57,7 @@ pub struct Found {
     pub first_commit: Option<Lsn>,
 }
 
-impl Found {
+impl SeekResult {
     /// Returns the result for a position after the last event.
     fn at_end(StreamInfo { state, .. }: &StreamInfo) -> Self {
         Self {
@@ -81,10 +81,10 @@ pub async fn seek(
     stream: &str,
     space: &str,
     place: SeekTarget,
-) -> Result<Found, Fault> {
+) -> Result<SeekResult, Fault> {
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let (info, tail) = info_and_tail(&api, stream, space).await?;
-    let mut found = Found::at_end(&info);
+    let mut found = SeekResult::at_end(&info);
     let Some(last) = tail.position else { return Ok(found) };
     let before = |message: &StoredHeaders| match place {
         // Events of an earlier cluster have unrelated LSNs.
@@ -102,7 +102,7 @@ pub async fn seek(
         found.first_commit = Some(first_commit);
         if found.position.is_none() {
             let (sequence, commit_time) = (message.sequence, message.commit_time);
-            found = Found { sequence, position: Some(position), commit_time, ..found };
+            found = SeekResult { sequence, position: Some(position), commit_time, ..found };
         }
         if message.sequence < found.sequence + DISORDER as u64 {
             ControlFlow::Continue(())
@@ -124,7 +124,7 @@ pub async fn seek_event(
     nats: &NatsOptions,
     (stream, space): (&str, &str),
     id: &str,
-) -> Result<Found, Fault> {
+) -> Result<SeekResult, Fault> {
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
     // An id that was copied from a header may be an encoded word.
@@ -141,7 +141,12 @@ pub async fn seek_event(
         let hint = "if it has only later events, begin with the first one: waljet seek --lsn 0/0 --consumer NAME";
         return Err(Fault::new(EVENT_NOT_FOUND, format!("stream {stream:?} has no event {id:?}")).hint(hint));
     };
-    Ok(Found { sequence, position: position.or(late), commit_time, ..Found::at_end(&api.state(stream).await?) })
+    Ok(SeekResult {
+        sequence,
+        position: position.or(late),
+        commit_time,
+        ..SeekResult::at_end(&api.state(stream).await?)
+    })
 }
 
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.

@@ -9,8 +9,8 @@ use waljet_pipeline::DeadLetterState;
 use waljet_postgres::RowNames;
 use waljet_stream::{Event, PackedHeaders};
 
+use super::found_message::FoundMessage;
 use super::outbox::OutboxRow;
-use super::stored::Stored;
 use crate::dead_letters::is_open;
 use crate::timers::Timer;
 
@@ -85,9 +85,9 @@ pub(super) struct Finding {
     pub(super) has_expired: bool,
     /// Its stream, if that is not the relay's. A search finds such an event only by its id, and then no other one.
     pub(super) other_stream: Option<String>,
-    pub(super) message: Option<Stored>,
+    pub(super) message: Option<FoundMessage>,
     /// Its copies by `waljet replay`, in the order of the stream.
-    pub(super) copies: Vec<Stored>,
+    pub(super) copies: Vec<FoundMessage>,
     letter: Option<Letter>,
 }
 
@@ -111,7 +111,7 @@ impl Finding {
     }
 
     /// Returns its message, or else its last copy.
-    pub(super) fn stored(&self) -> Option<&Stored> {
+    pub(super) fn stored(&self) -> Option<&FoundMessage> {
         self.message.as_ref().or(self.copies.last())
     }
 
@@ -174,7 +174,7 @@ impl Findings {
     }
 
     /// Keeps the first message of an event. The same one may be added again.
-    pub(super) fn add_message(&mut self, stored: Stored) {
+    pub(super) fn add_message(&mut self, stored: FoundMessage) {
         let Finding { message, copies, .. } = self.entry(&stored.event);
         if !stored.is_copy() {
             if message.as_ref().is_none_or(|known| stored.position < known.position) {

@@ -8,7 +8,7 @@ use waljet_pipeline::EventIds;
 use waljet_postgres::{EventRow, RowSearch, SearchedTable};
 use waljet_relay::{RelayOptions, checkpoint};
 
-use super::stored::Stored;
+use super::found_message::FoundMessage;
 
 /// A session that searches all outbox tables.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Outbox {
     /// Returns whether a message is of an earlier event than a row, as far as that can be told.
     ///
     /// The order of the rows decides if it can, because a large transaction gives all of its events the same time.
-    pub(super) async fn is_before(&self, message: &Stored, row: &OutboxRow) -> Result<bool, Fault> {
+    pub(super) async fn is_before(&self, message: &FoundMessage, row: &OutboxRow) -> Result<bool, Fault> {
         let (table, ids) = &self.tables[row.table_index];
         if let Some(id) = ids.row_id(message.event.id()).filter(|_| !message.is_copy())
             && let Some(is_before) = self.search.is_before(table, id, &row.row).await?

@@ -12,9 +12,9 @@ use waljet_stream::Event;
 use super::content::Content;
 use super::effects::Effects;
 use super::finding::{Finding, Letter, State, event_of};
+use super::found_message::FoundMessage;
 use super::names::Names;
 use super::search::Searched;
-use super::stored::Stored;
 use crate::timers::Timer;
 use crate::{Redaction, running_relay};
 
@@ -213,7 +213,7 @@ impl InStream {
 }
 
 impl ReplayedCopy {
-    pub(super) fn of(Stored { position, event }: &Stored) -> Self {
+    pub(super) fn of(FoundMessage { position, event }: &FoundMessage) -> Self {
         let run = event.replay().unwrap_or_default().into_owned();
         Self { run, sequence: position.sequence, stored_at: Timestamp(position.stored_at) }
     }

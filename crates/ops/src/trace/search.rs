@@ -22,8 +22,8 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 
 pub(super) use self::stream::{open_other_stream, open_stream};
 use super::finding::{Finding, Findings, Letter, event_of};
+use super::found_message::FoundMessage;
 use super::outbox::{AggregateRows, Outbox};
-use super::stored::Stored;
 use super::wanted::Wanted;
 use crate::problem::why_unread;
 use crate::tail::Templates;
@@ -87,7 +87,7 @@ pub(super) struct Results {
 pub(super) async fn run(
     config: &Config,
     request: &SearchRequest,
-    known: Option<Stored>,
+    known: Option<FoundMessage>,
     reporter: &dyn Reporter,
 ) -> Result<Results, Fault> {
     let (relay, templates, mut results) = (&config.relay, Templates::new(&config.relay), Results::default());
@@ -209,7 +209,7 @@ impl Results {
         }
     }
 
-    fn add_message(&mut self, stored: Stored, wanted: &Wanted) {
+    fn add_message(&mut self, stored: FoundMessage, wanted: &Wanted) {
         if wanted.has_id_of(&stored.event) {
             self.id.get_or_insert_with(|| stored.event.original_id().to_owned());
         }

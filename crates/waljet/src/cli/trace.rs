@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
-use waljet_ops::trace::{Found, SearchRequest, Wanted, look_up};
+use waljet_ops::trace::{SearchRequest, SearchResult, Wanted, look_up};
 
 use super::{Global, time, wait};
 use crate::progress::Terminal;
@@ -54,7 +54,7 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
     let patience = if wanted.aggregate().is_none() || args.since.is_some() { Duration::MAX } else { PATIENCE };
     let request = SearchRequest { wanted, since: args.since, before: args.before, limit: LISTED, patience };
     print(wait(look_up(&config, &request, &Terminal))?, args.json, |found| match found {
-        Found::Event(trace) => text::of_event(trace),
-        Found::Aggregate(listing) => text::of_aggregate(request.wanted.aggregate().unwrap_or_default(), listing),
+        SearchResult::Event(trace) => text::of_event(trace),
+        SearchResult::Aggregate(listing) => text::of_aggregate(request.wanted.aggregate().unwrap_or_default(), listing),
     })
 }

@@ -16,7 +16,7 @@ use crate::consumers::reading::{Reader, connect};
 use crate::consumers::{ConsumerState, GivenUp, given_up};
 use crate::overview::{Part, of_durable};
 use crate::trace::finding::Finding;
-use crate::trace::stored::Stored;
+use crate::trace::found_message::FoundMessage;
 
 /// So many types or subjects of a consumer are named.
 const MOST_NAMED: usize = 10;
@@ -50,8 +50,8 @@ pub(super) async fn of_database(
         .iter()
         .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
         .collect();
-    let has_copies = events.iter().any(|found| found.stored().is_some_and(Stored::is_copy));
-    let has_missing = events.iter().any(|found| found.stored().is_none_or(Stored::is_copy));
+    let has_copies = events.iter().any(|found| found.stored().is_some_and(FoundMessage::is_copy));
+    let has_missing = events.iter().any(|found| found.stored().is_none_or(FoundMessage::is_copy));
     let all_given_up = if has_missing { given_up::read(database).await? } else { Vec::new() };
     let (redaction, own) = (Redaction::of(config), config.relay.stream.stream.as_str());
     let stream = other_stream(events).unwrap_or(own);
@@ -109,7 +109,7 @@ impl Consumer {
     /// Returns the gap at which it has continued without the events of that time, unless it gets the event anyway.
     fn gave_up(&self, found: &Finding) -> Option<&GivenUp> {
         let is_accepted =
-            |copy: &Stored| copy.event.replay().is_some_and(|run| self.replays.iter().any(|own| *own == run));
+            |copy: &FoundMessage| copy.event.replay().is_some_and(|run| self.replays.iter().any(|own| *own == run));
         if found.message.is_some() || found.copies.iter().any(is_accepted) {
             return None;
         }
@@ -120,7 +120,7 @@ impl Consumer {
     }
 
     /// Says why it does not want an event, if it does not.
-    fn mismatch(&self, Stored { position, event }: &Stored) -> Option<String> {
+    fn mismatch(&self, FoundMessage { position, event }: &FoundMessage) -> Option<String> {
         let subjects = &self.state.subjects;
         if !subjects.is_empty() && !subjects.iter().any(|subject| covers(subject, event.subject())) {
             return Some(only("reads", subjects));
@@ -149,7 +149,7 @@ impl Consumer {
 /// Asks the durable consumers of the stream.
 pub(super) fn durable(stream: &DurableConsumers, events: &[Finding]) -> Verdicts {
     let stored = events.iter().enumerate().filter_map(|(index, found)| Some((index, found.stored()?)));
-    let judge = |consumer: &DurableConsumer, Stored { position, event }: &Stored| {
+    let judge = |consumer: &DurableConsumer, FoundMessage { position, event }: &FoundMessage| {
         if consumer.subjects.iter().any(|subject| covers(subject, event.subject())) {
             Verdict::Wants(durable_step(consumer, stream.last_sequence, position.sequence))
         } else {

@@ -22,7 +22,7 @@ use super::{Results, SearchRequest};
 use crate::consumers::Consumers;
 use crate::consumers::reading::{connect, database_name};
 use crate::problem::why_unread;
-use crate::trace::stored::Stored;
+use crate::trace::found_message::FoundMessage;
 
 /// How many messages are read in one step.
 const STEP: u64 = 4096;
@@ -41,7 +41,7 @@ struct OfConsumers {
 /// What a stream has of the wanted event.
 struct OfStream {
     /// Its message, and its copies by `waljet replay`.
-    messages: Vec<Stored>,
+    messages: Vec<FoundMessage>,
     /// Whether all of the stream was read.
     is_whole: bool,
 }
@@ -128,10 +128,10 @@ async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) ->
     let (stream, began) = (open_other_stream(&config.relay, name).await?, Instant::now());
     let all = stream.sequences();
     let (mut oldest, mut messages, mut is_too_old) = (all.end, Vec::new(), false);
-    while oldest > all.start && messages.iter().all(Stored::is_copy) {
+    while oldest > all.start && messages.iter().all(FoundMessage::is_copy) {
         let from = oldest.saturating_sub(STEP).max(all.start);
         let mut take = |message| {
-            let stored = Stored::new(message, name);
+            let stored = FoundMessage::new(message, name);
             is_too_old |= request.since.is_some_and(|since| Timestamp(stored.position.stored_at) < since);
             if request.wanted.has_id_of(&stored.event) {
                 messages.push(stored);

@@ -16,8 +16,8 @@ use waljet_relay::RelayOptions;
 use super::{Results, SearchRequest, Searched};
 use crate::tail::Templates;
 use crate::trace::finding::State;
+use crate::trace::found_message::FoundMessage;
 use crate::trace::outbox::{Outbox, OutboxRow};
-use crate::trace::stored::Stored;
 
 /// How many messages are read on each side of the place where that of a row is expected: at first, and if it is not
 /// among them. Transactions are not committed in the order of their rows.
@@ -159,7 +159,7 @@ impl Search<'_> {
         let Self { relay, request: SearchRequest { wanted, .. }, templates, stream, results } = self;
         let (mut newest, mut has_more) = (VecDeque::new(), false);
         let mut take = |message| {
-            let stored = Stored::new(message, &relay.stream.stream);
+            let stored = FoundMessage::new(message, &relay.stream.stream);
             let has_row = results.findings.get(stored.event.original_id()).is_some_and(|known| known.row.is_some());
             if has_row || wanted.has_id_of(&stored.event) {
                 results.add_message(stored, wanted);
@@ -174,8 +174,8 @@ impl Search<'_> {
         Ok(found)
     }
 
-    async fn next(&self, sequence: u64) -> Result<Option<Stored>, Fault> {
-        Ok(self.stream.next(sequence).await?.map(|message| Stored::new(message, &self.relay.stream.stream)))
+    async fn next(&self, sequence: u64) -> Result<Option<FoundMessage>, Fault> {
+        Ok(self.stream.next(sequence).await?.map(|message| FoundMessage::new(message, &self.relay.stream.stream)))
     }
 
     /// Returns whether the message with the wanted id was found.

@@ -4,12 +4,12 @@ use waljet_stream::{Event, Message, StreamPosition};
 
 /// A message without its payload.
 #[derive(Clone, Debug)]
-pub(super) struct Stored {
+pub(super) struct FoundMessage {
     pub(super) position: StreamPosition,
     pub(super) event: Event,
 }
 
-impl Stored {
+impl FoundMessage {
     pub(super) fn new(message: Message, stream: &str) -> Self {
         // Even an empty payload would keep the buffer of the connection in memory.
         Self { position: message.position, event: Event::new(message, stream).detached() }
