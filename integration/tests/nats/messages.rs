@@ -1,5 +1,7 @@
 //! Ids, keys and headers with any characters, as consumers see them.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use async_nats::HeaderMap;
 use serde_json::Value;
@@ -176,6 +178,36 @@ async fn events_whose_ids_are_counted_by_tenant_are_dead_letters_without_batches
     count_by_tenant(oldest().await?, "chain").await
 }
 
+/// The relay learns of a repeated id in steps: the broker answers, and then the relay reads the stored message. An
+/// event that is committed between these steps must not overtake the dead letter of its aggregate.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_follows_a_repeated_id_closely_is_parked() -> Result<()> {
+    const ONE_WAY: Duration = Duration::from_millis(60);
+    for mode in ["chain", "atomic"] {
+        let mut rig = newest().await?;
+        let slow = Proxy::start(rig.nats.port())?;
+        rig.set("nats.url", &rig.nats.url_at(slow.port()))?;
+        rig.set("publisher.mode", mode)?;
+        let client = up(&mut rig).await?;
+        insert(&client, &[("acme", "1")]).await?;
+        stored(&rig, 1).await?;
+        // Each round hits another step.
+        for (round, trips) in (1..).zip([3, 5, 7]) {
+            let tenant = format!("tenant-{round}");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            slow.set(Mode::Delay(ONE_WAY))?;
+            insert(&client, &[(&tenant, "1")]).await?;
+            tokio::time::sleep(ONE_WAY * trips).await;
+            insert(&client, &[(&tenant, &tenant)]).await?;
+            tokio::time::sleep(ONE_WAY * 4).await;
+            slow.set(Mode::Pass)?;
+            letters(&rig, 2 * round).await.with_context(|| format!("{mode}, round {round}"))?;
+        }
+        ensure!(rig.stored().await? == 1, "{mode}");
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn in_a_batch_of_thousands_each_event_that_shares_an_id_is_a_dead_letter() -> Result<()> {
     let mut rig = newest().await?;
@@ -220,7 +252,7 @@ async fn events_that_an_earlier_version_stored_under_ids_in_utf_8_are_not_stored
         broker.publish_with_headers(message.subject, headers, message.payload).await?.await?;
     }
     // After this, the duplicate window cannot be the reason why the broker refuses a message.
-    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
     rig.relay()?.start_again()?;
     rig.ready().await?;
     insert(&client, &[("acme", "b")]).await?;

@@ -353,15 +353,20 @@ impl Units {
         self.waiting.push_front(Unit { unsent, complete: true, whole: false, singly: true });
     }
 
-    /// Removes stored units; `last_sequence` is the stream's last one by now.
-    pub(crate) fn acknowledged(&mut self, token: u64, last_sequence: u64, now: Instant) {
+    /// Removes stored units.
+    pub(crate) fn acknowledged(&mut self, token: u64, now: Instant) {
         while self.under_way.front().is_some_and(|sent| sent.first + sent.len <= token + 1) {
             self.stored = self.under_way.pop_front().map(|sent| sent.stored);
         }
-        match self.under_way.front_mut() {
-            Some(next) => next.at = next.at.max(now),
-            // A duplicate got no sequence.
-            None => self.expected = last_sequence,
+        if let Some(next) = self.under_way.front_mut() {
+            next.at = next.at.max(now);
+        }
+    }
+
+    /// Lets the next unit expect the stream's last sequence, if no unit is under way.
+    pub(crate) fn realign(&mut self, last_sequence: u64) {
+        if self.under_way.is_empty() {
+            self.expected = last_sequence;
         }
     }
 

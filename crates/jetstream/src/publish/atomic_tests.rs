@@ -108,7 +108,8 @@ fn at_most_four_batches_are_in_flight_and_one_with_another_publisher() {
         }
         assert_eq!(begin(&mut units).len(), most * 2);
         assert_eq!(begin(&mut units), []);
-        units.units.acknowledged(1, BASE + 2, Instant::now());
+        units.units.acknowledged(1, Instant::now());
+        units.units.realign(BASE + 2);
         let next = begin(&mut units);
         let expected = (!shared).then(|| (BASE + most as u64 * 2).to_string());
         assert_eq!((next.len(), &next[0].3), (2, &expected));
@@ -133,9 +134,11 @@ fn a_batch_refused_twice_because_of_its_ids_is_sent_message_by_message() {
     push(&mut units, 20, 2, true, true);
     assert_eq!(begin(&mut units), [("0".to_owned(), None, false, some("100"), true)]);
     // A duplicate gets no sequence.
-    units.units.acknowledged(0, BASE, Instant::now());
+    units.units.acknowledged(0, Instant::now());
+    units.units.realign(BASE);
     assert_eq!(begin(&mut units), [("1".to_owned(), None, false, some("100"), true)]);
-    units.units.acknowledged(1, BASE + 1, Instant::now());
+    units.units.acknowledged(1, Instant::now());
+    units.units.realign(BASE + 1);
     assert_eq!(begin(&mut units)[0].3, some("101"));
     assert_eq!(memory.count(units.units.take_stored().unwrap()), (0, 1));
 }
@@ -149,7 +152,8 @@ fn after_a_duplicate_a_batch_that_is_refused_because_of_its_ids_is_repeated_at_o
     let duplicate = Answer::Error { err_code: 10201, description: String::new() };
     assert!(matches!(take(&mut units, 1, &duplicate), AtomicOutcome::On));
     assert_eq!(begin(&mut units), [("0".to_owned(), None, false, some("100"), true)]);
-    units.units.acknowledged(0, BASE, Instant::now());
+    units.units.acknowledged(0, Instant::now());
+    units.units.realign(BASE);
     assert_eq!(begin(&mut units), [("1".to_owned(), None, false, some("100"), true)]);
 }
 

@@ -250,6 +250,19 @@ impl Generation {
         self.in_flight.get(token).map_or_else(|| "an event".to_owned(), name)
     }
 
+    /// Lets the next message expect the stream's real last sequence, if nothing is in flight. A duplicate got none.
+    ///
+    /// Call it only when the pipeline has got all acknowledgements. A duplicate may become a dead letter, and until the
+    /// pipeline knows of it, the broker has to refuse the later events of its aggregate.
+    pub(crate) fn realign(&mut self) {
+        if self.in_flight.is_empty() {
+            self.expected = self.last_sequence;
+        }
+        if let Some(units) = &mut self.units {
+            units.realign(self.last_sequence);
+        }
+    }
+
     /// Removes stored messages.
     fn acknowledged(&mut self, ack: Ack) -> Consequence {
         // A chain always names the expected sequence.
@@ -259,13 +272,9 @@ impl Generation {
         let count = self.in_flight.acknowledge_through(ack.token);
         self.stored += if ack.duplicate { 0 } else { count };
         self.last_sequence = self.last_sequence.max(ack.sequence);
-        if self.in_flight.is_empty() {
-            // A duplicate got no sequence.
-            self.expected = self.last_sequence;
-        }
         if let Some(units) = &mut self.units {
             units.follows_duplicate = ack.duplicate;
-            units.acknowledged(ack.token, self.last_sequence, Instant::now());
+            units.acknowledged(ack.token, Instant::now());
         }
         Consequence::Ack(ack)
     }

@@ -181,6 +181,11 @@ impl Guard {
         self.held.pop_front()
     }
 
+    /// Returns whether an acknowledgement was taken and not yet returned.
+    pub(crate) fn holds_acks(&self) -> bool {
+        !self.held.is_empty()
+    }
+
     /// Returns whether something waits for a check.
     pub(crate) fn wants(&self) -> bool {
         self.first || self.held.len() > self.proven

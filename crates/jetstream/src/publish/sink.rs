@@ -14,7 +14,7 @@ use crate::connect::link::ServerEvent;
 use crate::publish::atomic::Units;
 use crate::publish::explain::Silence;
 use crate::publish::fast::Batches;
-use crate::publish::generation::{Consequence, Ending, PROOF};
+use crate::publish::generation::{Consequence, Ending, Generation, PROOF};
 use crate::publish::guard::Guard;
 use crate::publish::lane::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
@@ -86,6 +86,9 @@ impl Sink for JetStreamSink {
                 return Err(self.end_reason().await);
             }
             if let Some(ack) = self.guard.proven() {
+                if !self.guard.holds_acks() {
+                    generation.realign();
+                }
                 return Ok(ack);
             }
             // 1. Answers that were already received, without the cost of timers.
@@ -130,6 +133,7 @@ impl Sink for JetStreamSink {
                     }
                     self.acknowledged(&ack, before);
                     if let Some(ack) = self.guard.take(ack, fenced) {
+                        self.generation.iter_mut().for_each(Generation::realign);
                         return Ok(ack);
                     }
                 }
