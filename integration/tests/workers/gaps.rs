@@ -144,6 +144,18 @@ async fn a_gap_whose_rows_were_removed_is_not_reported_as_filled() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_rows_of_a_relay_that_was_behind_are_found() -> Result<()> {
+    let (shop, mut billing) = after_an_expiry().await?;
+    sql_on(&shop.rig, "UPDATE outbox SET created_at = created_at - interval '10 min'").await?;
+    let (said, commands) = advice(&shop).await?;
+    ensure!(said.contains("With their copies, the consumer misses no event"), "{said}");
+    assert_eq!(follow(&shop, &commands).await?.0, 0);
+    let arrived = rest(&shop, &mut billing, 6).await?;
+    ensure!([2, 3, 4].iter().all(|lost| arrived.contains(lost)), "{arrived:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn events_that_were_given_up_stay_visible() -> Result<()> {
     let (shop, mut billing) = after_an_expiry().await?;
     let said = shop.run(&["consumers", "accept-gap", "billing", "--yes"]).await?;

@@ -1,5 +1,6 @@
 //! Finds out what a consumer has lost at a gap, by comparing its position, the stream and the outbox.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -115,9 +116,12 @@ struct Search<'a> {
     continues_after: u64,
 }
 
+/// The event of a row in the outbox, and when the row was inserted.
+type Row = (IdDigest, Timestamp);
+
 /// The events of the stream from some time on.
 #[derive(Default)]
-struct Stored {
+struct InStream {
     events: HashSet<IdDigest>,
     /// The events of which the named replays have a copy.
     copied: HashSet<IdDigest>,
@@ -151,10 +155,16 @@ impl<'a> Search<'a> {
             return Ok(Outbox::RelayHasGap);
         }
         // In the order in which an event moves, so that one that moves meanwhile does not count as lost.
-        let rows = self.rows().await?;
+        let mut rows = self.rows(start(Some(self.consumer))).await?;
         let dead_letters = self.dead_letters().await?;
         let stored = self.stored(replays).await?;
-        Ok(Outbox::Compared(self.compare(&rows, &dead_letters, stored)))
+        let is_lost = self.is_lost(&dead_letters, &stored);
+        let expired = self.stream.first.saturating_sub(self.consumer.position + 1) as usize;
+        let unexplained = expired.saturating_sub(rows.iter().filter(|row| is_lost(row)).count());
+        if matches!(self.damage, Damage::Removed(_)) && unexplained > 0 {
+            rows.extend(self.older_rows(unexplained, &is_lost).await?);
+        }
+        Ok(Outbox::Compared(self.compare(&rows, is_lost, &stored)))
     }
 
     /// A relay that has not run since the loss has not stored its gap, but its checkpoint is ahead of the stream.
@@ -165,13 +175,27 @@ impl<'a> Search<'a> {
         Ok(is_ahead || waljet_relay::gap::pending(self.relay).await.is_some())
     }
 
-    /// Returns the event of each row that the consumer may not have had, and when the row was inserted.
-    async fn rows(&self) -> Result<Vec<(IdDigest, Timestamp)>, Fault> {
+    /// Returns the rows before [`start`], as far back as it takes to find so many lost events.
+    ///
+    /// A relay that was behind has stored its events long after their rows were inserted. So the broker's time of the
+    /// consumer's position is later than rows that the consumer has not had.
+    async fn older_rows(&self, wanted: usize, is_lost: impl Fn(&Row) -> bool) -> Result<Vec<Row>, Fault> {
+        let start = start(Some(self.consumer));
+        let mut rows = self.rows(Timestamp(0)).await?;
+        rows.retain(|(_, created_at)| *created_at < start);
+        rows.sort_unstable_by_key(|(_, created_at)| Reverse(*created_at));
+        let oldest = rows.iter().filter(|row| is_lost(row)).take(wanted).last().map(|(_, at)| earlier(*at));
+        rows.retain(|(_, created_at)| oldest.is_some_and(|oldest| *created_at >= oldest));
+        Ok(rows)
+    }
+
+    /// Returns the rows that were inserted since a time.
+    async fn rows(&self, since: Timestamp) -> Result<Vec<Row>, Fault> {
         let relay = self.relay.fitted().await?;
         if relay.outbox.tables.is_empty() {
             return Err(halt(CONSUMER, "the events are logical messages, which have no rows"));
         }
-        let options = ScanOptions { since: Some(start(Some(self.consumer))), ..ScanOptions::default() };
+        let options = ScanOptions { since: Some(since), ..ScanOptions::default() };
         let mut rows = Vec::new();
         for (table, name) in relay.tables() {
             let mut scan =
@@ -203,12 +227,12 @@ impl<'a> Search<'a> {
         }
     }
 
-    async fn stored(&self, replays: &[String]) -> Result<Stored, Fault> {
+    async fn stored(&self, replays: &[String]) -> Result<InStream, Fault> {
         let name = self.consumer.stream.as_str();
         let search =
             StreamSearch::open(&self.client, &self.relay.nats, (name, &self.relay.stream.subject_space)).await?;
         let first = self.stream.last_before(Timestamp(start(Some(self.consumer)).0 - BROKER_BEHIND)).await? + 1;
-        let mut stored = Stored::default();
+        let mut stored = InStream::default();
         let mut take = |message: Message| {
             let is_after_gap = message.position.sequence > self.continues_after;
             let event = Event::new(message, name);
@@ -227,21 +251,29 @@ impl<'a> Search<'a> {
         Ok(stored)
     }
 
-    fn compare(&self, rows: &[(IdDigest, Timestamp)], dead_letters: &HashSet<IdDigest>, stored: Stored) -> Comparison {
-        let Stored { events, mut copied, last_commit } = stored;
+    /// Returns the test for whether the stream has lost the event of a row.
+    fn is_lost<'b>(
+        &self,
+        dead_letters: &'b HashSet<IdDigest>,
+        stored: &'b InStream,
+    ) -> impl Fn(&Row) -> bool + use<'b> {
+        let InStream { events, last_commit, .. } = stored;
         // The relay has yet to publish later rows. An empty stream still knows the time of its last message.
         let published_until = last_commit.or(match self.damage {
             Damage::Removed(_) => self.stream.last_at.map(|at| Timestamp(at.0 + BROKER_SLIGHTLY_BEHIND)),
             Damage::WentBack { .. } => None,
         });
-        let is_lost = |(id, created_at): &(IdDigest, Timestamp)| {
+        move |(id, created_at): &Row| {
             !events.contains(id)
                 && !dead_letters.contains(id)
                 && published_until.is_none_or(|until| *created_at <= until)
-        };
+        }
+    }
+
+    fn compare(&self, rows: &[Row], is_lost: impl Fn(&Row) -> bool, stored: &InStream) -> Comparison {
+        let mut copied = stored.copied.clone();
         let read_at = read_at(self.consumer);
-        let may_be_read =
-            |(_, created_at): &(IdDigest, Timestamp)| read_at.is_some_and(|read_at| *created_at <= read_at);
+        let may_be_read = |(_, created_at): &Row| read_at.is_some_and(|read_at| *created_at <= read_at);
         let lost = || rows.iter().filter(|row| is_lost(row));
         let times = || lost().map(|(_, created_at)| *created_at);
         let span = times().min().zip(times().max()).map(|(first, last)| Span { first, last });
@@ -256,7 +288,7 @@ impl<'a> Search<'a> {
             lost: lost().count() as u64,
             span,
             without_copy,
-            only_copied: copied.difference(&events).count() as u64,
+            only_copied: copied.difference(&stored.events).count() as u64,
             needless: replayed.filter(|row| !is_lost(row) || may_be_read(row)).count() as u64,
             may_be_cleaned_up: !has_older_rows && (read_at.is_some() || self.relay.retention.mode.is_some()),
         }
