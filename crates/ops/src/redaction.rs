@@ -202,6 +202,7 @@ mod tests {
             }
             assert!(!default.payload_text(&format!("user,{name}\nann,hunter")).contains("hunter"), "{name}");
         }
+        assert!(!default.payload_text("user,passwordhash\nann,hunter").contains("hunter"));
         for text in [r#"{"max_tokens": 500, "token_type": "Bearer", "secretary": "Ann"}"#, "a small footprint"] {
             assert_eq!(default.payload_text(text), text);
         }

@@ -31,7 +31,10 @@ pub(super) fn mentions(text: &str, names: &Names) -> bool {
     let lowercase = text.to_ascii_lowercase();
     // A name such as `card number` is more than one identifier.
     let has_whole = |name: &str| !name.chars().all(is_in_identifier) && lowercase.contains(name);
-    names.listed().any(has_whole) || text.split(|one| !is_in_identifier(one)).any(|word| names.hides(word, ""))
+    // The first line of a table often has no borders between the words of a name, as in `passwordhash`.
+    let begins_word = |name: &str| lowercase.split(|one| !is_in_identifier(one)).any(|word| word.starts_with(name));
+    names.listed().any(|name| has_whole(name) || begins_word(name))
+        || text.split(|one| !is_in_identifier(one)).any(|word| names.hides(word, ""))
 }
 
 /// Replaces the value of each of these names.
