@@ -84,7 +84,10 @@ fn wrong_name(name: &str) -> Option<String> {
             "the consumer's name has {bytes} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`"
         ))
     } else if name.contains(char::is_control) || name.starts_with(is_space) || name.ends_with(is_space) {
-        Some(format!("the consumer's name is {name:?}, expected no control character, and no space at either end"))
+        Some(format!(
+            "the consumer's name is {name:?}, expected no control character, and no space at either end; each other \
+             spelling is another consumer, which gets all events again"
+        ))
     } else {
         None
     }
