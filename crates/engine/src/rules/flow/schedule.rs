@@ -17,7 +17,7 @@ const WITHOUT_HANDLER: Duration = Duration::from_secs(3600);
 ///
 /// It can read the whole flow. It can start an event, bring its next try forward, and move it between the memory and the
 /// database. So a mistake in such code can delay an event, but it cannot lose one or move the stream's position past it.
-/// Its methods about queues and turns are in [`backlog`](super::backlog).
+/// Its methods about queues and turns are in the module `backlog`.
 #[derive(Debug)]
 pub struct Schedule<'a, M> {
     pub(super) flow: &'a mut Flow<M>,
