@@ -51,7 +51,8 @@ func (c *consumer[Tx]) warnAboutOldEvents(ctx context.Context, patterns []string
 	}
 	c.log.Warn(fmt.Sprintf("this consumer is new, so its handlers without a transaction (%s) get %s. A new consumer "+
 		"with waljet.StartAtNew() gets only the events that follow. To get the old events without this warning, pass "+
-		"waljet.StartAtFirst()", strings.Join(patterns, ", "), amount))
+		"waljet.StartAtFirst(). This consumer now keeps its start, until you remove it with `waljet consumers remove`",
+		strings.Join(patterns, ", "), amount))
 }
 
 // countInOutbox returns zeros if the table may not be read, has other columns, or is too large.

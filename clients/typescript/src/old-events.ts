@@ -32,7 +32,8 @@ export async function warningAboutOldEvents(
     amount &&
     `this consumer is new, so its handlers without a transaction (${patterns.join(", ")}) get ${amount}. ` +
       'A new consumer with start: "new" gets only the events that follow. To get the old events without this ' +
-      'warning, set start: "first"'
+      'warning, set start: "first". This consumer now keeps its start, until you remove it with ' +
+      "`waljet consumers remove`"
   );
 }
 

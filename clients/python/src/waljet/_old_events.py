@@ -33,7 +33,8 @@ async def warning_about_old_events(ask: Ask, patterns: Sequence[str], stream: st
     return (
         f"this consumer is new, so its handlers without a transaction ({', '.join(patterns)}) get {amount}. "
         'A new consumer with start="new" gets only the events that follow. To get the old events without this '
-        'warning, pass start="first"'
+        'warning, pass start="first". This consumer now keeps its start, until you remove it with '
+        "`waljet consumers remove`"
     )
 
 

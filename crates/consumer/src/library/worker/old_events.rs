@@ -23,7 +23,8 @@ pub(super) async fn warn(declarer: &Declarer) {
         _ => return,
     };
     let hint = "with `.only_new()`, a new consumer gets only the events that follow; to get the old events without \
-        this warning, call `.with_old_events()`";
+        this warning, call `.with_old_events()`; this consumer now keeps its start, until you remove it with \
+        `waljet consumers remove`";
     let types = patterns.join(", ");
     tracing::warn!(
         consumer = declarer.name,
