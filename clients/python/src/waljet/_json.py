@@ -45,7 +45,7 @@ def _dumped(model: Any) -> object:
             raise TypeError(
                 f"{place} in the data of the event is a {type(value).__name__}, so a handler would get only stars. "
                 "To send its value, which the outbox and the stream then store, give the field a field_serializer "
-                "that returns get_secret_value(). To leave it out, use Field(exclude=True)"
+                "that returns get_secret_value(). To leave it out, give it a default and Field(exclude=True)"
             )
     return written
 
