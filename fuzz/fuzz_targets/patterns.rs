@@ -2,13 +2,10 @@
 
 #![no_main]
 
-#[path = "../../crates/event/src/pattern.rs"]
-#[expect(dead_code, reason = "only one function of the file is fuzzed")]
-mod pattern;
 #[path = "../../crates/pipeline/src/message/route/properties.rs"]
 mod properties;
 
-use pattern::matches_pattern;
+use waljet_event::matches_pattern;
 
 libfuzzer_sys::fuzz_target!(|input: &str| {
     if let Some((pattern, text)) = input.split_once('\n') {
