@@ -1,0 +1,286 @@
+//! A template of subjects, such as `outbox.{aggregate_type}.{event_type}`: how it is read, and how it is filled.
+
+use std::borrow::Cow;
+use std::fmt::{self, Write as _};
+
+use waljet_event::{InvalidSubject, Subject};
+
+use super::token::{UnsafeToken, escape, escape_tokens, is_token};
+use crate::OutboxEvent;
+
+/// A subject with placeholders for fields of an event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Template {
+    parts: Vec<Part>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Part {
+    Literal(String),
+    Field(Field),
+    /// The number of the ordering key's partition, of this many.
+    Partition(u32),
+}
+
+/// Partitions that a template may have.
+const MAX_PARTITIONS: u32 = 65_536;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Field {
+    Id,
+    AggregateType,
+    AggregateId,
+    EventType,
+    TenantId,
+    SchemaVersion,
+    /// A further column.
+    Column(String),
+    /// A header from the row.
+    Header(String),
+}
+
+const FIELDS: [(&str, Field); 6] = [
+    ("id", Field::Id),
+    ("aggregate_type", Field::AggregateType),
+    ("aggregate_id", Field::AggregateId),
+    ("event_type", Field::EventType),
+    ("tenant_id", Field::TenantId),
+    ("schema_version", Field::SchemaVersion),
+];
+
+impl Field {
+    fn named(name: &str) -> Option<Self> {
+        if let Some(column) = name.strip_prefix("column.").filter(|column| !column.is_empty()) {
+            return Some(Self::Column(column.to_owned()));
+        }
+        if let Some(header) = name.strip_prefix("header.").filter(|header| !header.is_empty()) {
+            return Some(Self::Header(header.to_owned()));
+        }
+        FIELDS.iter().find(|(known, _)| *known == name).map(|(_, field)| field.clone())
+    }
+
+    fn name(&self) -> Cow<'static, str> {
+        match self {
+            Self::Column(column) => format!("column.{column}").into(),
+            Self::Header(header) => format!("header.{header}").into(),
+            field => FIELDS.iter().find(|(_, known)| known == field).map_or("", |(name, _)| name).into(),
+        }
+    }
+
+    fn value<'a>(&self, event: &'a OutboxEvent<'_>) -> Option<&'a str> {
+        let value = match self {
+            Self::Id => Some(event.id),
+            Self::AggregateType => Some(event.aggregate_type),
+            Self::AggregateId => Some(event.aggregate_id),
+            Self::EventType => Some(event.event_type),
+            Self::TenantId => event.tenant_id,
+            Self::SchemaVersion => event.schema_version,
+            Self::Column(column) => event.column(column),
+            Self::Header(header) => event.header(header),
+        };
+        value.filter(|value| !value.is_empty())
+    }
+}
+
+/// The template cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidTemplate {
+    /// A brace without its partner.
+    #[error("a brace is not closed, or closed without being opened")]
+    Brace,
+    /// A name that is not a field of an event.
+    #[error(
+        "expected one of id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, column.NAME, \
+         header.NAME or partition:NUMBER in braces, found {0:?}"
+    )]
+    Field(String),
+    /// A number of partitions that is none.
+    #[error("expected a number of partitions from 1 to {MAX_PARTITIONS}, such as {{partition:16}}, found {0:?}")]
+    Partitions(String),
+    /// The first token is made of data, so that rows could choose any subject.
+    #[error("the first token must be literal, such as outbox in outbox.{{event_type}}")]
+    Prefix,
+    /// The literal parts do not make a subject.
+    #[error("{0}")]
+    Literal(#[from] InvalidSubject),
+    /// Templates that do not lie below one subject.
+    #[error("{0:?} and {1:?} have no first token in common, and one stream takes all events")]
+    Apart(String, String),
+}
+
+/// Why an event has no subject. Contains no value of the row.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RouteError {
+    /// A field that the template needs is empty or null.
+    #[error("the subject needs {0}, which is empty")]
+    Empty(Cow<'static, str>),
+    /// A field contains characters that are not allowed in a subject, and the configuration says to refuse the event.
+    #[error("{0} holds a dot, a wildcard, white space, a control character or %, and route.unsafe_token is \"refuse\"")]
+    Unsafe(Cow<'static, str>),
+    /// A subject that an operator chose is outside the route's prefix.
+    #[error("the subject must be within {0:?}, like all subjects of the route")]
+    Outside(String),
+    /// The result is not a valid subject.
+    #[error(transparent)]
+    Subject(#[from] InvalidSubject),
+}
+
+impl std::str::FromStr for Template {
+    type Err = InvalidTemplate;
+
+    fn from_str(text: &str) -> Result<Self, InvalidTemplate> {
+        let mut parts = Vec::new();
+        let mut rest = text;
+        while let Some(open) = rest.find(['{', '}']) {
+            let (literal, after) = rest.split_at(open);
+            let (name, tail) =
+                after.strip_prefix('{').and_then(|body| body.split_once('}')).ok_or(InvalidTemplate::Brace)?;
+            if !literal.is_empty() {
+                parts.push(Part::Literal(literal.to_owned()));
+            }
+            parts.push(match name.strip_prefix("partition:") {
+                Some(number) => Part::Partition(partitions(number)?),
+                None => Part::Field(Field::named(name).ok_or_else(|| InvalidTemplate::Field(name.to_owned()))?),
+            });
+            rest = tail;
+        }
+        if !rest.is_empty() {
+            parts.push(Part::Literal(rest.to_owned()));
+        }
+        let template = Self { parts };
+        let token = |part: &Part| if let Part::Literal(literal) = part { literal.clone() } else { "x".to_owned() };
+        Subject::new(template.parts.iter().map(token).collect::<String>())?;
+        match template.parts.as_slice() {
+            [Part::Literal(first), ..] if first.contains('.') || template.parts.len() == 1 => Ok(template),
+            _ => Err(InvalidTemplate::Prefix),
+        }
+    }
+}
+
+impl Template {
+    /// Returns the further columns that it is filled from.
+    pub fn columns(&self) -> impl Iterator<Item = &str> {
+        self.parts.iter().filter_map(|part| match part {
+            Part::Field(Field::Column(column)) => Some(column.as_str()),
+            _ => None,
+        })
+    }
+
+    /// Returns the subjects that can come out, as a filter: the literal prefix and `>`.
+    pub(super) fn subject_space(&self) -> String {
+        match self.parts.as_slice() {
+            [Part::Literal(whole)] => whole.clone(),
+            [Part::Literal(first), ..] => {
+                let tokens = first.rsplit_once('.').map_or("", |(tokens, _)| tokens);
+                format!("{tokens}.>")
+            }
+            _ => ">".to_owned(),
+        }
+    }
+
+    /// Returns a filter with `*` for each token that has a placeholder, such as `outbox.*.*`.
+    pub(super) fn filter(&self) -> String {
+        let star = |part: &Part| if let Part::Literal(literal) = part { literal.clone() } else { "*".to_owned() };
+        let text: String = self.parts.iter().map(star).collect();
+        text.split('.').map(|token| if token.contains('*') { "*" } else { token }).collect::<Vec<_>>().join(".")
+    }
+
+    /// Returns whether it cannot make the subjects of a table without an aggregate type.
+    #[must_use]
+    pub fn needs_aggregate_type(&self) -> bool {
+        let is_needed =
+            |(index, part): (usize, &Part)| *part == Part::Field(Field::AggregateType) && !self.is_inner(index);
+        self.parts.iter().enumerate().any(is_needed)
+    }
+
+    /// Returns whether a part is a whole token between two others, so that a subject is still valid without it.
+    fn is_inner(&self, index: usize) -> bool {
+        let (before, after) =
+            (index.checked_sub(1).and_then(|before| self.parts.get(before)), self.parts.get(index + 1));
+        matches!((before, after), (Some(Part::Literal(a)), Some(Part::Literal(b))) if a.ends_with('.') && b.starts_with('.'))
+    }
+
+    /// Appends the subject of an event to `text`.
+    pub(super) fn write(
+        &self,
+        event: &OutboxEvent<'_>,
+        unsafe_token: UnsafeToken,
+        text: &mut String,
+    ) -> Result<(), RouteError> {
+        let begin = text.len();
+        // The literal parts were found to make a subject with any tokens in between, and these are tokens.
+        for (index, part) in self.parts.iter().enumerate() {
+            let field = match part {
+                Part::Literal(literal) => {
+                    text.push_str(literal);
+                    continue;
+                }
+                Part::Partition(of) => {
+                    // Writing to a String cannot fail.
+                    let _ = write!(text, "{}", partition(event, *of));
+                    continue;
+                }
+                Part::Field(field) => field,
+            };
+            let Some(value) = field.value(event) else {
+                if *field != Field::AggregateType || !self.is_inner(index) {
+                    return Err(RouteError::Empty(field.name()));
+                }
+                // The next literal brings its own dot.
+                text.pop();
+                continue;
+            };
+            // Empty tokens are not allowed, so a type such as `a..b` is treated like any other unsafe value.
+            let keeps_dots = || {
+                *field == Field::EventType && event.aggregate_type.is_empty() && !value.split('.').any(str::is_empty)
+            };
+            match (is_token(value), unsafe_token) {
+                (true, _) => text.push_str(value),
+                (false, UnsafeToken::Escape) if keeps_dots() => escape_tokens(text, value),
+                (false, UnsafeToken::Refuse) if keeps_dots() && value.split('.').all(is_token) => text.push_str(value),
+                (false, UnsafeToken::Escape) => escape(text, value),
+                (false, UnsafeToken::Refuse) => return Err(RouteError::Unsafe(field.name())),
+            }
+        }
+        Subject::check_len(text.len() - begin)?;
+        Ok(())
+    }
+}
+
+impl fmt::Display for Template {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.parts.iter().try_for_each(|part| match part {
+            Part::Literal(literal) => f.write_str(literal),
+            Part::Field(field) => write!(f, "{{{}}}", field.name()),
+            Part::Partition(of) => write!(f, "{{partition:{of}}}"),
+        })
+    }
+}
+
+/// Reads how many partitions there are.
+fn partitions(number: &str) -> Result<u32, InvalidTemplate> {
+    let of = number.parse().ok().filter(|of| (1..=MAX_PARTITIONS).contains(of));
+    of.ok_or_else(|| InvalidTemplate::Partitions(number.to_owned()))
+}
+
+/// Returns the partition of an event's ordering key. nats-server computes the same with `partition()` from the tokens
+/// `{aggregate_type}` and `{aggregate_id}` of a subject: the 32-bit FNV-1a hash of the two, one after the other, modulo
+/// the number of partitions.
+fn partition(event: &OutboxEvent<'_>, of: u32) -> u32 {
+    let mut hash: u32 = 0x811c_9dc5;
+    for value in [event.aggregate_type, event.aggregate_id] {
+        let mut add = |token: &str| {
+            for byte in token.bytes() {
+                hash = (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+            }
+        };
+        if is_token(value) {
+            add(value);
+        } else {
+            let mut escaped = String::new();
+            escape(&mut escaped, value);
+            add(&escaped);
+        }
+    }
+    hash % of
+}
