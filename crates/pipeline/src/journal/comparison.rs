@@ -57,12 +57,9 @@ async fn entry_at(
     sequence: u64,
 ) -> Result<Option<Option<Entry>>, Fault> {
     let found = stream.entry_at(sequence).await?;
-    if found.is_none() {
-        let now = stream.state().await?;
-        if now.created != state.created || now.last < state.last {
-            let what = format!("stream {:?} lost messages while it was compared with its journal", state.name);
-            return Err(Fault::new(JOURNAL, what));
-        }
+    if found.is_none() && !stream.state().await?.has_reached(&state.created, state.last) {
+        let what = format!("stream {:?} lost messages while it was compared with its journal", state.name);
+        return Err(Fault::new(JOURNAL, what));
     }
     Ok(found)
 }

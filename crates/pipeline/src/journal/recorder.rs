@@ -257,7 +257,7 @@ impl Recorder {
         let entries = self.stream.entries(range.clone()).await?;
         // Afterwards, so that a message that was lost meanwhile does not count as one that never existed.
         let state = self.stream.state().await?;
-        if state.created != created || state.last < *range.end() {
+        if !state.has_reached(created, *range.end()) {
             let what = format!("stream {:?} lost messages before the journal had them", state.name);
             return Err(Fault::new(JOURNAL, what));
         }

@@ -125,6 +125,11 @@ impl StreamState {
     pub(super) fn is_empty(&self) -> bool {
         self.first > self.last
     }
+
+    /// Returns whether this is still the stream that was created at a time, and had reached a sequence.
+    pub(super) fn has_reached(&self, created: &str, sequence: u64) -> bool {
+        self.created == created && self.last >= sequence
+    }
 }
 
 /// What the journal needs from a stream, beside a [`Sink`](crate::Sink).
