@@ -144,7 +144,7 @@ pub fn is_temporary_state(state: &str) -> bool {
 
 /// Returns whether an SQLSTATE is that of a serialization failure or a deadlock.
 pub fn is_conflict_state(state: &str) -> bool {
-    matches!(state, "40001" | "40P01")
+    matches!(state, waljet_fault::SERIALIZATION_FAILURE | waljet_fault::DEADLOCK_DETECTED)
 }
 
 /// Returns the SQLSTATE of an error, or of one of its causes.

@@ -28,5 +28,8 @@ pub const LOCK_NOT_AVAILABLE: &str = "55P03";
 /// The SQLSTATE of a statement that was cancelled, also by `statement_timeout`.
 pub const QUERY_CANCELED: &str = "57014";
 
+/// The SQLSTATE of a transaction that cannot be serialized with another one.
+pub const SERIALIZATION_FAILURE: &str = "40001";
+
 /// The SQLSTATE of a transaction that the server has ended to resolve a deadlock.
 pub const DEADLOCK_DETECTED: &str = "40P01";

@@ -46,7 +46,8 @@ pub fn bytea(bytes: &[u8]) -> String {
 
 /// Writes a time as an expression of the type `timestamptz`. It has a product, because PostgreSQL 14 refuses a literal
 /// such as `interval '3000000000 microseconds'`, whose number has more than 32 bits.
-pub(crate) fn timestamptz(time: Timestamp) -> String {
+#[must_use]
+pub fn timestamptz(time: Timestamp) -> String {
     format!("timestamptz '2000-01-01 00:00+00' + {} * interval '1 microsecond'", time.0)
 }
 

@@ -2,7 +2,7 @@
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
-use waljet_postgres::sql::quote_literal;
+use waljet_postgres::sql::{quote_literal, timestamptz};
 
 use super::skipping::without_passed_skips;
 use super::{ConsumerRow, ConsumerTables, WITH_STREAMS};
@@ -119,7 +119,7 @@ impl TypesAtRewind {
             statements += &format!("{};", set("unsure_until = NULL"));
         }
         if let Self::From(time) = self {
-            let time = format!("timestamptz '2000-01-01 00:00+00' + {} * interval '1 microsecond'", time.0);
+            let time = timestamptz(time);
             let after = (consumer.version >= WITH_STREAMS).then(|| format!(", counts_after = {sequence}"));
             statements +=
                 &format!("{} AND since > {time};", set(&format!("since = {time}{}", after.unwrap_or_default())));
