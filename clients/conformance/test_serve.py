@@ -101,6 +101,32 @@ def test_it_keeps_six_connections_for_two_consumers_with_timers_webhooks_and_cle
     wait_for("the end of the clean-up", lambda: either.count(own) <= 6)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("either", ["slot", "polling"], indirect=True)
+def test_the_steps_of_the_manual_erase_a_person(either: Installation) -> None:
+    page = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
+    [overwrite] = re.findall(r"^UPDATE outbox .*;$", page, re.MULTILINE)
+    old = either.lead()
+    either.add_target()
+    either.sql(
+        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)"
+        """VALUES ('user', '7', 'signed_up', '{"name": "Ada"}')"""
+    )
+    either.place(20)
+    either.waljet("dead-letters", "list", "--aggregate", "user/7", beside=old)
+    either.waljet("timers", "list", "--aggregate", "user/7", beside=old)
+    either.waljet("wait", "--no-follow", beside=old)
+    assert old.payload_at(1) == {"name": "Ada"}
+
+    either.sql(overwrite)
+    assert old.stop() == 0
+    new = either.lead()
+    either.place(20)
+    either.check_effects()
+    assert either.check_webhooks() == 0
+    assert new.payload_at(1) == {}
+
+
 def test_two_that_start_at_the_same_moment_both_come_up(either: Installation) -> None:
     both = [either.serve(), either.serve()]
     for instance in both:
