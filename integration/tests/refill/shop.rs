@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio_postgres::NoTls;
 use waljet_consumer::Database;
-use waljet_integration::{LIMIT, options, run_cli, run_cli_with, sql_on};
+use waljet_integration::{LIMIT, nap, options, run_cli, run_cli_with, sql_on};
 use waljet_testbed::{Pair, Receiver, Reply, Rig, connect, wait_for};
 
 use crate::workers::url;
@@ -131,24 +131,40 @@ impl Shop {
         let (own, events) = (self.rig.postgres.url(), self.rig.stored().await? as usize);
         for (reader, database) in [("billing", own.clone()), ("shipping", other(&own)), ("archive", other(&own))] {
             let client = connect(&database).await?;
-            let all = async || {
-                let rows = client.query("SELECT * FROM effect WHERE reader = $1 ORDER BY n", &[&reader]).await?;
-                ensure!(rows.len() >= events, "{} of {events} events have an effect", rows.len());
-                Ok(Some(rows))
+            let count = async || {
+                let row = client.query_one("SELECT count(*) FROM effect WHERE reader = $1", &[&reader]).await?;
+                Ok(row.get::<_, i64>(0) as usize)
             };
-            let effects = wait_for(reader, LIMIT, all).await.with_context(|| self.rig.log())?;
+            until_all(reader, events, count).await.with_context(|| self.rig.log())?;
+            let effects = client.query("SELECT * FROM effect WHERE reader = $1 ORDER BY n", &[&reader]).await?;
             let repeats =
                 repeats(effects.iter().map(|row| (row.get("aggregate"), row.get("version")))).context(reader)?;
             ensure!(repeats == 0 && effects.len() == events, "{reader} has repeated {repeats} effects");
         }
-        let all = async || {
-            let webhooks = self.webhooks.lock().unwrap().clone();
-            let repeats = repeats(webhooks.iter().copied())?;
-            ensure!(webhooks.len() - repeats == events, "{} of {events} are sent", webhooks.len() - repeats);
-            Ok(Some(repeats))
+        let count = async || {
+            let webhooks = self.webhooks.lock().unwrap();
+            Ok(webhooks.len() - repeats(webhooks.iter().copied())?)
         };
-        wait_for("the webhooks", LIMIT, all).await.with_context(|| self.rig.log())
+        until_all("the webhooks", events, count).await.with_context(|| self.rig.log())?;
+        repeats(self.webhooks.lock().unwrap().iter().copied())
     }
+}
+
+/// Waits until a reader has processed exactly so many events. After many faults it can be far behind, so the time limit
+/// is for each step forward.
+async fn until_all(reader: &str, events: usize, count: impl AsyncFn() -> Result<usize>) -> Result<()> {
+    let mut done = 0;
+    while done < events {
+        let more = async || {
+            let now = count().await?;
+            ensure!(now > done, "{now} of {events} events are processed");
+            Ok(Some(now))
+        };
+        done = wait_for(reader, LIMIT, more).await?;
+        nap(100).await;
+    }
+    ensure!(done == events, "{reader} has processed {done} events, but there are only {events}");
+    Ok(())
 }
 
 /// Returns the URL of the other service's database.
