@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import os
 import sys
 import time
@@ -94,7 +93,7 @@ class Stage:
         self.dispatcher = serve = Instance(self.service.folder / "serve", [], variables)
         cleanup.callback(serve.stop)
         serve.wait_until("to lead", serve.leads)
-        self.nats_url = json.loads((serve.folder / ".waljet/settings.json").read_text())["nats_url"]
+        self.nats_url = serve.nats_url()
         [self.nats_pid] = serve.processes("nats-server")
 
     def hold_snapshot(self, cleanup: contextlib.ExitStack) -> None:

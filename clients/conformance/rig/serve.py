@@ -63,19 +63,19 @@ class Instance(Process):
         """Counts the messages of its stream."""
 
         async def count() -> int:
-            async with await nats.connect(self._nats_url()) as client:
+            async with await nats.connect(self.nats_url()) as client:
                 return int((await client.jetstream().stream_info("OUTBOX")).state.messages)
 
         return asyncio.run(count())
 
     def payload_at(self, sequence: int) -> object:
         async def read() -> bytes:
-            async with await nats.connect(self._nats_url()) as client:
+            async with await nats.connect(self.nats_url()) as client:
                 return (await client.jetstream().get_msg("OUTBOX", sequence)).data or b""
 
         return json.loads(asyncio.run(read()))
 
-    def _nats_url(self) -> str:
+    def nats_url(self) -> str:
         """Returns the address that other commands find."""
         return str(json.loads((self.folder / ".waljet/settings.json").read_text())["nats_url"])
 
