@@ -102,6 +102,8 @@ struct Service {
     calls: Vec<Call>,
     /// The most events that were in the database at once.
     most_stored: usize,
+    /// How often events have come back from the database.
+    loads: usize,
 }
 
 fn handler(pattern: &str) -> Handler {
@@ -147,6 +149,7 @@ impl Service {
             provider: Box::new(provider),
             calls: Vec::new(),
             most_stored: 0,
+            loads: 0,
         };
         (0..2).for_each(|_| service.start_worker(8, options));
         service.pass(seconds(3));
@@ -323,7 +326,9 @@ impl Service {
         }
         for _ in 0..COMMANDS {
             let Some(command) = flow.command() else { break };
+            let ready_lanes = flow.ready_lanes();
             database.answer(*epoch, &command, flow, now);
+            self.loads += usize::from(flow.ready_lanes() > ready_lanes);
         }
         let recalled = rules.take_recalls();
         self.workers.iter_mut().filter(|worker| recalled.contains(&worker.address)).for_each(Worker::return_queue);

@@ -32,6 +32,11 @@ const LONGEST_REST: Duration = Duration::from_millis(200);
 /// A review visits the queues and their tenants. With many of them, it rests so long for each, and so takes little of
 /// the time.
 const REST_FOR_EACH_VISIT: Duration = Duration::from_micros(10);
+/// A queue runs low if one of so many parts of its next events is not in memory.
+const LOW: usize = 4;
+/// While no queue runs low, the review after a load or a store waits up to this much longer. Otherwise, each review
+/// would visit hundreds of lanes in order to load a handful.
+const LONGEST_DELAY: Duration = Duration::from_millis(40);
 /// While all workers are busy, one of so many parts of the flow's memory is filled.
 const READ_AHEAD: usize = 8;
 
@@ -44,6 +49,8 @@ pub(super) struct Prefetch {
     /// Whether something has happened that needs a review.
     is_review_wanted: bool,
     not_before: Time,
+    /// How much later than that a review follows a load or a store. It doubles for as long as no queue runs low.
+    delay: Duration,
     /// When the next review is made even without that, if anything waits for one.
     at_the_latest: Option<Time>,
     /// Up to where the stream was read at the last review.
@@ -119,7 +126,8 @@ impl Prefetch {
         if !self.is_review_due(schedule, gates, now) {
             return false;
         }
-        let mut review = Review { gates, workers, declared, now, visits: self.lookahead.work() };
+        let (visits, runs_low) = (self.lookahead.work(), schedule.waits_to_load());
+        let mut review = Review { gates, workers, declared, now, visits, runs_low };
         let with_route = |queue: Queue| (review.route(&queue.kind), queue);
         let queues: Vec<_> = schedule.waiting_queues().into_iter().map(with_route).collect();
         let served: Vec<_> = queues.iter().filter_map(|(route, queue)| Some((queue, route.as_ref()?.gate))).collect();
@@ -140,6 +148,8 @@ impl Prefetch {
         let rest = SHORTEST_REST.max(REST_FOR_EACH_VISIT * review.visits as u32);
         self.is_review_wanted = false;
         self.not_before = now + rest;
+        self.delay =
+            if review.runs_low { Duration::ZERO } else { (self.delay * 2).clamp(SHORTEST_REST, LONGEST_DELAY) };
         self.at_the_latest = Some(now + LONGEST_REST.max(rest * 3));
         self.read_to = schedule.last_read();
         true
@@ -152,9 +162,9 @@ impl Prefetch {
             || schedule.has_loaded_much()
             || self.lookahead.work() > 0
             || gates.need_trials().next().is_some();
-        let has_changed = schedule.take_change();
-        self.is_review_wanted |= (has_changed && has_work) || (self.lookahead.holds_back() && has_read_until_full);
-        self.at_the_latest = has_work.then(|| self.at_the_latest.unwrap_or(now));
+        let after_change = if schedule.take_change() { self.not_before + self.delay } else { Time::MAX };
+        self.is_review_wanted |= self.lookahead.holds_back() && has_read_until_full;
+        self.at_the_latest = has_work.then(|| self.at_the_latest.unwrap_or(self.not_before).min(after_change));
         self.next_review().is_some_and(|at| at <= now)
     }
 }
@@ -167,6 +177,8 @@ struct Review<'a, M> {
     now: Time,
     /// Measures its work.
     visits: usize,
+    /// Whether workers may soon lack events that wait in the database.
+    runs_low: bool,
 }
 
 /// Which handlers have enough to do.
@@ -238,7 +250,9 @@ impl<M> Review<'_, M> {
             schedule.store_queue(queue);
         }
         let positions = self.positions_to_load(schedule, queue, gate, queues);
-        schedule.prepare(queue, positions, route.is_some_and(|route| route.must_store));
+        let wanted = positions.len();
+        let missing = schedule.prepare(queue, positions, route.is_some_and(|route| route.must_store));
+        self.runs_low |= missing > 0 && missing * LOW >= wanted;
     }
 
     fn positions_to_load(

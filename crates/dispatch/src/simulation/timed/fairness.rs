@@ -126,6 +126,22 @@ fn with_fair_the_backlog_of_one_tenant_does_not_delay_another() {
 }
 
 #[test]
+fn a_backlog_comes_back_from_the_database_in_large_parts_and_leaves_no_worker_idle() {
+    let fair = WorkerOptions { is_fair: true, ..options(&[handler("*")]) };
+    let mut service = Service::new(&fair, |_| (ms(20), None));
+    service.publish("mail", Some(1), 0..BACKLOG);
+    service.publish("mail", Some(2), [OTHER]);
+    service.until_called(OTHER);
+    let (calls, loads) = (service.calls.len(), service.loads);
+    service.pass(seconds(10));
+    let (calls, loads) = (service.calls.len() - calls, service.loads - loads);
+    // The workers can make 800 calls in a second.
+    assert!(calls >= 7_900, "{calls} calls");
+    assert!((1..calls / 25).contains(&loads), "{loads} loads for {calls} calls");
+    service.finish();
+}
+
+#[test]
 fn many_tenants_with_a_rate_each_use_all_workers() {
     let mut service = Service::new(&options(&[limited("mail", Some("1/s"), None, true)]), |_| (ms(10), None));
     for tenant in 0..3000 {

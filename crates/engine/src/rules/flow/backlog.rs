@@ -217,13 +217,17 @@ impl<M> Schedule<'_, M> {
     }
 
     /// Brings the events at these positions of a queue into memory. With `must_store`, they have to come from the database.
-    pub fn prepare(&mut self, queue: &Queue, mut positions: Vec<QueuePosition>, must_store: bool) {
+    ///
+    /// Returns how many of them are not in memory yet.
+    pub fn prepare(&mut self, queue: &Queue, mut positions: Vec<QueuePosition>, must_store: bool) -> usize {
+        let mut missing = 0;
         for position in &positions {
             let Some(key) = self.waiting.get(queue, position).cloned() else { continue };
             if must_store && self.lanes.get(&key).is_some_and(|lane| !lane.is_loaded()) {
                 self.flow.move_to_backlog(&key);
             }
-            if self.held.get(&key).is_some_and(|held| held.is_in_backlog && !held.loading) {
+            if self.held.get(&key).is_some_and(|held| held.is_in_backlog) {
+                missing += 1;
                 self.flow.load(&key, Cause::Turn(queue.clone(), position.clone()));
             }
         }
@@ -235,6 +239,7 @@ impl<M> Schedule<'_, M> {
             let spare: Vec<_> = self.ready.all(queue).filter(is_spare).map(|(_, key)| key.clone()).collect();
             spare.iter().for_each(|key| self.flow.move_to_backlog(key));
         }
+        missing
     }
 
     /// Stores the ready lanes of a queue that come from the stream. They keep their positions in the queue.

@@ -66,7 +66,7 @@ impl<M> Flow<M> {
     }
 
     /// Returns whether a lane has events in the database that could start, but find no room.
-    fn waits_to_load(&self) -> bool {
+    pub fn waits_to_load(&self) -> bool {
         !self.loads.is_empty() && !self.can_load()
     }
 
