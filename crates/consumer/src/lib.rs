@@ -233,6 +233,6 @@ pub mod reader {
     }
 
     pub fn stored(head: &[u8], payload: Vec<u8>) -> Result<Event, serde_json::Error> {
-        Ok(StoredHead::parse(head)?.with_payload(payload))
+        StoredHead::parse_event(head, payload)
     }
 }

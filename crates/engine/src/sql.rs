@@ -70,7 +70,13 @@ impl Row {
 
     /// Reads the result of `encode(…, 'base64')`.
     pub(crate) fn bytes(&self, column: usize) -> Result<Vec<u8>, SqlError> {
-        STANDARD.decode(self.get::<String>(column)?.replace('\n', "")).map_err(|_| SqlError::unexpected())
+        let text = self.0.get(column).ok_or_else(SqlError::unexpected)?;
+        let mut bytes = Vec::with_capacity(::base64::decoded_len_estimate(text.len()));
+        // PostgreSQL breaks the lines between groups of four characters, so each line can be decoded alone.
+        for line in text.lines() {
+            STANDARD.decode_vec(line, &mut bytes).map_err(|_| SqlError::unexpected())?;
+        }
+        Ok(bytes)
     }
 }
 

@@ -234,9 +234,10 @@ mod tests {
 
     #[test]
     fn an_event_survives_being_stored() {
-        let sent = event(&[("Nats-Msg-Id", "=?UTF-8?Q?Zo=C3=AB?="), ("Aggregate-Id", "42"), ("x", "1"), ("x", "2")]);
-        let stored =
-            StoredHead::parse(&StoredHead::of(&sent).to_bytes()).unwrap().with_payload(sent.payload().to_vec());
+        let sent = event(&[("Nats-Msg-Id", "=?UTF-8?Q?Zo=C3=AB?="), ("Aggregate-Id", "42"), ("x", "1"), ("x", "\"")]);
+        let column = StoredHead::of(&sent).to_bytes();
+        assert_eq!(StoredHead::parse(&column).unwrap(), StoredHead::of(&sent));
+        let stored = StoredHead::parse_event(&column, sent.payload().to_vec()).unwrap();
         assert_eq!((stored.id(), stored.subject()), ("Zo\u{eb}", "outbox.order.created"));
         assert_eq!(stored.headers, sent.headers);
         assert_eq!(stored.json::<serde_json::Value>().unwrap()["total"], 1.5);

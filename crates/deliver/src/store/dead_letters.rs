@@ -164,8 +164,7 @@ impl Database {
             WHERE target = {target} AND sequence = {sequence} AND state <> 'discarded' AND payload IS NOT NULL"
         );
         let found = self.rows::<(String, String)>("read a dead letter", &sql).await?.pop();
-        Ok(found
-            .and_then(|(head, payload)| Some(StoredHead::parse(&decoded(&head)).ok()?.with_payload(decoded(&payload)))))
+        Ok(found.and_then(|(head, payload)| StoredHead::parse_event(&decoded(&head), decoded(&payload)).ok()))
     }
 
     pub(crate) async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {

@@ -1,10 +1,12 @@
 //! Events that wait in the database, and dead letters.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use waljet_event::headers;
 use waljet_schema::waiting::{IS_BLOCKED, KEPT_WHEN_DISCARDED, WAITS_AFTER_FAILURE, WAITS_FOR_HANDLER};
 use waljet_stream::{Event, StoredHead};
@@ -20,47 +22,89 @@ const LOADED_BYTES: usize = 2 << 20;
 /// A reason as this database can store it: one that is not in UTF-8 may lack some characters.
 const REASON: &str =
     "CASE WHEN getdatabaseencoding() = 'UTF8' THEN convert_from(decode(t.utf8, 'base64'), 'UTF8') ELSE t.plain END";
-/// The members of [`tries`].
+/// The members of [`TriesJson`].
 const TRIES: &str = "attempts integer, pause float8, dead boolean, utf8 text, plain text, history text,
     retried_for float8, is_postponed boolean, is_early boolean, was_early_after_outage boolean";
 /// The columns of a [`Record`] that older tables lack, and what stands for them there.
 const RECORD: &str = "retried_for, is_postponed, is_early, was_early_after_outage";
 const NO_RECORD: &str = "0 AS retried_for, false AS is_postponed, false AS is_early, false AS was_early_after_outage";
 
-/// Describes the tries of an event; `None` if it only waits for an earlier one.
-fn tries(tried: Option<&Tried>) -> Value {
-    let Record { attempts, retried_for, is_postponed, is_early, was_early_after_outage } =
-        tried.map(|tried| tried.record).unwrap_or_default();
-    let reason = tried.and_then(|tried| tried.reason.as_ref());
-    let reason = reason.map(|reason| reason.chars().filter(|c| *c != '\0').take(LONGEST_REASON).collect::<String>());
-    let last_tries = tried.and_then(|tried| tried.last_tries.as_deref());
-    json!({
-        "attempts": attempts,
-        "retried_for": retried_for.as_secs_f64(),
-        "is_postponed": is_postponed,
-        "is_early": is_early,
-        "was_early_after_outage": was_early_after_outage,
-        "pause": tried.and_then(|tried| tried.next).map(|pause| pause.as_secs_f64()),
-        "dead": tried.is_some_and(|tried| tried.next.is_none()),
-        "history": base64(last_tries.map(failed_tries::lines).unwrap_or_default()),
-        "utf8": reason.as_ref().map(base64),
-        "plain": reason.map(|reason| reason.replace(|c: char| !c.is_ascii(), "?")),
-    })
+/// The tries of an event, as JSON for a statement.
+#[derive(Serialize)]
+struct TriesJson {
+    attempts: u32,
+    retried_for: f64,
+    is_postponed: bool,
+    is_early: bool,
+    was_early_after_outage: bool,
+    pause: Option<f64>,
+    dead: bool,
+    history: String,
+    /// The reason, for [`REASON`].
+    utf8: Option<String>,
+    plain: Option<String>,
 }
 
-fn row(event: &Waiting<Event>) -> Value {
-    let mut row = tries(event.tried.as_ref());
-    row["sequence"] = json!(event.position.sequence);
-    row["stored_at"] = json!(event.position.stored_at);
-    row["key"] = json!(*event.key);
-    row["event_id"] = json!(headers::encoded(event.message.id()));
-    row["event_type"] = base64(&*event.message.full_type()).into();
-    row["head"] = base64(StoredHead::of(&event.message).to_bytes()).into();
-    row["payload"] = base64(if event.skipped.is_some() { &[] } else { event.message.payload() }).into();
-    if let Some(line) = event.skipped.as_deref() {
-        row["history"] = base64(line).into();
+impl TriesJson {
+    /// `tried` is `None` for an event that only waits for an earlier one.
+    fn of(tried: Option<&Tried>) -> Self {
+        let Record { attempts, retried_for, is_postponed, is_early, was_early_after_outage } =
+            tried.map(|tried| tried.record).unwrap_or_default();
+        let reason = tried.and_then(|tried| tried.reason.as_ref());
+        let reason: Option<String> =
+            reason.map(|reason| reason.chars().filter(|c| *c != '\0').take(LONGEST_REASON).collect());
+        let last_tries = tried.and_then(|tried| tried.last_tries.as_deref());
+        Self {
+            attempts,
+            retried_for: retried_for.as_secs_f64(),
+            is_postponed,
+            is_early,
+            was_early_after_outage,
+            pause: tried.and_then(|tried| tried.next).map(|pause| pause.as_secs_f64()),
+            dead: tried.is_some_and(|tried| tried.next.is_none()),
+            history: base64(last_tries.map(failed_tries::lines).unwrap_or_default()),
+            utf8: reason.as_ref().map(base64),
+            plain: reason.map(|reason| reason.replace(|c: char| !c.is_ascii(), "?")),
+        }
     }
-    row
+}
+
+/// An event to store, as JSON for a statement.
+#[derive(Serialize)]
+struct EventJson<'a> {
+    sequence: u64,
+    stored_at: i64,
+    key: &'a str,
+    event_id: Cow<'a, str>,
+    event_type: String,
+    head: String,
+    payload: String,
+    #[serde(flatten)]
+    tries: TriesJson,
+}
+
+impl<'a> EventJson<'a> {
+    fn of(event: &'a Waiting<Event>) -> Self {
+        let mut tries = TriesJson::of(event.tried.as_ref());
+        if let Some(line) = event.skipped.as_deref() {
+            tries.history = base64(line);
+        }
+        Self {
+            sequence: event.position.sequence,
+            stored_at: event.position.stored_at,
+            key: &event.key,
+            event_id: headers::encoded(event.message.id()),
+            event_type: base64(&*event.message.full_type()),
+            head: base64(StoredHead::of(&event.message).to_bytes()),
+            payload: base64(if event.skipped.is_some() { &[] } else { event.message.payload() }),
+            tries,
+        }
+    }
+}
+
+/// Writes a parameter for `$1::json`.
+fn json(value: &impl Serialize) -> Result<String, SqlError> {
+    serde_json::to_string(value).map_err(SqlError::of)
 }
 
 impl Owned {
@@ -90,7 +134,7 @@ impl Owned {
                 now() + pause * interval '1 s', dead, {REASON}, decode(history, 'base64') {more_values}
             FROM t JOIN fresh USING (sequence) ORDER BY sequence RETURNING number::text, sequence::text"
         );
-        let rows = events.iter().map(row).collect::<Value>().to_string();
+        let rows = json(&events.iter().map(EventJson::of).collect::<Vec<_>>())?;
         let to_discard: HashSet<u64> =
             events.iter().filter(|event| event.skipped.is_some()).map(|event| event.position.sequence).collect();
         let mut skipped = Vec::new();
@@ -128,7 +172,7 @@ impl Owned {
                 reason = {REASON}, changed_at = now() {more}
             FROM json_to_record($1::json) t({TRIES}) WHERE e.number = {number}"
         );
-        tx.rows(&statement, &[tries(Some(tried)).to_string()]).await.map(drop)
+        tx.rows(&statement, &[json(&TriesJson::of(Some(tried)))?]).await.map(drop)
     }
 
     /// Deletes a stored event.
@@ -212,7 +256,7 @@ fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
             break;
         }
         // What cannot be read was changed by somebody. It stays where it is, and holds its key.
-        let Ok(head) = StoredHead::parse(&row.bytes(8)?) else {
+        let Ok(event) = StoredHead::parse_event(&row.bytes(8)?, row.bytes(9)?) else {
             tracing::error!(
                 target: LOG,
                 code = %crate::error::DATABASE,
@@ -228,7 +272,6 @@ fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
             is_early: row.get(6)?,
             was_early_after_outage: row.get(7)?,
         };
-        let event = head.with_payload(row.bytes(9)?);
         let kind = event.full_type().into();
         let tenant = event.tenant_id().map(Arc::from);
         let size = event.size();

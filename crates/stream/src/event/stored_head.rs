@@ -1,5 +1,7 @@
 //! The form in which a database keeps an event that waits or is a dead letter.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -9,13 +11,23 @@ use crate::PackedHeaders;
 /// All of an event but its payload. Its JSON is the column `head` of `waljet.consumer_event` and `waljet.target_event`,
 /// so the names of the fields must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredHead {
+pub struct StoredHead<Text = String> {
     /// The event's id.
-    pub id: String,
+    pub id: Text,
     /// The subject of its message.
-    pub subject: String,
+    pub subject: Text,
     /// Names and values as they were sent, so the values are [encoded](waljet_event::headers::encoded).
-    pub headers: Vec<(String, String)>,
+    pub headers: Vec<(Text, Text)>,
+}
+
+/// A text of the column. It is copied only if its JSON has an escape.
+#[derive(Deserialize)]
+struct Borrowed<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl AsRef<str> for Borrowed<'_> {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
 }
 
 impl StoredHead {
@@ -31,16 +43,25 @@ impl StoredHead {
         serde_json::from_slice(column)
     }
 
+    /// Reads the value of the column, and returns the whole event. It is faster than [`StoredHead::parse`] and
+    /// [`StoredHead::with_payload`], which matters when a whole backlog comes from the database.
+    pub fn parse_event(column: &[u8], payload: impl Into<Bytes>) -> Result<Event, serde_json::Error> {
+        serde_json::from_slice::<StoredHead<Borrowed<'_>>>(column).map(|head| head.with_payload(payload))
+    }
+
     /// Returns the value for the column.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         // Texts have no values that JSON cannot hold.
         serde_json::to_vec(self).unwrap_or_default()
     }
+}
 
+impl<Text: AsRef<str>> StoredHead<Text> {
     /// Returns the whole event.
     #[must_use]
     pub fn with_payload(self, payload: impl Into<Bytes>) -> Event {
-        Event::from_parts(self.id.into(), self.subject, PackedHeaders::new(&self.headers), payload.into())
+        let (id, subject) = (self.id.as_ref().into(), self.subject.as_ref().to_owned());
+        Event::from_parts(id, subject, PackedHeaders::new(&self.headers), payload.into())
     }
 }
