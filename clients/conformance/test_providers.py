@@ -168,7 +168,8 @@ def test_10000_tenants_have_limits_of_their_own(trial: Trial, size: int) -> None
 def test_a_plain_backlog_stays_in_the_stream(trial: Trial) -> None:
     trial.service.sql(COUNT_STORED_EVENTS)
     trial.deploy(*BOTH)
-    events = [Event(f"a-{n % 1000}", event_type=("first", "second")[n % 3 % 2]) for n in range(round(20_000 * SCALE))]
+    # With events of both handlers, the result would depend on the machine's speed: a slow backlog may be moved.
+    events = [Event(f"a-{n % 1000}", event_type="first") for n in range(round(20_000 * SCALE))]
     work_off(trial, events)
     assert trial.service.sql("SELECT count(*) FROM stored") == [(0,)]
     trial.finish(events)
