@@ -229,7 +229,7 @@ pub mod reader {
     }
 
     pub fn head(event: &Event) -> Vec<u8> {
-        StoredHead::of(event).to_bytes()
+        StoredHead::column_of(event)
     }
 
     pub fn stored(head: &[u8], payload: Vec<u8>) -> Result<Event, serde_json::Error> {

@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn an_event_survives_being_stored() {
         let sent = event(&[("Nats-Msg-Id", "=?UTF-8?Q?Zo=C3=AB?="), ("Aggregate-Id", "42"), ("x", "1"), ("x", "\"")]);
-        let column = StoredHead::of(&sent).to_bytes();
+        let column = StoredHead::column_of(&sent);
         assert_eq!(StoredHead::parse(&column).unwrap(), StoredHead::of(&sent));
         let stored = StoredHead::parse_event(&column, sent.payload().to_vec()).unwrap();
         assert_eq!((stored.id(), stored.subject()), ("Zo\u{eb}", "outbox.order.created"));

@@ -149,8 +149,7 @@ impl Database {
 
     /// Stores the copy of an event. An empty head says that the stream did not have it any more.
     pub(crate) async fn store_copy(&self, number: i64, event: Option<&Event>) -> Result<(), Fault> {
-        let copy =
-            event.map(|event| format!("{}, {}", bytea(&StoredHead::of(event).to_bytes()), bytea(event.payload())));
+        let copy = event.map(|event| format!("{}, {}", bytea(&StoredHead::column_of(event)), bytea(event.payload())));
         let copy = copy.as_deref().unwrap_or("'', NULL");
         let sql = format!(
             "UPDATE waljet.target_event SET (head, payload) = ({copy}) WHERE number = {number} AND {NEEDS_COPY}"

@@ -72,7 +72,7 @@ async fn read_head(stream: &Stream, event: &mut WaitingEvent) -> Result<(), Faul
     if let Some(sequence) = event.sequence
         && let Some(message) = stream.event(Position::new(sequence, event.stored_at.0)).await?
     {
-        event.head = StoredHead::of(&message).to_bytes();
+        event.head = StoredHead::column_of(&message);
     }
     Ok(())
 }

@@ -38,6 +38,12 @@ impl StoredHead {
         Self { id: event.id().to_owned(), subject: event.subject().to_owned(), headers }
     }
 
+    /// Returns the value for the column without a copy of each header, unlike [`StoredHead::of`].
+    #[must_use]
+    pub fn column_of(event: &Event) -> Vec<u8> {
+        StoredHead { id: event.id(), subject: event.subject(), headers: event.sent_headers().collect() }.to_bytes()
+    }
+
     /// Reads the value of the column.
     pub fn parse(column: &[u8]) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(column)
@@ -48,7 +54,9 @@ impl StoredHead {
     pub fn parse_event(column: &[u8], payload: impl Into<Bytes>) -> Result<Event, serde_json::Error> {
         serde_json::from_slice::<StoredHead<Borrowed<'_>>>(column).map(|head| head.with_payload(payload))
     }
+}
 
+impl<Text: Serialize> StoredHead<Text> {
     /// Returns the value for the column.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
