@@ -4,6 +4,7 @@
 //! a queue, the tenants take turns, and the lanes of one tenant go in the order in which they became ready.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Range;
 use std::iter::successors;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -66,13 +67,16 @@ impl Queues {
         self.queues.get(queue)?.get(position)
     }
 
-    pub(super) fn insert(&mut self, queue: Queue, mut position: QueuePosition, key: Arc<str>) {
-        // A million lanes can wait, so those of one tenant share its name.
+    /// Lets a position share the name of its tenant with another lane of the queue.
+    pub(super) fn share_tenant(&self, queue: &Queue, position: &mut QueuePosition) {
         if position.tenant.is_some()
-            && let Some((other, _)) = self.of_tenant(&queue, &position.tenant).next()
+            && let Some((other, _)) = self.of_tenant(queue, &position.tenant).next()
         {
             position.tenant.clone_from(&other.tenant);
         }
+    }
+
+    pub(super) fn insert(&mut self, queue: Queue, position: QueuePosition, key: Arc<str>) {
         let replaced = self.queues.entry(queue).or_default().insert(position, key);
         self.lanes += usize::from(replaced.is_none());
     }
@@ -100,16 +104,49 @@ impl Queues {
         self.queues.get(queue).map(|lanes| lanes.range(at(0)..=at(u64::MAX))).into_iter().flatten()
     }
 
-    /// Returns each tenant of a queue once, in a circle that begins after this tenant.
-    pub(super) fn tenants_after(&self, queue: &Queue, served: &Tenant) -> impl Iterator<Item = &Tenant> + use<'_> {
+    /// Returns the lanes of each tenant of a queue, in a circle that begins after this tenant.
+    pub(super) fn tenants_after(
+        &self,
+        queue: &Queue,
+        served: &Tenant,
+    ) -> impl Iterator<Item = TenantLanes<'_>> + use<'_> {
         let lanes = self.queues.get(queue);
-        let next = move |tenant: &Tenant| {
+        let search = move |tenant: &Tenant| {
             let end = QueuePosition { tenant: tenant.clone(), turn: u64::MAX };
-            let (position, _) = lanes?.range((Excluded(end), Unbounded)).next().or_else(|| lanes?.first_key_value())?;
-            Some(&position.tenant)
+            TenantLanes::first_in(lanes?.range((Excluded(end), Unbounded)))
+                .or_else(|| TenantLanes::first_in(lanes?.range(..)))
         };
-        let first = next(served);
-        successors(first, move |tenant| next(tenant).filter(|next| Some(*next) != first))
+        let first = search(served);
+        let first_tenant = first.as_ref().map(|first| first.tenant);
+        successors(first, move |last| {
+            let next = last.next_tenant_if_single().or_else(|| search(last.tenant));
+            next.filter(|next| Some(next.tenant) != first_tenant)
+        })
+    }
+}
+
+/// The lanes of one tenant in a queue.
+pub(super) struct TenantLanes<'a> {
+    pub(super) tenant: &'a Tenant,
+    /// The queue from the first of them to its end.
+    rest: Range<'a, QueuePosition, Arc<str>>,
+}
+
+impl<'a> TenantLanes<'a> {
+    fn first_in(rest: Range<'a, QueuePosition, Arc<str>>) -> Option<Self> {
+        Some(Self { tenant: &rest.clone().next()?.0.tenant, rest })
+    }
+
+    /// Finds the next tenant without a search, if this one has a single lane. Among many tenants, most have.
+    fn next_tenant_if_single(&self) -> Option<Self> {
+        let mut rest = self.rest.clone();
+        rest.next();
+        Self::first_in(rest).filter(|next| next.tenant != self.tenant)
+    }
+
+    /// Returns them, beginning with the one that has waited longest.
+    pub(super) fn lanes(self) -> impl Iterator<Item = (&'a QueuePosition, &'a Arc<str>)> {
+        self.rest.take_while(move |(position, _)| position.tenant == *self.tenant)
     }
 }
 
@@ -129,12 +166,14 @@ mod tests {
             );
         }
         let after = |served: Option<&str>| -> Vec<_> {
-            queues.tenants_after(&queue, &served.map(Arc::from)).map(Option::as_deref).collect()
+            queues.tenants_after(&queue, &served.map(Arc::from)).map(|of| of.tenant.as_deref()).collect()
         };
         assert_eq!(after(None), [Some("a"), Some("b"), None]);
         assert_eq!(after(Some("b")), [None, Some("a"), Some("b")]);
         assert_eq!(after(Some("aa")), [Some("b"), None, Some("a")], "a tenant that has left");
         let keys: Vec<_> = queues.of_tenant(&queue, &Some("b".into())).map(|(_, key)| &**key).collect();
         assert_eq!(keys, ["0", "3"]);
+        let in_circle = queues.tenants_after(&queue, &None).flat_map(TenantLanes::lanes);
+        assert_eq!(in_circle.map(|(_, key)| &**key).collect::<Vec<_>>(), ["2", "0", "3", "1"]);
     }
 }

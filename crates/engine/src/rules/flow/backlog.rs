@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::lane::{Lane, State};
+use super::super::queues::TenantLanes;
 use super::super::{Queue, QueuePosition, Tenant};
 use super::loading::Cause;
 use super::{Amount, Flow, Schedule};
@@ -93,7 +94,7 @@ impl<M> Flow<M> {
     /// Takes the events of a ready lane out of memory. Its key keeps its position in the queue.
     pub(super) fn move_to_backlog(&mut self, key: &Arc<str>) {
         let Some(lane) = self.lanes.get(key) else { return };
-        let Some((queue, position)) = self.turns.position_of(lane) else { return };
+        let Some((queue, mut position)) = self.turns.position_of(lane) else { return };
         let is_single = lane.events.front().is_some_and(|first| first.is_single);
         if lane.is_loaded() {
             let amount = Amount::of_stored(&lane.events);
@@ -105,6 +106,8 @@ impl<M> Flow<M> {
         } else {
             self.set_aside(key, Some(Duration::ZERO));
         }
+        // A million keys can wait here.
+        self.waiting.share_tenant(&queue, &mut position);
         self.waiting.insert(queue, position, key.clone());
         if let Some(held) = self.held.get_mut(key) {
             held.is_in_backlog = true;
@@ -162,8 +165,7 @@ impl<M> Schedule<'_, M> {
         mut is_open: impl FnMut(&Tenant) -> bool,
     ) -> impl Iterator<Item = &'a Arc<str>> {
         let tenants = self.ready.tenants_after(queue, self.turns.served_tenant(queue));
-        let open = tenants.filter(move |tenant| is_open(tenant));
-        open.flat_map(|tenant| self.ready.of_tenant(queue, tenant)).map(|(_, key)| key)
+        tenants.filter(move |of| is_open(of.tenant)).flat_map(TenantLanes::lanes).map(|(_, key)| key)
     }
 
     /// Returns the lanes of one tenant that are in memory, if tenants take turns.
@@ -188,14 +190,14 @@ impl<M> Schedule<'_, M> {
         let lanes = room.events.min(room.bytes / self.loads.usual_size.max(1)) / 2;
         let share = (lanes / queues.max(2)).max(1);
         let tenants = self.waiting.tenants_after(queue, self.turns.served_tenant(queue));
-        let tenants: Vec<_> = tenants.filter(|tenant| is_open(tenant)).take(share).collect();
-        let of_tenant = |tenant: &&Tenant| self.waiting.of_tenant(queue, tenant).take(share / tenants.len());
-        tenants.iter().flat_map(of_tenant).map(|(position, _)| position.clone()).collect()
+        let tenants: Vec<_> = tenants.filter(|of| is_open(of.tenant)).take(share).collect();
+        let for_each = share / tenants.len().max(1);
+        tenants.into_iter().flat_map(|of| of.lanes().take(for_each)).map(|(position, _)| position.clone()).collect()
     }
 
     /// Returns the tenants that have a lane in a queue.
     pub fn tenants_in<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a Tenant> {
-        self.waiting.tenants_after(queue, &None)
+        self.waiting.tenants_after(queue, &None).map(|of| of.tenant)
     }
 
     /// Returns the positions of the oldest and of the newest lane of a tenant in a queue.
@@ -234,7 +236,7 @@ impl<M> Schedule<'_, M> {
         if self.has_loaded_much() {
             positions.sort_unstable();
             let is_spare = |(position, key): &(&QueuePosition, &Arc<str>)| {
-                self.lanes.get(*key).is_some_and(Lane::is_loaded) && positions.binary_search(position).is_err()
+                positions.binary_search(position).is_err() && self.lanes.get(*key).is_some_and(Lane::is_loaded)
             };
             let spare: Vec<_> = self.ready.all(queue).filter(is_spare).map(|(_, key)| key.clone()).collect();
             spare.iter().for_each(|key| self.flow.move_to_backlog(key));

@@ -83,12 +83,21 @@ impl<M> Flow<M> {
         }
         let whole_room = self.room_for_loaded().events;
         let room = whole_room - self.loaded.events;
-        // With so many lanes, the second event of one would be forgotten again before its turn.
+        // With so many lanes, the later events of one would be forgotten again before their turn.
         let is_crowded = self.waiting.len() + self.loads.due.len() - self.ready.len() >= whole_room;
+        let deepest = if !is_crowded {
+            DEEPEST
+        } else if self.loads.due.is_empty() {
+            // The second event shows in which queue its lane waits next. That saves a query when the first is done.
+            2
+        } else {
+            // After a takeover, most keys are loaded only to find their queue.
+            1
+        };
         let Loads { needed, due, asked, .. } = &mut self.loads;
         asked.extend(needed.drain(..needed.len().min(KEYS_AT_ONCE).min(room)));
         asked.extend(due.drain(..due.len().min(KEYS_AT_ONCE).min(room - asked.len())).map(|key| (key, Cause::Due)));
-        let depth = if is_crowded { 1 } else { (room / asked.len()).min(DEEPEST) };
+        let depth = (room / asked.len()).min(deepest);
         Some(Command::Load { keys: asked.iter().map(|(key, _)| key.clone()).collect(), depth })
     }
 
