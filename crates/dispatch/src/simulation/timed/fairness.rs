@@ -42,6 +42,31 @@ fn an_event_that_could_start_is_found_among_many_that_have_to_wait_for_their_agg
 }
 
 #[test]
+fn each_event_of_an_aggregate_is_found_if_backlogs_lie_between_them() {
+    let both = options(&[limited("mail", Some("10/s"), None, false), handler("other")]);
+    let mut service = Service::new(&both, |_| (ms(10), None));
+    for half in [0..BACKLOG / 2, BACKLOG / 2..BACKLOG] {
+        service.publish("mail", None, half);
+        service.publish("other", None, [OTHER]);
+    }
+    service.pass(seconds(10));
+    assert_eq!(service.calls.iter().filter(|call| call.message.kind == "other").count(), 2);
+}
+
+#[test]
+fn the_last_event_of_a_handler_is_found_although_its_aggregate_was_busy() {
+    let both = options(&[limited("mail", Some("10/s"), None, false), handler("other")]);
+    let mut service = Service::new(&both, |call| (if call.aggregates == [OTHER] { seconds(5) } else { ms(10) }, None));
+    service.publish("other", None, [OTHER]);
+    service.publish("mail", None, 0..BACKLOG / 2);
+    service.publish("other", None, OTHER + 1..OTHER + 5);
+    service.publish("mail", None, BACKLOG / 2..BACKLOG * 3 / 4);
+    service.publish("other", None, [OTHER]);
+    service.pass(seconds(12));
+    assert_eq!(service.calls.iter().filter(|call| call.message.kind == "other").count(), 6);
+}
+
+#[test]
 fn a_retry_does_not_wait_for_the_backlog() {
     let later = Failure::RetryLater { after: seconds(5), pause: false };
     let provider = move |call: &Call| (ms(10), (call.at < ms(3050)).then_some(later));
@@ -136,6 +161,20 @@ fn a_backlog_comes_back_from_the_database_in_large_parts_and_leaves_no_worker_id
     service.pass(seconds(10));
     let (calls, loads) = (service.calls.len() - calls, service.loads - loads);
     // The workers can make 800 calls in a second.
+    assert!(calls >= 7_900, "{calls} calls");
+    assert!((1..calls / 25).contains(&loads), "{loads} loads for {calls} calls");
+    service.finish();
+}
+
+#[test]
+fn with_more_aggregates_than_the_memory_holds_a_finished_event_causes_no_load() {
+    let fair = WorkerOptions { is_fair: true, ..options(&[handler("*")]) };
+    let mut service = Service::new(&fair, |_| (ms(20), None));
+    (0..BACKLOG).for_each(|number| service.publish("mail", Some(number % 4000), [number % 4000]));
+    service.pass(seconds(5));
+    let (calls, loads) = (service.calls.len(), service.loads);
+    service.pass(seconds(10));
+    let (calls, loads) = (service.calls.len() - calls, service.loads - loads);
     assert!(calls >= 7_900, "{calls} calls");
     assert!((1..calls / 25).contains(&loads), "{loads} loads for {calls} calls");
     service.finish();

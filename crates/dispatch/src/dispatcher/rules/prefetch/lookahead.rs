@@ -70,14 +70,12 @@ struct Notes {
 
 impl Notes {
     fn add<M>(&mut self, flow: &Flow<M>, sequence: u64, key: Arc<str>) {
-        self.events.retain(|(sequence, _)| *sequence > flow.last_read());
-        // Of an aggregate, only the first event can start.
-        if self.events.iter().any(|(_, noted)| *noted == key) {
-            return;
-        }
+        // Of an aggregate, only one event can start. The note of its last one stays until all of them are read.
+        self.events.retain(|(sequence, noted)| *sequence > flow.last_read() && *noted != key);
         self.events.push((sequence, key));
         if self.events.len() > NOTED {
-            match self.events.iter().position(|(_, key)| flow.has_events_of(key)) {
+            // The newest note always stays, since its aggregate may be free when all others are read.
+            match self.events.iter().take(NOTED).position(|(_, key)| flow.has_events_of(key)) {
                 Some(has_to_wait) => drop(self.events.remove(has_to_wait)),
                 None => self.last_dropped = self.events.remove(0).0,
             }
