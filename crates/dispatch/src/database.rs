@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
+use tokio::sync::watch;
 use waljet_engine::sql::{Connection, Pool, SqlError};
 use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, shell_operand};
 use waljet_postgres::installation::{COPIED_AT, ORIGINAL_STREAMS};
@@ -23,7 +24,8 @@ const NOTE_CONTESTED: Duration = Duration::from_secs(10);
 /// Returns the query for one row of JSON, for a [`Snapshot`]. Times are microseconds since 2000.
 ///
 /// It runs each second, and describing a thousand consumers is expensive. So it describes them only if the *version*
-/// is not the known one. That changes with each row that the description comes from.
+/// is not the known one. That changes with each row that the description comes from. Idle owners rely on the version,
+/// too. For them, it also changes if the tables are upgraded, or if the clock is set back to before a declaration.
 ///
 /// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that older versions of
 /// the tables lack. Those versions also lack `waljet.is_being_restored`, which does the same as the test here.
@@ -36,7 +38,9 @@ fn snapshot_query(known_version: &str) -> String {
     SET LOCAL jit = off;
     WITH state AS MATERIALIZED (
         SELECT incarnation, concat_ws(' ', incarnation, to_regclass('waljet.consumer_type')::oid,
-            to_regproc('waljet.check_stream')::oid, {COPIED_AT}, {ORIGINAL_STREAMS}, {rows}) AS version
+            to_regproc('waljet.check_stream')::oid, {COPIED_AT}, {ORIGINAL_STREAMS}, {rows},
+            (SELECT xmin FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')),
+            (SELECT count(*) FROM waljet.consumer_type WHERE since > now())) AS version
         FROM concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
             (SELECT oid FROM pg_database WHERE datname = current_database()),
             pg_relation_filenode(to_regclass('waljet.consumer_type'))) incarnation)
@@ -141,18 +145,21 @@ pub(crate) struct Declarations<'a> {
     /// The consumers as they were last described, and the version of that description.
     consumers: Vec<Listed>,
     version: String,
+    /// Is told whenever the consumers are described again, and before each new try after a fault.
+    changes: watch::Sender<()>,
     /// When the contested consumers were last noted.
     noted_at: Option<Instant>,
 }
 
 impl<'a> Declarations<'a> {
-    pub(crate) fn new(options: &'a ConnectOptions) -> Self {
+    pub(crate) fn new(options: &'a ConnectOptions, changes: watch::Sender<()>) -> Self {
         Self {
             options,
             session: None,
             memory: Memory::default(),
             consumers: Vec::new(),
             version: String::new(),
+            changes,
             noted_at: None,
         }
     }
@@ -162,6 +169,7 @@ impl<'a> Declarations<'a> {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
+                self.changes.send_replace(());
                 // The first connection is always a new one, since only its login tells a pooler from a server.
                 let session = SqlSession::for_consumers(self.options).await.map_err(|fault| self.explain(fault))?;
                 self.version.clear();
@@ -171,6 +179,7 @@ impl<'a> Declarations<'a> {
         let snapshot = loop {
             let mut snapshot = self.query(&session).await?;
             let Some(consumers) = snapshot.consumers.take() else { break snapshot };
+            self.changes.send_replace(());
             let declared: Vec<_> = consumers.iter().map(|listed| &listed.declared).collect();
             match self.memory.compare(&snapshot.incarnation, &declared) {
                 Some((consumer, lost)) => self.put_back(&session, &consumer, &lost).await?,

@@ -30,6 +30,7 @@ use waljet_engine::database::{Abandoned, OwnerStatus};
 use waljet_engine::keeper::{Job, Keeper, Reply};
 use waljet_engine::lifecycle::Halt;
 use waljet_engine::outlet::End;
+use waljet_engine::renewal::Owners;
 use waljet_engine::rules::{Limits, Origin, Retries};
 use waljet_engine::service::{Service, Start, stopped};
 use waljet_engine::sql::Pool;
@@ -142,6 +143,10 @@ pub(crate) enum Role {
 pub(crate) struct Dispatcher {
     /// The consumer, as it was last read.
     pub(crate) consumer: watch::Receiver<DeclaredConsumer>,
+    /// Says that a declaration in its database may have changed.
+    pub(crate) changes: watch::Receiver<()>,
+    /// The owners in that database whose leases are renewed together.
+    pub(crate) owners: Owners,
     /// The subjects that it had before restarts of its database. Workers that ask there are told to declare again.
     pub(crate) former_subjects: Vec<String>,
     /// The connection to the workers.
@@ -174,6 +179,8 @@ impl Dispatcher {
     async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
         let Self {
             consumer: last_read,
+            changes,
+            owners,
             former_subjects,
             client,
             max_payload,
@@ -238,9 +245,11 @@ impl Dispatcher {
                 Dispatch::new(&mut flow, beginning),
                 Arc::clone(&ownership),
                 (service.broker.clone(), takeover.created),
+                changes,
                 role,
                 results::ResultLog::new(service.name.clone()),
             );
+            owners.add(&ownership);
             match service.own(ownership, &takeover, flow, workers).await? {
                 End::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),
                 end => Ok(end),

@@ -12,6 +12,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, error_span, info, warn};
 use waljet_engine::error::{BROKER, DATABASE, REMOVED, STREAM};
+use waljet_engine::renewal::Owners;
 use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::error::SILENCE_HINT;
 use waljet_job::Shutdown;
@@ -47,6 +48,10 @@ pub(crate) struct Supervisor<'a> {
     engines: JoinSet<Result<(), Fault>>,
     /// Each ends with the identity of its consumer when a worker asks.
     listeners: JoinSet<String>,
+    /// The engines that own their consumers.
+    owners: Owners,
+    /// Tells the engines that a declaration may have changed.
+    changes: watch::Sender<()>,
 }
 
 impl<'a> Supervisor<'a> {
@@ -60,12 +65,16 @@ impl<'a> Supervisor<'a> {
         let consumers = BTreeMap::new();
         let engines = JoinSet::new();
         let listeners = JoinSet::new();
-        Self { options, database, name, nats, monitor, problem: None, consumers, engines, listeners }
+        let owners = Owners::default();
+        let changes = watch::Sender::new(());
+        Self { options, database, name, nats, monitor, problem: None, consumers, engines, listeners, owners, changes }
     }
 
     pub(crate) async fn run(mut self, mut shutdown: Shutdown) {
+        let renewals = self.owners.clone().renew_leases(Connector(self.database.clone()));
         tokio::select! {
             () = Box::pin(self.supervise()) => {}
+            () = Box::pin(renewals) => {}
             () = shutdown.draining() => {}
         }
         for engine in self.consumers.values().filter_map(|consumer| consumer.engine.as_ref()) {
@@ -83,7 +92,7 @@ impl<'a> Supervisor<'a> {
 
     /// Never ends.
     async fn supervise(&mut self) {
-        let mut declarations = Declarations::new(self.database);
+        let mut declarations = Declarations::new(self.database, self.changes.clone());
         loop {
             let listed = declarations.read(&self.options.stream).await;
             self.note_problem(listed.as_ref().err());
@@ -194,11 +203,14 @@ impl<'a> Supervisor<'a> {
         let former_subjects = consumer.former_subjects.clone();
         let (journal, max_moved_events) = (self.options.journal.clone(), self.options.max_moved_events);
         let consumer = consumer.declared.subscribe();
+        let (owners, changes) = (self.owners.clone(), self.changes.subscribe());
         let engine = async move {
             let client = requests.client().clone();
             let broker = Box::pin(Broker::find(requests, Some(stream), subjects)).await?;
             let dispatcher = Dispatcher {
                 consumer,
+                changes,
+                owners,
                 former_subjects,
                 client,
                 max_payload,

@@ -16,7 +16,7 @@ mod workers;
 pub use self::due::{DueCursor, DuePage, InventoryPage};
 pub use self::failed_tries::StoredTry;
 pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
-pub(crate) use self::ownership::{STAND_BY, add, look, prepare, take_over};
+pub(crate) use self::ownership::{STAND_BY, add, look, prepare, renew, take_over};
 pub use self::report::{Failures, HandlerReport, Hindrance, Report};
 pub use self::skip::Skip;
 pub use self::tickets::Issuer;

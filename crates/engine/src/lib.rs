@@ -11,7 +11,8 @@
 //! [`ownership`], and checks that the stream continues at the stored position. Then a session reads the stream, asks the
 //! [`rules`] which event may start, and gives that event to the caller's [`outlet`]: local handlers, or remote workers.
 //! The [`keeper`] runs the statements of [`database`] on a connection of its own, through the driver behind [`sql`]. If a
-//! person has to act, the caller supplies the [`hints`].
+//! person has to act, the caller supplies the [`hints`]. A process with many consumers saves heartbeats by a common
+//! [`renewal`] of their leases.
 //!
 //! Both callers also share the [`protocol`] of workers, the [`error`] codes, and [`ticks`].
 
@@ -25,6 +26,7 @@ pub mod lifecycle;
 pub mod outlet;
 pub mod ownership;
 pub mod protocol;
+pub mod renewal;
 pub mod rules;
 pub mod service;
 mod session;

@@ -42,6 +42,9 @@ const TICK: Duration = Duration::from_secs(1);
 const UNTIL_TICK: Duration = Duration::from_millis(900);
 /// How often the database hears of the owner while nothing happens: at every third tick.
 const HEARTBEAT: Duration = Duration::from_secs(2).saturating_add(UNTIL_TICK);
+/// The same while a [renewal](crate::renewal) keeps the lease. A heartbeat also tests the owner's own connection, and
+/// deletes old records of discarded events.
+const HEARTBEAT_BESIDE_RENEWALS: Duration = Duration::from_secs(60);
 /// How often the stream is looked at while nothing happens.
 const IDLE: Duration = Duration::from_secs(5);
 /// Messages between the reader and the rules.
@@ -295,9 +298,7 @@ impl<O: Outlet> Session<O> {
         if self.job.is_some() {
             return;
         }
-        let Heartbeat { position, confirmed_at } = self.last_heartbeat;
-        let has_moved = self.verified.sequence > position.sequence && confirmed_at.elapsed() >= TICK / 2;
-        let job = if has_moved || confirmed_at.elapsed() >= HEARTBEAT || !self.ownership.holds() {
+        let job = if self.is_heartbeat_due() {
             Some(self.heartbeat())
         } else if std::mem::take(&mut self.has_served_outlet) {
             // By turns, so that neither waits for ever.
@@ -305,7 +306,20 @@ impl<O: Outlet> Session<O> {
         } else {
             self.outlet_job().or_else(|| self.storage_job())
         };
+        self.ownership.set_has_job(job.is_some());
         self.job = job.map(|job| RunningJob { sent: self.now(), reply: Box::pin(service.keeper.clone().perform(job)) });
+    }
+
+    fn is_heartbeat_due(&self) -> bool {
+        let Heartbeat { position, confirmed_at } = self.last_heartbeat;
+        let pause = if self.verified.sequence > position.sequence {
+            TICK / 2
+        } else if self.ownership.lease_age() < HEARTBEAT {
+            HEARTBEAT_BESIDE_RENEWALS
+        } else {
+            HEARTBEAT
+        };
+        confirmed_at.elapsed() >= pause || !self.ownership.holds()
     }
 
     fn heartbeat(&mut self) -> Job {

@@ -10,6 +10,7 @@ mod tokio_postgres;
 
 use std::error::Error;
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use base64::Engine;
@@ -58,19 +59,38 @@ pub trait Connection: Send {
     fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>>;
 }
 
-/// A row of a result.
+/// A row of a result. A whole backlog can come from the database, so its columns share one string.
 #[derive(Debug)]
-pub struct Row(pub(crate) Vec<String>);
+pub struct Row {
+    texts: String,
+    columns: Vec<Range<usize>>,
+}
 
 impl Row {
+    /// Copies the texts of the columns.
+    #[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
+    fn new(columns: &[&str]) -> Self {
+        let mut texts = String::with_capacity(columns.iter().map(|text| text.len()).sum());
+        let append = |text: &&str| {
+            texts.push_str(text);
+            texts.len() - text.len()..texts.len()
+        };
+        let columns = columns.iter().map(append).collect();
+        Self { texts, columns }
+    }
+
+    pub(crate) fn text(&self, column: usize) -> Option<&str> {
+        self.texts.get(self.columns.get(column)?.clone())
+    }
+
     /// Parses the text of a column.
     pub fn get<T: FromStr>(&self, column: usize) -> Result<T, SqlError> {
-        self.0.get(column).and_then(|text| text.parse().ok()).ok_or_else(SqlError::unexpected)
+        self.text(column).and_then(|text| text.parse().ok()).ok_or_else(SqlError::unexpected)
     }
 
     /// Reads the result of `encode(…, 'base64')`.
     pub(crate) fn bytes(&self, column: usize) -> Result<Vec<u8>, SqlError> {
-        let text = self.0.get(column).ok_or_else(SqlError::unexpected)?;
+        let text = self.text(column).ok_or_else(SqlError::unexpected)?;
         let mut bytes = Vec::with_capacity(::base64::decoded_len_estimate(text.len()));
         // PostgreSQL breaks the lines between groups of four characters, so each line can be decoded alone.
         for line in text.lines() {

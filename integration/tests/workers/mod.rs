@@ -9,6 +9,7 @@ mod fence;
 mod gaps;
 mod guard;
 mod hints;
+mod idle;
 mod insight;
 mod limits;
 mod neighbours;

@@ -42,6 +42,8 @@ pub(super) struct RemoteWorkers {
     /// The declaration as it was last read, and the beats since then.
     declaration: Option<Declaration>,
     declaration_age: Beat,
+    /// Says whether it may have changed since then.
+    changes: watch::Receiver<()>,
     /// What the database has, and what it is to have.
     reported: Option<(usize, Vec<String>, Report)>,
     to_report: Option<OwnerStatus>,
@@ -54,6 +56,7 @@ impl RemoteWorkers {
         rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
         (broker, created): (Broker, i64),
+        changes: watch::Receiver<()>,
         role: watch::Sender<Role>,
         results: ResultLog,
     ) -> Self {
@@ -72,6 +75,7 @@ impl RemoteWorkers {
             last_beat,
             declaration: None,
             declaration_age: 0,
+            changes,
             reported: None,
             to_report: None,
             is_sweep_due: false,
@@ -235,7 +239,9 @@ impl Outlet for RemoteWorkers {
         {
             return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
         }
-        if self.rules.needs_declaration(flow, self.declaration_age) {
+        let may_have_changed = self.changes.has_changed().unwrap_or(true);
+        if self.rules.needs_declaration(flow, self.declaration_age, may_have_changed) {
+            self.changes.mark_unchanged();
             self.declaration_age = 0;
             return Some(Job::Declaration(issuer.owned));
         }

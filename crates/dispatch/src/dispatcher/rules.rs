@@ -176,8 +176,8 @@ impl<M> Dispatch<M> {
     }
 
     /// Returns whether the declaration has to be read now. If so, answer with [`Dispatch::declared`].
-    pub(crate) fn needs_declaration(&mut self, flow: &Flow<M>, beats_since: Beat) -> bool {
-        self.declared.begin_reading(flow, beats_since)
+    pub(crate) fn needs_declaration(&mut self, flow: &Flow<M>, beats_since: Beat, may_have_changed: bool) -> bool {
+        self.declared.begin_reading(flow, beats_since, may_have_changed)
     }
 
     /// Takes the declaration. Returns the types whose older events are skipped, each only once.

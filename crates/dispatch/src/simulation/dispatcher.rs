@@ -64,7 +64,7 @@ impl Dispatcher {
                 Some(declaration) => database.digest.add(self.rules.declared(flow, declaration)),
                 None => {
                     self.declaration =
-                        self.rules.needs_declaration(flow, random.u64(1..4)).then(|| database.declaration());
+                        self.rules.needs_declaration(flow, random.u64(1..4), true).then(|| database.declaration());
                 }
             },
             _ => {

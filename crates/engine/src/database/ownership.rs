@@ -60,7 +60,7 @@ pub struct Listing {
 }
 
 /// Proves to the database who the owner is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Owned {
     pub(crate) consumer: i32,
     pub(crate) epoch: i64,
@@ -211,6 +211,34 @@ pub(crate) async fn take_over(
     Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position }))
 }
 
+/// Renews the leases of those of these owners that still have their epoch and their connection, and returns them.
+///
+/// It sends its whole transaction at once. Otherwise, a stall of this one connection would keep the rows of all owners
+/// locked against their heartbeats.
+pub(crate) async fn renew(db: &mut dyn Connection, owners: &[Owned]) -> Result<HashSet<Owned>, SqlError> {
+    let consumers = list(owners.iter().map(|owned| owned.consumer));
+    let epochs = list(owners.iter().map(|owned| owned.epoch));
+    // As in a heartbeat, the lock keeps a takeover away until the commit. A takeover or a rewind between the snapshot
+    // and the lock has changed `backend`, which the UPDATE compares in the newest version of the row.
+    let statements = format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '100ms';
+        WITH alive AS MATERIALIZED (
+            SELECT c.id, c.epoch, p.backend
+            FROM unnest('{{{consumers}}}'::integer[], '{{{epochs}}}'::bigint[]) given (id, epoch)
+                JOIN waljet.consumer c USING (id, epoch) JOIN waljet.consumer_position p ON p.consumer = c.id
+            WHERE p.backend = ANY (ARRAY(SELECT pid FROM pg_stat_activity))
+                AND pg_try_advisory_xact_lock_shared({LOCK}, given.id))
+        UPDATE waljet.consumer_position p SET seen_at = clock_timestamp() FROM alive
+        WHERE p.consumer = alive.id AND p.backend = alive.backend RETURNING alive.id, alive.epoch;
+        COMMIT"
+    );
+    let mut renewed = HashSet::new();
+    for row in db.rows(&statements, &[]).await? {
+        renewed.insert((row.get(0)?, row.get(1)?));
+    }
+    Ok(owners.iter().copied().filter(|owned| renewed.contains(&(owned.consumer, owned.epoch))).collect())
+}
+
 /// What a new owner finds.
 #[derive(Debug)]
 pub struct Takeover {
@@ -251,7 +279,7 @@ impl Owned {
         loop {
             let rows = tx.rows(&format!("FETCH {KEYS_AT_ONCE} FROM held"), &[]).await?;
             let is_last = rows.len() < KEYS_AT_ONCE;
-            held.extend(rows.into_iter().flat_map(|row| row.0).map(Arc::from));
+            held.extend(rows.iter().filter_map(|row| row.text(0)).map(Arc::from));
             if is_last {
                 return Ok(Opened { done_to: position, done, held });
             }

@@ -95,7 +95,7 @@ impl<'a> EventJson<'a> {
             key: &event.key,
             event_id: headers::encoded(event.message.id()),
             event_type: base64(&*event.message.full_type()),
-            head: base64(StoredHead::of(&event.message).to_bytes()),
+            head: base64(StoredHead::column_of(&event.message)),
             payload: base64(if event.skipped.is_some() { &[] } else { event.message.payload() }),
             tries,
         }
@@ -241,7 +241,7 @@ impl Owned {
             ) e WHERE coalesce(before, 0) < {LOADED_BYTES} ORDER BY e.key_index, e.number"
         );
         let rows = tx.rows(&statements, &[]).await?;
-        rows.chunk_by(|one, next| one.0.first() == next.0.first()).map(loaded).collect()
+        rows.chunk_by(|one, next| one.text(0) == next.text(0)).map(loaded).collect()
     }
 }
 

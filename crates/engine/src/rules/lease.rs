@@ -20,9 +20,14 @@ impl Lease {
         self.confirmed = self.confirmed.max(sent);
     }
 
+    /// Returns the time since it was last renewed.
+    pub(crate) fn age(self, now: Time) -> Time {
+        now.saturating_sub(self.confirmed)
+    }
+
     /// Returns whether nobody else can be the owner yet.
     pub(crate) fn holds(self, now: Time) -> bool {
-        now.saturating_sub(self.confirmed) < LEASE
+        self.age(now) < LEASE
     }
 }
 

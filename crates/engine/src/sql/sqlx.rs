@@ -47,6 +47,6 @@ impl super::Transaction for Transaction<'_, Postgres> {}
 
 /// Reads NULL as an empty text, as the other driver does.
 fn texts(row: &PgRow) -> Result<Row, sqlx::Error> {
-    let text = |column| row.try_get_unchecked::<Option<String>, _>(column).map(Option::unwrap_or_default);
-    (0..row.len()).map(text).collect::<Result<_, _>>().map(Row)
+    let text = |column| row.try_get_unchecked::<Option<&str>, _>(column).map(Option::unwrap_or_default);
+    Ok(Row::new(&(0..row.len()).map(text).collect::<Result<Vec<_>, _>>()?))
 }

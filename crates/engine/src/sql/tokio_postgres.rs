@@ -25,13 +25,15 @@ async fn rows(client: &Client, sql: &str, parameters: &[String]) -> Result<Vec<R
     if parameters.is_empty() {
         for message in client.simple_query(sql).await? {
             if let SimpleQueryMessage::Row(row) = message {
-                rows.push(Row((0..row.len()).map(|column| row.get(column).unwrap_or_default().to_owned()).collect()));
+                let texts: Vec<_> = (0..row.len()).map(|column| row.get(column).unwrap_or_default()).collect();
+                rows.push(Row::new(&texts));
             }
         }
     } else {
         let typed: Vec<_> = parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
         for row in client.query_typed(sql, &typed).await? {
-            rows.push(Row((0..row.len()).map(|column| row.try_get(column)).collect::<Result<_, _>>()?));
+            let texts: Vec<_> = (0..row.len()).map(|column| row.try_get(column)).collect::<Result<_, _>>()?;
+            rows.push(Row::new(&texts));
         }
     }
     Ok(rows)

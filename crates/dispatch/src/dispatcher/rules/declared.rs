@@ -18,7 +18,7 @@ use super::clock::Beat;
 use super::handler::Handler;
 use super::workers::Workers;
 
-/// The beats between two readings of the declaration while no event waits or runs.
+/// The fewest beats between two readings of the declaration while no event waits or runs.
 const IDLE_BEATS: Beat = 3;
 
 /// What the workers of a consumer have asked for.
@@ -125,11 +125,15 @@ impl<M> Declared<M> {
     }
 
     /// Returns whether the declaration has to be read now. If so, answer with [`Declared::finish_reading`].
-    pub(super) fn begin_reading(&mut self, flow: &Flow<M>, beats_since: Beat) -> bool {
+    ///
+    /// `may_have_changed` is what the supervisor has seen since the last reading. That news comes a moment late, so
+    /// only an idle consumer relies on it.
+    pub(super) fn begin_reading(&mut self, flow: &Flow<M>, beats_since: Beat, may_have_changed: bool) -> bool {
         // While events wait or run, an operator's pause and its end are noticed within a beat.
         let is_idle = self.intake.is_empty() && flow.running() + flow.ready_lanes() == 0;
         let is_urgent = self.has_met_worker && self.intake.is_urgent(flow);
-        let is_needed = is_urgent || beats_since >= if is_idle { IDLE_BEATS } else { 1 };
+        let is_due = if is_idle { may_have_changed && beats_since >= IDLE_BEATS } else { beats_since >= 1 };
+        let is_needed = is_urgent || is_due;
         if is_needed && self.has_met_worker {
             self.intake.ask();
         }
@@ -233,7 +237,7 @@ mod tests {
     fn an_event_is_passed_over_only_after_a_worker_has_come() {
         let (mut declared, mut flow) = with_undecided_event();
         for expected_position in [0, 1] {
-            assert!(declared.begin_reading(&flow, 1));
+            assert!(declared.begin_reading(&flow, 1, false));
             declared.finish_reading(&mut flow, types(&["order.*"]), 3);
             assert_eq!(flow.done_to().sequence, expected_position);
             declared.meet_worker(&[]);
@@ -244,7 +248,7 @@ mod tests {
     fn an_event_counts_if_its_type_is_declared_while_it_is_undecided() {
         let (mut declared, mut flow) = with_undecided_event();
         declared.meet_worker(&[]);
-        assert!(declared.begin_reading(&flow, 1));
+        assert!(declared.begin_reading(&flow, 1, false));
         declared.finish_reading(&mut flow, types(&["order.*", "user.*"]), 3);
         assert_eq!((flow.done_to().sequence, flow.ready_lanes()), (0, 1));
     }
