@@ -64,6 +64,16 @@ const besideTools = (name: string) => join(PROJECTS, "build", name);
 
 const INSTALL = "npm install --prefer-offline --no-audit --no-fund --ignore-scripts";
 
+/** Returns a command line in which `waljet dev` finds its programs and a database, and no variable of these tests. */
+async function asUserOfDev(url: string, command: string): Promise<string> {
+  const programs = ["WALJET_PROGRAM", "WALJET_NATS_SERVER"].map((variable) => dirname(required(variable)));
+  const variables = [
+    `PATH='${[...programs, TOOLS.PATH].join(":")}' DATABASE_URL='${url}' NO_COLOR=1`,
+    `NATS_URL=nats://127.0.0.1:${await freePort()} WALJET_ADMIN__LISTEN=off`,
+  ];
+  return `env -i ${variables.join(" ")} ${command}`;
+}
+
 async function placeOrder(): Promise<string> {
   const client = new pg.Client(service.DATABASE_URL);
   await client.connect();
@@ -132,13 +142,7 @@ test("the integration test of the page on testing passes under Vitest, also when
   await sql(url, block(page, "CREATE TABLE invoice"));
   const shell = project(besideTools("vitest"), { ...files, "again.test.ts": files["billing.test.ts"] ?? "" });
   await shell("tsc --noEmit --strict --skipLibCheck --target es2023 --module esnext --moduleResolution bundler *.ts");
-  const programs = ["WALJET_PROGRAM", "WALJET_NATS_SERVER"].map((variable) => dirname(required(variable)));
-  const variables = [
-    `PATH='${[...programs, TOOLS.PATH].join(":")}' DATABASE_URL='${url}' NO_COLOR=1`,
-    `NATS_URL=nats://127.0.0.1:${await freePort()} WALJET_ADMIN__LISTEN=off`,
-  ];
-  // The variables of these tests are no settings of waljet.
-  assert.match(await shell(`env -i ${variables.join(" ")} ${block(page, "vitest run")}`), /Tests +2 passed/);
+  assert.match(await shell(await asUserOfDev(url, block(page, "vitest run"))), /Tests +2 passed/);
 });
 
 test("esbuild and webpack bundle a worker in a project that has no optional package but pg", async (t) => {
@@ -218,12 +222,14 @@ for (const flags of ["", "--webpack"]) {
   });
 }
 
-test("the test of docs/build/nextjs.md passes, and its worker bills an order", async () => {
+test("the tests of docs/build/nextjs.md pass, and its worker bills an order", async () => {
   const folder = besideTools("next-page");
   const shell = project(folder, filesOf(NEXT_PAGE));
-  await shell("esbuild billing.test.ts worker.ts app/orders/route.ts --bundle --platform=node --outdir=out");
+  await shell("esbuild *.test.ts worker.ts app/orders/route.ts --bundle --platform=node --outdir=out");
   const url = await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS);
   assert.match(await shell("node out/billing.test.js", { DATABASE_URL: url }), /pass 1\n/);
+  const shop = await newDatabase(block(NEXT_PAGE, "CREATE TABLE orders"));
+  assert.match(await shell(await asUserOfDev(shop, "waljet dev --quiet -- node out/integration.test.js")), /pass 1\n/);
   await expectInvoice(join(folder, "out/worker.js"));
 });
 
