@@ -2,7 +2,7 @@
 
 use waljet_engine::database::Skip;
 
-use super::{Service, handler, limited, ms, options, seconds};
+use super::{STEPS_IN_A_SECOND, Service, handler, limited, ms, options, seconds};
 
 #[test]
 fn a_skip_gives_up_a_backlog_wherever_it_waits_and_no_other_type_tenant_or_later_event() {
@@ -17,6 +17,8 @@ fn a_skip_gives_up_a_backlog_wherever_it_waits_and_no_other_type_tenant_or_later
     let stored = service.database.stored();
     assert!((1000..10_000).contains(&stored), "{stored}");
 
+    // The next event moves the backlog until the next beat finds the skip. In a whole second, it would move all of it.
+    service.until(|service| (service.steps + 30).is_multiple_of(STEPS_IN_A_SECOND));
     service.publish("news", Some(2), [300_000]);
     let (pattern, tenant, to) = ("news".to_owned(), Some("1".to_owned()), service.stream.messages.len() as u64);
     let history = "somebody".to_owned();
