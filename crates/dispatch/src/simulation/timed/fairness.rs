@@ -150,6 +150,16 @@ fn with_fair_the_backlog_of_one_tenant_does_not_delay_another() {
     }
 }
 
+/// Watches a service for ten seconds. Its backlog is in the database, and each call takes 20 ms.
+fn assert_busy_workers_and_few_loads(service: &mut Service) {
+    let (calls, loads) = (service.calls.len(), service.loads);
+    service.pass(seconds(10));
+    let (calls, loads) = (service.calls.len() - calls, service.loads - loads);
+    // The workers can make 800 calls in a second.
+    assert!(calls >= 7_900, "{calls} calls");
+    assert!((1..calls / 25).contains(&loads), "{loads} loads for {calls} calls");
+}
+
 #[test]
 fn a_backlog_comes_back_from_the_database_in_large_parts_and_leaves_no_worker_idle() {
     let fair = WorkerOptions { is_fair: true, ..options(&[handler("*")]) };
@@ -157,12 +167,7 @@ fn a_backlog_comes_back_from_the_database_in_large_parts_and_leaves_no_worker_id
     service.publish("mail", Some(1), 0..BACKLOG);
     service.publish("mail", Some(2), [OTHER]);
     service.until_called(OTHER);
-    let (calls, loads) = (service.calls.len(), service.loads);
-    service.pass(seconds(10));
-    let (calls, loads) = (service.calls.len() - calls, service.loads - loads);
-    // The workers can make 800 calls in a second.
-    assert!(calls >= 7_900, "{calls} calls");
-    assert!((1..calls / 25).contains(&loads), "{loads} loads for {calls} calls");
+    assert_busy_workers_and_few_loads(&mut service);
     service.finish();
 }
 
@@ -172,11 +177,7 @@ fn with_more_aggregates_than_the_memory_holds_a_finished_event_causes_no_load() 
     let mut service = Service::new(&fair, |_| (ms(20), None));
     (0..BACKLOG).for_each(|number| service.publish("mail", Some(number % 4000), [number % 4000]));
     service.pass(seconds(5));
-    let (calls, loads) = (service.calls.len(), service.loads);
-    service.pass(seconds(10));
-    let (calls, loads) = (service.calls.len() - calls, service.loads - loads);
-    assert!(calls >= 7_900, "{calls} calls");
-    assert!((1..calls / 25).contains(&loads), "{loads} loads for {calls} calls");
+    assert_busy_workers_and_few_loads(&mut service);
     service.finish();
 }
 
