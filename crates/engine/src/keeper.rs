@@ -13,14 +13,14 @@ use waljet_stream::Event;
 use crate::LOG;
 use crate::database::{
     Abandoned, Declaration, DueCursor, DuePage, InventoryPage, Issuer, Listing, Owned, OwnerStatus, Takeover, add,
-    look, prepare, renew, take_over,
+    look, prepare, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::rules::{Command, EventLocation, Loaded, Opened, Position};
 use crate::sql::{Connection, Pool, SqlError, error_text};
 
 /// How long one thing may take. A server that needs longer does not answer.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two tries doubles, from the first to the longest.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3);
@@ -84,8 +84,6 @@ pub enum Job {
         /// The sequences between the two whose rows in `waljet.consumer_done` stay.
         keep: Vec<u64>,
     },
-    /// Renew the leases of these owners, which have other connections.
-    Renew(Vec<Owned>),
     /// Do what the flow asks for.
     Command(Owned, Command<Event>),
     /// Look for stored events whose time has come.
@@ -135,8 +133,6 @@ pub enum Reply {
     Opened(Opened),
     /// The position that the database has now.
     Heartbeat(Position),
-    /// The owners whose leases were renewed.
-    Renewed(HashSet<Owned>),
     /// The events are in the database.
     Stored,
     /// The first stored events of each key.
@@ -223,12 +219,7 @@ impl Keeper {
         }
     }
 
-    /// Closes the connection, if it has one.
-    pub(crate) async fn disconnect(&self) {
-        self.connection.lock().await.take();
-    }
-
-    pub(crate) async fn perform_once(&self, job: &Job) -> Result<Reply, SqlError> {
+    async fn perform_once(&self, job: &Job) -> Result<Reply, SqlError> {
         let performed = async {
             // After a failure, or if this future is dropped, the connection is closed. That ends its transaction.
             let open = self.connection.lock().await.take();
@@ -239,7 +230,7 @@ impl Keeper {
                 None if job.owned().is_some() && !matches!(job, Job::Release(_)) => return Ok(Reply::NotOwner),
                 None => self.pool.dedicated().await?,
             };
-            let reply = if job.only_reads() || job.commits_itself() {
+            let reply = if job.only_reads() {
                 perform(&mut *connection, job).await?
             } else {
                 in_transaction(&mut *connection, job).await?
@@ -283,7 +274,7 @@ impl Job {
     /// Returns the owner, if only the owner may do this.
     fn owned(&self) -> Option<Owned> {
         match self {
-            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } | Self::Renew(_) => None,
+            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } => None,
             Self::Open(owned, _)
             | Self::Identify { owned, .. }
             | Self::MoveTo(owned, ..)
@@ -306,10 +297,6 @@ impl Job {
     fn only_reads(&self) -> bool {
         let is_load = matches!(self, Self::Command(_, Command::Load { .. }));
         is_load || matches!(self, Self::Look(_) | Self::Declaration(_) | Self::Check(..))
-    }
-
-    fn commits_itself(&self) -> bool {
-        matches!(self, Self::Renew(_))
     }
 }
 
@@ -352,7 +339,6 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::Heartbeat { owned, from, to, keep } => {
             owned.heartbeat(tx, (*from, *to), keep).await.map(|()| Reply::Heartbeat(*to))
         }
-        Job::Renew(owners) => renew(tx, owners).await.map(Reply::Renewed),
         Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
         Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
         Job::Command(owned, Command::Load { keys, depth }) => owned.load(tx, keys, *depth).await.map(Reply::Loaded),

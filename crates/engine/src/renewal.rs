@@ -6,16 +6,15 @@
 //! Nothing depends on a renewal. If it fails or leaves an owner out, that owner sends its heartbeat at the usual time,
 //! and so learns of a takeover or of a lost connection.
 
-use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use crate::database::Owned;
-use crate::keeper::{Job, Keeper, Reply};
+use crate::database::renew;
+use crate::keeper::TIMEOUT;
 use crate::ownership::Ownership;
-use crate::sql::Pool;
+use crate::sql::{Connection, Pool, SqlError};
 use crate::{LOG, ticks};
 
 /// The time between two renewals. It is shorter than the time after which an idle owner sends a heartbeat.
@@ -35,13 +34,13 @@ impl Owners {
 
     /// Keeps renewing the leases of those that are idle. Never ends.
     pub async fn renew_leases(self, database: impl Pool) {
-        let keeper = Keeper::new(database, "");
+        let mut connection = None;
         let mut ticks = ticks(PERIOD);
         loop {
             ticks.tick().await;
             let mut owners = self.current();
             if owners.len() < FEWEST_OWNERS {
-                keeper.disconnect().await;
+                connection = None;
                 continue;
             }
             // An owner with events sends a heartbeat each second.
@@ -49,10 +48,12 @@ impl Owners {
             if owners.is_empty() {
                 continue;
             }
-            let sent = Instant::now();
-            let renewed = renew(&keeper, &owners).await;
-            for owner in owners.iter().filter(|owner| renewed.contains(&owner.owned)) {
-                owner.confirm(sent - owner.since);
+            let renewal = timeout(TIMEOUT, renew_once(&database, connection.take(), &owners));
+            match renewal.await.unwrap_or_else(|_| Err(SqlError::no_answer())) {
+                Ok(open) => connection = Some(open),
+                Err(error) => {
+                    tracing::debug!(target: LOG, %error, "no lease was renewed, so each owner sends a heartbeat");
+                }
             }
         }
     }
@@ -64,13 +65,22 @@ impl Owners {
     }
 }
 
-/// Returns the owners whose leases the database has renewed.
-async fn renew(keeper: &Keeper, owners: &[Arc<Ownership>]) -> HashSet<Owned> {
-    match keeper.perform_once(&Job::Renew(owners.iter().map(|owner| owner.owned).collect())).await {
-        Ok(Reply::Renewed(renewed)) => renewed,
-        other => {
-            tracing::debug!(target: LOG, reply = ?other, "no lease was renewed, so each owner sends a heartbeat");
-            HashSet::new()
-        }
+/// Renews the leases, and returns the connection for the next renewal. A failure closes the connection, and so ends its
+/// transaction.
+async fn renew_once(
+    database: &impl Pool,
+    open: Option<Box<dyn Connection>>,
+    owners: &[Arc<Ownership>],
+) -> Result<Box<dyn Connection>, SqlError> {
+    let mut connection = match open {
+        Some(connection) => connection,
+        None => database.dedicated().await?,
+    };
+    let owned: Vec<_> = owners.iter().map(|owner| owner.owned).collect();
+    let sent = Instant::now();
+    let renewed = renew(&mut *connection, &owned).await?;
+    for owner in renewed.into_iter().filter_map(|index| owners.get(index)) {
+        owner.confirm(sent - owner.since);
     }
+    Ok(connection)
 }

@@ -60,7 +60,7 @@ pub struct Listing {
 }
 
 /// Proves to the database who the owner is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owned {
     pub(crate) consumer: i32,
     pub(crate) epoch: i64,
@@ -211,32 +211,31 @@ pub(crate) async fn take_over(
     Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position }))
 }
 
-/// Renews the leases of those of these owners that still have their epoch and their connection, and returns them.
+/// Renews the leases of those of these owners that still have their epoch and their connection. Returns their indexes.
 ///
 /// It sends its whole transaction at once. Otherwise, a stall of this one connection would keep the rows of all owners
 /// locked against their heartbeats.
-pub(crate) async fn renew(db: &mut dyn Connection, owners: &[Owned]) -> Result<HashSet<Owned>, SqlError> {
+pub(crate) async fn renew(db: &mut dyn Connection, owners: &[Owned]) -> Result<Vec<usize>, SqlError> {
     let consumers = list(owners.iter().map(|owned| owned.consumer));
     let epochs = list(owners.iter().map(|owned| owned.epoch));
     // As in a heartbeat, the lock keeps a takeover away until the commit. A takeover or a rewind between the snapshot
     // and the lock has changed `backend`, which the UPDATE compares in the newest version of the row.
+    //
+    // `IS TRUE` makes the server look each backend up in a hash table. As a join, it might compare all with all.
     let statements = format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '100ms';
         WITH alive AS MATERIALIZED (
-            SELECT c.id, c.epoch, p.backend
-            FROM unnest('{{{consumers}}}'::integer[], '{{{epochs}}}'::bigint[]) given (id, epoch)
+            SELECT given.number, c.id, p.backend
+            FROM unnest('{{{consumers}}}'::integer[], '{{{epochs}}}'::bigint[])
+                    WITH ORDINALITY given (id, epoch, number)
                 JOIN waljet.consumer c USING (id, epoch) JOIN waljet.consumer_position p ON p.consumer = c.id
-            WHERE p.backend = ANY (ARRAY(SELECT pid FROM pg_stat_activity))
+            WHERE (p.backend IN (SELECT pid FROM pg_stat_activity)) IS TRUE
                 AND pg_try_advisory_xact_lock_shared({LOCK}, given.id))
         UPDATE waljet.consumer_position p SET seen_at = clock_timestamp() FROM alive
-        WHERE p.consumer = alive.id AND p.backend = alive.backend RETURNING alive.id, alive.epoch;
+        WHERE p.consumer = alive.id AND p.backend = alive.backend RETURNING alive.number - 1;
         COMMIT"
     );
-    let mut renewed = HashSet::new();
-    for row in db.rows(&statements, &[]).await? {
-        renewed.insert((row.get(0)?, row.get(1)?));
-    }
-    Ok(owners.iter().copied().filter(|owned| renewed.contains(&(owned.consumer, owned.epoch))).collect())
+    db.rows(&statements, &[]).await?.iter().map(|row| row.get(0)).collect()
 }
 
 /// What a new owner finds.
