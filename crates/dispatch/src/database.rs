@@ -30,17 +30,18 @@ const NOTE_CONTESTED: Duration = Duration::from_secs(10);
 /// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that older versions of
 /// the tables lack. Those versions also lack `waljet.is_being_restored`, which does the same as the test here.
 fn snapshot_query(known_version: &str) -> String {
-    let rows_of = |table| format!("(SELECT ROW(count(*), sum(xmin::text::bigint))::text FROM waljet.{table})");
-    let rows = ["consumer_declaration", "consumer_type", "consumer"].map(rows_of).join(", ");
+    let rows = "count(*), sum(xmin::text::bigint)";
     let known_version = quote_literal(known_version);
     format!(
         "
     SET LOCAL jit = off;
     WITH state AS MATERIALIZED (
         SELECT incarnation, concat_ws(' ', incarnation, to_regclass('waljet.consumer_type')::oid,
-            to_regproc('waljet.check_stream')::oid, {COPIED_AT}, {ORIGINAL_STREAMS}, {rows},
+            to_regproc('waljet.check_stream')::oid, {COPIED_AT}, {ORIGINAL_STREAMS},
             (SELECT xmin FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')),
-            (SELECT count(*) FROM waljet.consumer_type WHERE since > now())) AS version
+            (SELECT ROW({rows})::text FROM waljet.consumer),
+            (SELECT ROW({rows})::text FROM waljet.consumer_declaration),
+            (SELECT ROW({rows}, count(*) FILTER (WHERE since > now()))::text FROM waljet.consumer_type)) AS version
         FROM concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
             (SELECT oid FROM pg_database WHERE datname = current_database()),
             pg_relation_filenode(to_regclass('waljet.consumer_type'))) incarnation)
