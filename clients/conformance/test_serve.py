@@ -348,13 +348,22 @@ def test_an_installation_of_run_moves_to_serve(either: Installation) -> None:
 def test_its_own_server_is_refused_what_a_refill_cannot_bring_back(
     shop: Installation, variable: str, value: str
 ) -> None:
-    assert "could not fill its own NATS server again" in shop.waljet("serve", code=2, variables={variable: value})
+    assert "could not fill the built-in NATS server again" in shop.waljet("serve", code=2, variables={variable: value})
 
 
-@pytest.mark.parametrize("kind", ["fork", pytest.param("dump", marks=pytest.mark.long)])
-@pytest.mark.parametrize("answer", [("copy", "--yes"), ("serve", "--is-original")])
+@pytest.mark.parametrize(
+    ("kind", "answer", "slot"),
+    [
+        ("fork", ("copy", "--yes"), "staging"),
+        ("fork", ("serve", "--is-original"), None),
+        pytest.param("fork", ("copy", "--yes"), None, marks=pytest.mark.long),
+        pytest.param("dump", ("copy", "--yes"), "staging", marks=pytest.mark.long),
+        pytest.param("dump", ("copy", "--yes"), None, marks=pytest.mark.long),
+        pytest.param("dump", ("serve", "--is-original"), None, marks=pytest.mark.long),
+    ],
+)
 def test_a_database_that_may_be_a_copy_waits_for_an_answer(
-    either: Installation, kind: str, answer: tuple[str, str]
+    either: Installation, kind: str, answer: tuple[str, str], slot: str | None
 ) -> None:
     shop = either
     if kind == "dump":
@@ -378,6 +387,8 @@ def test_a_database_that_may_be_a_copy_waits_for_an_answer(
         shop.postgres.stop()
         shop.postgres = other
     shop.variables["DATABASE_URL"] = other.url("shop", "shop")
+    if slot:
+        shop.variables["WALJET_POSTGRES__SLOT"] = slot
 
     # Only a polling relay can continue in another cluster without a gap.
     serve = shop.serve(**({"WALJET_POSTGRES__SOURCE": "poll"} if (kind, answer[0]) == ("dump", "serve") else {}))

@@ -152,8 +152,8 @@ pub(crate) enum Command {
     /// Run all parts of waljet and your worker in production; needs only `DATABASE_URL`.
     ///
     /// The command creates or upgrades the tables. It runs the relay and the dispatcher, and also the deliverer if
-    /// `deliver.master_key` is set. Unless `nats.url` or `NATS_URL` names a server, it starts its own nats-server, and
-    /// fills it from PostgreSQL. So it needs no volume.
+    /// `deliver.master_key` is set. Unless `nats.url` or `NATS_URL` names a server, it starts the built-in NATS server,
+    /// and fills it from PostgreSQL. So it needs no volume.
     ///
     /// The program after `--` starts when the tables exist, and gets SIGTERM when waljet is stopped. If that program
     /// ends, waljet ends with the same exit code. A second `waljet serve` for the same database stands by.

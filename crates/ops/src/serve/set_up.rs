@@ -93,7 +93,7 @@ impl<'a> SetUp<'a> {
                 None => sleep(LOOK).await,
             }
         };
-        if let Some(doubt) = database.record().await?.and_then(|record| doubt(base, &record)) {
+        if let Some(doubt) = database.own_or_inherited_record().await?.and_then(|record| doubt(base, &record)) {
             return Err(doubt.into());
         }
         let source = database.source(&base.complete(Installed::default())?.config.relay.source).await?;

@@ -196,7 +196,7 @@ fn refuse_what_a_refill_lacks(relay: &RelayOptions) -> Result<(), Failure> {
     let refusal = |reason| -> Fault {
         halt(
             SERVE,
-            format!("waljet serve could not fill its own NATS server again at the next start, because {reason}"),
+            format!("waljet serve could not fill the built-in NATS server again at the next start, because {reason}"),
         )
         .hint("remove that setting, or set NATS_URL to a server that has a disk")
     };

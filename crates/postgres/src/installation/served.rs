@@ -113,6 +113,24 @@ impl Served {
         }))
     }
 
+    /// Reads the record at a start. A slot that has none gets the place that the database has for another slot.
+    ///
+    /// A copy is often given a slot of its own, but it still has the timers and the targets of the original. So it must
+    /// not count as a new installation.
+    pub async fn own_or_inherited_record(&self) -> Result<Option<Record>, Fault> {
+        let own = self.record().await?;
+        if own.is_some() || !self.has("installation").await? {
+            return Ok(own);
+        }
+        let sql = format!(
+            "INSERT INTO waljet.installation (slot, place, object_ids)
+            SELECT {}, place, object_ids FROM waljet.installation WHERE place IS NOT NULL ORDER BY slot LIMIT 1",
+            self.slot
+        );
+        self.rows("store where the installation has run", &sql).await?;
+        self.record().await
+    }
+
     /// Stores where the installation runs. `is_new` says that it was created just now.
     pub async fn store_place(&self, place: &str, is_new: bool) -> Result<(), Fault> {
         let sql = format!(
