@@ -1,4 +1,4 @@
-"""An installation of waljet 0.3.0 is upgraded under load, as the changelog says. Then NATS loses its messages."""
+"""An installation is upgraded from waljet 0.3.0 under load, and taken back to that release, as the manual says."""
 
 import contextlib
 import os
@@ -149,3 +149,29 @@ def test_a_rolling_upgrade_keeps_all_that_waits_and_makes_nats_replaceable(sourc
                     waljet.kill()
                     waljet.start()
         print(f"{check_all(shop)} of {shop.count('placed')} webhooks were repeated in {LOSSES} losses")
+
+
+@pytest.mark.parametrize("source", ["wal", "poll"])
+def test_going_back_a_release_and_forward_again_loses_and_repeats_nothing(source: str) -> None:
+    old, new = releases.built("0.3.0"), program("WALJET_PROGRAM")
+    with installed(has_slot=source == "wal") as shop, contextlib.ExitStack() as cleanup:
+        stack = Stack(shop, source, cleanup)
+        shop.sql("CREATE TABLE cart (id int GENERATED ALWAYS AS IDENTITY)")
+        stack.run(new, "init", *PARTS)
+        waljet = stack.start("new", new, "run", *PARTS)
+        worker = stack.start("new-worker", sys.executable, WORKER, "new")
+        shop.wait_for_rows("waljet.consumer", 2)
+        shop.add_target()
+        shop.place(20)
+
+        with selling(shop):
+            stack.go_on()
+            stack.start("old-library", sys.executable, WORKER, "new", PYTHONPATH=f"{old.clients}/python/src")
+            assert worker.stop() == 0
+            for name, next_program in ("old", old.program), ("new-again", new):
+                successor = stack.start(name, next_program, "run", *PARTS)
+                stack.go_on()
+                assert waljet.stop() == 0
+                waljet = successor
+                stack.go_on()
+        assert check_all(shop) == 0
