@@ -22,6 +22,9 @@ pub use self::skip::Skip;
 pub use self::tickets::Issuer;
 pub use self::workers::{Declaration, DeclaredType, OperatorPauses, OwnerStatus};
 
+/// Holds for all transactions of an owner. While another session has an old snapshot, the tables can have a million
+/// dead rows and only a few live ones. The planner would then read a whole table to find one row.
+const NO_FULL_SCAN: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
 /// Comes before a query that reads a small part of `waljet.consumer_event`. That table can grow to a million rows in a
 /// minute, and with its old statistics the planner would read all of them each time.
 const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off";

@@ -14,6 +14,7 @@ mod insight;
 mod limits;
 mod neighbours;
 mod of_the_crate;
+mod old_snapshot;
 mod one_role;
 mod operators;
 mod page;

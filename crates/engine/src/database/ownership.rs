@@ -9,6 +9,7 @@ use std::time::Duration;
 use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
+use super::NO_FULL_SCAN;
 use super::tickets::{end_former, list};
 use crate::LOG;
 use crate::rules::{EventLocation, LEASE, Opened, Position};
@@ -252,10 +253,10 @@ pub struct Takeover {
 
 impl Owned {
     /// Returns whether this is the owner. If so, it stays the owner until the transaction ends. The other methods rely
-    /// on this.
+    /// on this, and on the settings of [`NO_FULL_SCAN`], which it makes.
     pub(crate) async fn lock(self, tx: &mut dyn Connection) -> Result<bool, SqlError> {
         let Self { consumer, epoch, .. } = self;
-        tx.rows(&format!("SELECT pg_advisory_xact_lock_shared({LOCK}, {consumer})"), &[]).await?;
+        tx.rows(&format!("{NO_FULL_SCAN}; SELECT pg_advisory_xact_lock_shared({LOCK}, {consumer})"), &[]).await?;
         // A statement of its own, so that it sees what the last holder of the lock has written.
         let statement = format!("SELECT 1 FROM waljet.consumer WHERE id = {consumer} AND epoch = {epoch}");
         Ok(!tx.rows(&statement, &[]).await?.is_empty())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use waljet_fault::INSUFFICIENT_PRIVILEGE;
 use waljet_schema::LOCK;
 
-use super::Owned;
+use super::{NO_FULL_SCAN, Owned};
 use crate::LOG;
 use crate::rules::{EventLocation, Position};
 use crate::sql::{Connection, SqlError};
@@ -109,7 +109,7 @@ impl Owned {
         let mut committed = HashSet::new();
         if !streamed.is_empty() {
             let statement = format!(
-                "SELECT sequence, stored_at FROM waljet.consumer_done
+                "{NO_FULL_SCAN}; SELECT sequence, stored_at FROM waljet.consumer_done
                 WHERE consumer = {} AND sequence = ANY ('{{{}}}')",
                 self.consumer,
                 list(streamed.iter().map(|position| position.sequence))
@@ -125,7 +125,9 @@ impl Owned {
         if !stored.is_empty() {
             let numbers = list(stored.iter());
             committed.extend(stored.into_iter().map(EventLocation::Stored));
-            let statement = format!("SELECT number FROM waljet.consumer_event WHERE number = ANY ('{{{numbers}}}')");
+            let statement = format!(
+                "{NO_FULL_SCAN}; SELECT number FROM waljet.consumer_event WHERE number = ANY ('{{{numbers}}}')"
+            );
             for row in db.rows(&statement, &[]).await? {
                 committed.remove(&EventLocation::Stored(row.get(0)?));
             }
