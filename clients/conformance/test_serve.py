@@ -181,6 +181,10 @@ def test_a_frozen_process_loses_its_turn_and_stands_by(shop: Installation) -> No
 
 def fail_over(shop: Installation, standby: Postgres) -> None:
     """The standby gets all that the primary has committed."""
+    # After a crash of the primary, the standby waits for some seconds before it connects again.
+    is_streaming = "SELECT 1 FROM pg_stat_replication WHERE application_name = 'walreceiver' AND state = 'streaming'"
+    with psycopg.connect(shop.postgres.url(), autocommit=True) as connection:
+        wait_for("the standby to follow the primary", lambda: connection.execute(is_streaming).fetchone())
     shop.postgres.stop()
     with psycopg.connect(standby.url(), autocommit=True) as connection:
         connection.execute("SELECT pg_promote()")

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import threading
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -200,7 +201,11 @@ class Installation:
         for consumer in consumers or ("billing", "shipping"):
             rows = f"effect WHERE consumer = '{consumer}'"
             self.wait_for_rows(rows, len(placed))
-            assert self.sql(f"SELECT aggregate, version FROM {rows} ORDER BY aggregate, n") == placed, consumer
+            effects = self.sql(f"SELECT aggregate, version FROM {rows} ORDER BY aggregate, n")
+            assert effects == placed, (
+                f"the effects of {consumer} are not its events in their order; "
+                f"missing: {Counter(placed) - Counter(effects)}, additional: {Counter(effects) - Counter(placed)}"
+            )
 
     def check_webhooks(self) -> int:
         """The same for the target. Returns the number of repeated requests."""
