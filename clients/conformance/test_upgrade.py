@@ -72,6 +72,14 @@ class Stack:
 
 
 @contextlib.contextmanager
+def empty_stack(source: str) -> Iterator[Stack]:
+    """Has the servers and the shop's tables, but nothing of waljet yet."""
+    with installed(has_slot=source == "wal") as shop, contextlib.ExitStack() as cleanup:
+        shop.sql("CREATE TABLE cart (id int GENERATED ALWAYS AS IDENTITY)")
+        yield Stack(shop, source, cleanup)
+
+
+@contextlib.contextmanager
 def selling(shop: Installation) -> Iterator[None]:
     """Commits events of orders all the time, and sets a timer for a new cart with each."""
     timer = """WITH new AS (INSERT INTO cart DEFAULT VALUES RETURNING id)
@@ -103,9 +111,8 @@ def check_all(shop: Installation) -> int:
 @pytest.mark.parametrize("source", ["wal", "poll"])
 def test_a_rolling_upgrade_keeps_all_that_waits_and_makes_nats_replaceable(source: str) -> None:
     old, new = releases.built("0.3.0"), program("WALJET_PROGRAM")
-    with installed(has_slot=source == "wal") as shop, contextlib.ExitStack() as cleanup:
-        stack = Stack(shop, source, cleanup)
-        shop.sql("CREATE TABLE cart (id int GENERATED ALWAYS AS IDENTITY)")
+    with empty_stack(source) as stack:
+        shop = stack.shop
         stack.run(old.program, "init", *PARTS)
         old_waljet = stack.start("old", old.program, "run", *PARTS)
         old_worker = stack.start("old-worker", sys.executable, WORKER, "old", PYTHONPATH=f"{old.clients}/python/src")
@@ -154,9 +161,8 @@ def test_a_rolling_upgrade_keeps_all_that_waits_and_makes_nats_replaceable(sourc
 @pytest.mark.parametrize("source", ["wal", "poll"])
 def test_going_back_a_release_and_forward_again_loses_and_repeats_nothing(source: str) -> None:
     old, new = releases.built("0.3.0"), program("WALJET_PROGRAM")
-    with installed(has_slot=source == "wal") as shop, contextlib.ExitStack() as cleanup:
-        stack = Stack(shop, source, cleanup)
-        shop.sql("CREATE TABLE cart (id int GENERATED ALWAYS AS IDENTITY)")
+    with empty_stack(source) as stack:
+        shop = stack.shop
         stack.run(new, "init", *PARTS)
         waljet = stack.start("new", new, "run", *PARTS)
         worker = stack.start("new-worker", sys.executable, WORKER, "new")
