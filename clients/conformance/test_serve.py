@@ -360,7 +360,7 @@ def test_its_own_server_is_refused_what_a_refill_cannot_bring_back(
     [
         ("fork", ("copy", "--yes"), "staging"),
         ("fork", ("serve", "--is-original"), None),
-        pytest.param("fork", ("copy", "--yes"), None, marks=pytest.mark.long),
+        ("fork", ("copy", "--yes"), None),
         pytest.param("dump", ("copy", "--yes"), "staging", marks=pytest.mark.long),
         pytest.param("dump", ("copy", "--yes"), None, marks=pytest.mark.long),
         pytest.param("dump", ("serve", "--is-original"), None, marks=pytest.mark.long),
