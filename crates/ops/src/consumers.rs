@@ -224,7 +224,11 @@ impl Consumers {
             let report = Removal { name: name.to_owned(), owner, waiting, dead_letters, timers, removed };
             let again = "if the service starts after the removal, it is a new consumer and processes the events of the \
                 stream again";
-            let what = format!("consumer {name:?} would be removed with {} unprocessed events", waiting + dead_letters);
+            let what = format!(
+                "consumer {name:?} would be removed with {} unprocessed events in the database, and would not get the \
+                 events that still wait in the stream (`waljet consumers` shows its lag)",
+                waiting + dead_letters
+            );
             Ok(Outcome::of(report).remark(again).and(effect.confirm(&what)))
         })
     }

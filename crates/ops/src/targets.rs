@@ -108,7 +108,7 @@ pub struct Resend {
 pub struct Removal {
     /// The target.
     pub name: String,
-    /// The events that it has not got.
+    /// Its events that wait in the database.
     pub waiting: u64,
     /// Its dead letters.
     pub dead_letters: u64,
@@ -278,8 +278,11 @@ impl<'a> Targets<'a> {
             if removed {
                 self.store.remove(&row).await?;
             }
-            let what =
-                format!("target {name:?} would be removed with {} events that it has not got", waiting + dead_letters);
+            let what = format!(
+                "target {name:?} would be removed with {} events that wait in the database, and would not get the \
+                 events that still wait in the stream",
+                waiting + dead_letters
+            );
             Ok(Outcome::of(Removal { name, waiting, dead_letters, removed }).and(effect.confirm(&what)))
         })
     }

@@ -289,7 +289,7 @@ fn removal(of: &consumers::Removal) -> String {
     let rows = [
         (if of.removed { "removed" } else { "consumer" }, of.name.clone()),
         ("owner", of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned()),
-        ("waiting", of.waiting.to_string()),
+        ("waiting", format!("{} in the database", of.waiting)),
         ("dead letters", of.dead_letters.to_string()),
     ];
     lines(rows.into_iter().chain(timers(of.timers)))

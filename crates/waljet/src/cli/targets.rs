@@ -273,7 +273,7 @@ fn key_acceptance(of: &KeyAcceptance) -> String {
 fn removal(of: &Removal) -> String {
     lines([
         (if of.removed { "removed" } else { "target" }, of.name.clone()),
-        ("waiting", of.waiting.to_string()),
+        ("waiting", format!("{} in the database", of.waiting)),
         ("dead letters", of.dead_letters.to_string()),
     ])
 }
