@@ -102,7 +102,8 @@ pub(super) fn same_site(headers: &HeaderMap) -> Result<(), Refused> {
         return Ok(());
     }
     let what = format!("expected a request of the status page, found one of {origin:?}");
-    Err(Refused::request(StatusCode::FORBIDDEN, what))
+    // Browsers send the header Sec-Fetch-Site only to HTTPS addresses and to localhost.
+    Err(Refused::request(StatusCode::FORBIDDEN, what).hint("if the page is behind a proxy, open it over HTTPS"))
 }
 
 /// The request has the token. It takes as long to refuse a token that is nearly right as any other.
@@ -186,6 +187,13 @@ mod tests {
             let lines = [("sec-fetch-site", site), ("host", "a"), ("origin", "http://a")];
             assert!(!passes(&lines), "{site}");
         }
+    }
+
+    #[test]
+    fn the_page_behind_a_proxy_without_tls_is_told_to_use_https() {
+        let request = headers(&[("host", "127.0.0.1:9464"), ("origin", "http://waljet.example")]);
+        let hint = same_site(&request).err().and_then(|refused| refused.fault.hint);
+        assert!(hint.is_some_and(|hint| hint.contains("HTTPS")));
     }
 
     #[test]
