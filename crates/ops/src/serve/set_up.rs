@@ -176,8 +176,8 @@ fn report(source: &Source) {
     match source {
         Source::Polling(reason) => info!(
             reason,
-            "the outbox is polled, because no slot can be read: its rows must stay until the clean-up removes them, and a \
-             long transaction can delay events; later starts keep this source (docs/advanced/polling.md)"
+            "the outbox is polled, because no slot can be read: its rows must stay until the clean-up removes them; \
+             later starts keep this source (docs/advanced/polling.md)"
         ),
         Source::Slot | Source::Kept { .. } => info!(
             "the outbox is read through a slot, because the server and the role allow one: while waljet does not run, \
