@@ -1,18 +1,16 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format2`. Only commit 1b60e6f may be recorded.
-//! The crate `waljet-consumer` is linked into this example, so run it in the commit that added the recording:
+//! Records what a program offers and stores as `integration/tests/fixtures/format8`. Only commit 0621d164 may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format2 1b60e6f
-//! (cd ../format2 && cargo build --package waljet --bin waljet)
-//! export $(./tools.sh --pairs)
-//! WALJET_PROGRAM=$(realpath ../format2/target/debug/waljet) cargo run --package waljet-integration --example record_format
+//! git worktree add ../format8 0621d164
+//! (cd ../format8 && cargo build --package waljet --bin waljet)
+//! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
+//! WALJET_PROGRAM=$(realpath ../format8/target/debug/waljet) cargo run --package waljet-integration --example record_format
 //! ```
 //!
 //! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. The configurations and the events are
-//! not recorded: they are what the program is given. Format 1 was recorded in the same way, with commit 7dbd240.
+//! not recorded: they are what the program is given. The libraries have `clients/conformance/public_names.py`.
 //!
-//! The arguments `shop-4` and `shop-6` record `fixtures/format4` with the program of commit 0e46b62, and
-//! `fixtures/format6` with that of 5d47763a. Their consumer has a worker, which stores nothing by itself.
+//! To record an earlier format again, run this example in the commit that added its recording.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -30,7 +28,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::Two;
+const FORMAT: Format = Format::Eight;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -53,16 +51,11 @@ async fn main() -> Result<()> {
         }
     }
     if wanted("shop-answers") {
-        let one = Box::pin(shop_answers(newest().await?)).await?;
-        write("shop/answers.txt", &common(&one, &Box::pin(shop_answers(newest().await?)).await?))?;
+        let one = Box::pin(shop_answers(newest().await?, FORMAT)).await?;
+        write("shop/answers.txt", &common(&one, &Box::pin(shop_answers(newest().await?, FORMAT)).await?))?;
     }
     if wanted("shop") {
-        Box::pin(stored_by_shop(oldest().await?, FORMAT)).await?;
-    }
-    for (part, format) in [("shop-4", Format::Four), ("shop-6", Format::Six)] {
-        if parts.iter().any(|name| name == part) {
-            Box::pin(stored_by_shop(oldest().await?, format)).await?;
-        }
+        Box::pin(stored_by_shop(oldest().await?)).await?;
     }
     Ok(())
 }
@@ -99,15 +92,13 @@ async fn relay_answers() -> Result<()> {
     write("metrics.txt", &metrics.map(line).collect::<Vec<_>>())
 }
 
-/// Records what a polling relay, a consumer and a deliverer have stored. The relay is killed with an open round.
-async fn stored_by_shop(mut rig: Rig, format: Format) -> Result<()> {
-    let mut shop = Shop::new(&mut rig, format).await?;
+/// Records what a polling `waljet serve` has stored. Then a relay runs alone, and is killed with an open round.
+async fn stored_by_shop(mut rig: Rig) -> Result<()> {
+    let mut shop = Shop::new(&mut rig, FORMAT).await?;
+    shop.use_serve(&mut rig)?;
     shop.make_history(&mut rig).await?;
-    if format == Format::Six {
-        shop.pause_and_set_timer(&rig).await?;
-    }
+    shop.pause_and_set_timer(&rig).await?;
     shop.stop().await?;
-    rig.relay()?.terminate(LIMIT)?;
     rig.set("checkpoint.interval", "1m")?;
     rig.start_relay()?;
     rig.ready().await?;
@@ -119,10 +110,8 @@ async fn stored_by_shop(mut rig: Rig, format: Format) -> Result<()> {
     rig.relay()?.kill()?;
     shop.commit("good").await?;
     shop.until("EXISTS (SELECT FROM waljet.round)").await?;
-    if format == Format::Six {
-        shop.set_timer("due", "2020-01-01").await?;
-    }
-    let write = |name: &str, lines: &[String]| write_for(format, name, lines);
+    shop.set_timer("due", "2020-01-01").await?;
+    shop.set_schedule().await?;
     let marks = json!({ "marks": shop.marks(&rig).await?, "accepted": shop.accepted() });
     write("shop/marks.json", &[serde_json::to_string_pretty(&marks)?])?;
     write("shop/streams.jsonl", &read_streams(&rig).await?.iter().map(Value::to_string).collect::<Vec<_>>())?;
@@ -147,12 +136,8 @@ fn unnumbered(key: &str) -> String {
 }
 
 fn write(name: &str, lines: &[String]) -> Result<()> {
-    write_for(FORMAT, name, lines)
-}
-
-fn write_for(format: Format, name: &str, lines: &[String]) -> Result<()> {
     ensure!(!lines.is_empty(), "there is nothing for {name}");
-    let path = format.fixture(name);
+    let path = FORMAT.fixture(name);
     std::fs::create_dir_all(path.parent().context("a file is in a folder")?)?;
     std::fs::write(&path, lines.join("\n") + "\n").with_context(|| format!("write {}", path.display()))
 }
@@ -209,8 +194,9 @@ fn command_lines(page: &str) -> Vec<String> {
 fn example(placeholder: &str) -> &str {
     match placeholder {
         "" => "",
+        "CURSOR" => "852010268213059_5",
         "DURATION" => "5s",
-        "EVENTS" | "LETTER" | "LETTERS" | "MESSAGES" | "N" | "NUMBER" | "ROWS" => "5",
+        "EVENTS" | "LETTER" | "LETTERS" | "LIMIT" | "MESSAGES" | "N" | "NUMBER" | "PORT" | "ROWS" | "SEQUENCE" => "5",
         "FIELD" => "headers",
         "FIELD=VALUE" => "event_type=created",
         "LSN" => "16/B374D848",

@@ -27,7 +27,7 @@ pub use shop_answers::shop_answers;
 pub const STORES: [&str; 2] = ["postgres", "nats"];
 
 /// A recording.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Format {
     /// Commit 7dbd240: the relay. The events that all recordings use are in its folder.
     One,
@@ -37,11 +37,13 @@ pub enum Format {
     Four,
     /// Commit 5d47763a: also timers, and pauses of consumers. Only what a [`Shop`] stores is recorded.
     Six,
+    /// Commit 0621d164, which is release 0.4.0: also the journal, `waljet serve`, and repeating timers.
+    Eight,
 }
 
 impl Format {
     /// Those whose commands, configurations and answers are recorded, too.
-    pub const ALL: [Self; 2] = [Self::One, Self::Two];
+    pub const ALL: [Self; 3] = [Self::One, Self::Two, Self::Eight];
 
     /// Returns the path of a file of the recording.
     #[must_use]
@@ -51,6 +53,7 @@ impl Format {
             Self::Two => "format2",
             Self::Four => "format4",
             Self::Six => "format6",
+            Self::Eight => "format8",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -66,7 +69,7 @@ impl Format {
     pub fn configurations(self) -> &'static [&'static str] {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
-            Self::Two => &["files", "parts"],
+            Self::Two | Self::Eight => &["files", "parts"],
             Self::Four | Self::Six => &[],
         }
     }

@@ -42,6 +42,8 @@ pub async fn commit(client: &Client, events: &str) -> Result<()> {
 pub async fn restore(rig: &mut Rig, format: Format, store: &str) -> Result<()> {
     configure(rig, store)?;
     let client = connect(&rig.postgres.url()).await?;
+    // A dump creates functions before those that they call.
+    client.batch_execute("SET check_function_bodies = off").await?;
     client.batch_execute(&format.recorded(&format!("{store}/schema.sql"))?).await.context("create the tables")?;
     client.execute("SELECT pg_create_logical_replication_slot($1, 'pgoutput')", &[&SLOT]).await?;
     commit(&client, CONFIRMED).await?;

@@ -29,8 +29,15 @@ const FORMS: [&[(&str, &str)]; 3] = [
 ];
 
 /// Headers whose values differ from one run to the next.
-const CHANGING: [&str; 5] =
-    ["Waljet-Position", "Waljet-Commit-Time", "Waljet-Replay", "Waljet-Replay-Position", "ce-time"];
+const CHANGING: [&str; 7] = [
+    "Waljet-Position",
+    "Waljet-Commit-Time",
+    "Waljet-Replay",
+    "Waljet-Replay-Position",
+    "Waljet-Row-Time",
+    "Waljet-Row-Xid",
+    "ce-time",
+];
 
 /// Publishes events in each form, one of them as a dead letter and one a second time, and returns all messages.
 pub async fn published(mut rig: Rig) -> Result<Vec<Value>> {

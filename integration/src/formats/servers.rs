@@ -46,13 +46,16 @@ pub async fn shape_of_publication(client: &Client) -> Result<String> {
     Ok(client.query_one(sql, &[]).await.context("read the publication")?.try_get(0)?)
 }
 
-/// Returns the relay's SQL objects: a line for each column of a table, and for each parameter and result of a function.
+/// Returns the relay's SQL objects: a line for each column of a table or a view, and for each parameter, result and
+/// possible list of arguments of a function.
 pub(super) async fn objects(client: &Client) -> Result<Vec<String>> {
     let sql = "
         SELECT format('SQL %s.%s: column %s %s', table_schema, table_name, column_name, data_type) FROM information_schema.columns
         WHERE table_schema = 'waljet' OR (table_schema, table_name) = ('public', 'outbox')
         UNION ALL SELECT format('SQL %s: parameter %s %s %s', p.oid::regproc, place, name, p.proargtypes[place - 1]::regtype)
         FROM pg_proc p, unnest(p.proargnames) WITH ORDINALITY AS names (name, place) WHERE pronamespace = 'waljet'::regnamespace
+        UNION ALL SELECT format('SQL %s: takes (%s)', oid::regproc, array_to_string((proargtypes::oid[]::regtype[])[:given - 1], ', '))
+        FROM pg_proc, generate_series(pronargs - pronargdefaults, pronargs::integer) given WHERE pronamespace = 'waljet'::regnamespace
         UNION ALL SELECT format('SQL %s: returns %s', oid::regproc, prorettype::regtype) FROM pg_proc WHERE pronamespace = 'waljet'::regnamespace";
     let rows = client.query(sql, &[]).await.context("read the catalogue")?;
     rows.iter().map(|row| Ok(row.try_get(0)?)).collect()

@@ -1,8 +1,9 @@
 //! A service with all that format 2 added: a relay that polls, a consumer with the crate, and targets of webhooks.
 //!
 //! The consumer and the target `acme` refuse the events of the aggregate `bad`. The target `paused` gets nothing. From
-//! format 4 on, the consumer has a worker and a dispatcher.
+//! format 4 on, the consumer has a worker and a dispatcher. From format 8 on, `waljet serve` can run all parts.
 
+use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -29,8 +30,12 @@ pub struct Shop {
     pub(super) receiver: Receiver,
     requests: Arc<Mutex<Vec<Received>>>,
     refuses: Arc<AtomicBool>,
+    is_served: bool,
+    /// The process that delivers, which may be `waljet serve`.
     deliverer: Option<Program>,
     dispatcher: Option<Program>,
+    /// The dispatcher's admin endpoint.
+    pub(super) dispatcher_admin: PortLease,
     consumer: JoinSet<Result<(), waljet_consumer::Error>>,
 }
 
@@ -66,22 +71,39 @@ impl Shop {
         let client = connect(&rig.postgres.url()).await?;
         client.batch_execute("SET timezone = 'UTC'").await?;
         let (deliverer, dispatcher, consumer) = (None, None, JoinSet::new());
-        Ok(Self { client, format, admin, receiver, requests, refuses, deliverer, dispatcher, consumer })
+        let (is_served, dispatcher_admin) = (false, PortLease::take()?);
+        Ok(Self {
+            client,
+            format,
+            admin,
+            receiver,
+            requests,
+            refuses,
+            is_served,
+            deliverer,
+            dispatcher,
+            dispatcher_admin,
+            consumer,
+        })
     }
 
-    /// Starts relay, deliverer and consumer.
+    /// Lets `waljet serve` install and run all parts.
+    pub fn use_serve(&mut self, rig: &mut Rig) -> Result<()> {
+        self.is_served = true;
+        rig.set("serve.name", "shop")?;
+        // The recorded events become older every day.
+        rig.set("retention.keep", "3650d")
+    }
+
+    /// Starts waljet and the consumer.
     pub async fn start(&mut self, rig: &mut Rig) -> Result<()> {
-        rig.start_relay()?;
-        self.deliverer = Some(rig.deliverer(&[], &[])?);
+        self.start_waljet(rig)?;
+        rig.ready().await?;
         let consumer = waljet_consumer::connect(rig.nats.url(), Database::new(&rig.postgres.url(), NoTls)?).await?;
         let refuses = Arc::clone(&self.refuses);
         let consumer = if self.format == Format::Two {
             consumer.named("billing").subject("outbox.>")
         } else {
-            let mut dispatcher = rig.program_options(&["dispatch"]);
-            dispatcher.env.push(("WALJET_DISPATCH__LISTEN".into(), "off".into()));
-            dispatcher.log = rig.config().with_file_name("dispatcher.log");
-            self.dispatcher = Some(Program::start(dispatcher)?);
             consumer.named("billing").worker_for("order.*")
         };
         self.consumer.spawn(consumer.run(async move |tx, event| {
@@ -92,7 +114,24 @@ impl Shop {
             tx.execute(sql, &[&event.id()]).await?;
             anyhow::Ok(())
         }));
-        rig.ready().await
+        Ok(())
+    }
+
+    fn start_waljet(&mut self, rig: &mut Rig) -> Result<()> {
+        if self.is_served {
+            self.deliverer = Some(Program::start(rig.program_options(&["serve"]))?);
+            return Ok(());
+        }
+        rig.start_relay()?;
+        self.deliverer = Some(rig.deliverer(&[], &[])?);
+        if self.format >= Format::Four {
+            let mut dispatcher = rig.program_options(&["dispatch"]);
+            let listen = format!("127.0.0.1:{}", self.dispatcher_admin.port());
+            dispatcher.env.push(("WALJET_DISPATCH__LISTEN".into(), listen.into()));
+            dispatcher.log = rig.config().with_file_name("dispatcher.log");
+            self.dispatcher = Some(Program::start(dispatcher)?);
+        }
+        Ok(())
     }
 
     /// Stops deliverer, consumer and dispatcher.
@@ -136,8 +175,12 @@ impl Shop {
 
     /// Installs and starts everything. Consumer and `acme` then have a dead letter, and an event that waits for it.
     pub async fn make_history(&mut self, rig: &mut Rig) -> Result<()> {
-        rig.init().await?;
-        ensure!(rig.waljet(&["init", "--consumer"]).await?.status.success(), "waljet init --consumer failed");
+        if self.is_served {
+            self.start(rig).await?;
+        } else {
+            rig.init().await?;
+            ensure!(rig.waljet(&["init", "--consumer"]).await?.status.success(), "waljet init --consumer failed");
+        }
         let sql = format!(
             "CREATE TABLE effect (n bigserial, event_id text, first_time boolean);
              INSERT INTO waljet.target (name, url, paused, signature, body)
@@ -146,7 +189,9 @@ impl Shop {
             self.receiver.url("")
         );
         self.client.batch_execute(&sql).await?;
-        self.start(rig).await?;
+        if !self.is_served {
+            self.start(rig).await?;
+        }
         for aggregate in ["good", "bad", "bad"] {
             self.commit(aggregate).await?;
         }
@@ -188,6 +233,14 @@ impl Shop {
         Ok(_ = self.client.execute(sql, &[&aggregate, &due]).await?)
     }
 
+    /// Sets a repeating timer whose first time is overdue. Its second time is a century later.
+    pub async fn set_schedule(&self) -> Result<()> {
+        let sql = "SELECT waljet.schedule_every('order.renewed', 'repeats', '100 years', '{\"version\": 0}',
+                starts_at => '2020-01-01 00:00+01', zone => 'Europe/Berlin', tenant_id => 'acme');
+            UPDATE waljet.timer SET due_at = starts_at, repeat_at = starts_at WHERE aggregate_id = 'repeats'";
+        Ok(self.client.batch_execute(sql).await?)
+    }
+
     /// Returns the values of these servers that stored data refers to: identifiers, and the times of stream and messages.
     pub async fn marks(&self, rig: &Rig) -> Result<Vec<String>> {
         let mut marks = self.identifiers().await?;
@@ -212,7 +265,15 @@ impl Shop {
     async fn identifiers(&self) -> Result<Vec<String>> {
         let sql = "SELECT system_identifier::text, 'outbox'::regclass::oid::text FROM pg_control_system()";
         let row = self.client.query_one(sql, &[]).await?;
-        Ok(vec![row.try_get(0)?, row.try_get(1)?, self.receiver.url("").trim_end_matches('/').to_owned()])
+        let mut identifiers =
+            vec![row.try_get(0)?, row.try_get(1)?, self.receiver.url("").trim_end_matches('/').to_owned()];
+        if self.format >= Format::Eight {
+            // By these, `waljet serve` tells its own database from a restored dump.
+            let sql = "SELECT format('%s/%s', oid, 'waljet.installation'::regclass::oid) FROM pg_database
+                WHERE datname = current_database()";
+            identifiers.push(self.client.query_one(sql, &[]).await?.try_get(0)?);
+        }
+        Ok(identifiers)
     }
 
     /// Fills new servers with what its format left, and returns what the endpoint had accepted by then.
@@ -224,13 +285,25 @@ impl Shop {
         let marks: Value = serde_json::from_str(&recorded("marks.json")?)?;
         let before: Vec<String> = serde_json::from_value(marks["marks"].clone())?;
         let mut changes = Changes(before.iter().cloned().zip(self.identifiers().await?).collect());
+        let (old_system, new_system) = changes.0.first().context("no system identifier was recorded")?;
+        let rows = recorded("rows.sql")?.replace(&as_in_journal(old_system)?, &as_in_journal(new_system)?);
         restore_streams(rig, &recorded("streams.jsonl")?, &mut changes).await?;
         changes.0.extend(before.into_iter().zip(self.marks(rig).await?));
         // Polling stores positions and transaction ids. This server gets past them first, or it would look restored.
         let ahead = "DO $$ BEGIN FOR n IN 1..500 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
         self.client.batch_execute(ahead).await?;
         self.client.batch_execute("SELECT pg_switch_wal(); CHECKPOINT").await?;
-        self.client.batch_execute(&changes.apply(&recorded("rows.sql")?)).await.context("fill the tables")?;
+        self.client.batch_execute(&changes.apply(&rows)).await.context("fill the tables")?;
         Ok(serde_json::from_value(marks["accepted"].clone())?)
     }
+}
+
+/// Returns a number as a dump shows it in a page of the journal: the hexadecimal digits of LEB128.
+fn as_in_journal(number: &str) -> Result<String> {
+    let (mut rest, mut digits) = (number.parse::<u64>()?, String::new());
+    while rest >= 0x80 {
+        write!(digits, "{:02x}", (rest & 0x7f) | 0x80)?;
+        rest >>= 7;
+    }
+    Ok(format!("{digits}{rest:02x}"))
 }

@@ -4,6 +4,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use waljet_testbed::{Rig, http_send, wait_for};
 
+use super::Format;
 use super::answers::{Members, Script, TOKEN, add};
 use super::servers::objects;
 use super::shop::Shop;
@@ -52,15 +53,61 @@ consumers rewind billing --since 1h --yes --json
 consumers remove billing --json
 consumers remove billing --yes --json";
 
+/// The commands for workers and timers, and the others that came after format 2. They run before [`COMMANDS`].
+const LATER_COMMANDS: &str = "\
+check --with dispatch,deliver --json
+config nats-permissions --json
+schema
+schema --since 0.3.0
+wait --timeout 2s --json
+reset --json
+copy --json
+trace --aggregate order/bad --json
+trace EVENT --json
+timers list --json
+timers list --repeating --json
+timers resume order.* --json
+targets attempts acme --json
+targets accept-key --json
+consumers pause billing order.other --json
+consumers resume billing order.other --json
+consumers bind billing --none --json
+consumers skip billing order.held --json
+consumers drop-type billing order.* --json
+consumers accept-gap billing --json
+consumers move billing --stream MISSING --json";
+
+/// The routes of every process.
+const ROUTES: [&str; 6] =
+    ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"];
+
+/// The routes that came after format 2, each with the process that is asked.
+const LATER_ROUTES: [(&str, &str); 10] = [
+    ("relay", "GET /overview"),
+    ("relay", "GET /events"),
+    ("relay", "GET /event?sequence=2&payload=true"),
+    ("relay", "GET /timers"),
+    ("relay", "GET /dead-letters?consumer=billing"),
+    ("relay", "GET /dead-letters/1?consumer=billing"),
+    ("deliverer", "GET /targets/acme"),
+    ("deliverer", "GET /targets/acme/secret"),
+    ("deliverer", "GET /targets/acme/attempts"),
+    ("deliverer", "POST /targets/acme/test"),
+];
+
+/// The token for the routes of targets.
+const TARGETS_TOKEN: &str = "fedcba9876543210";
+
 /// Asks the routes of a process, once its metrics include this one.
-async fn routes(found: &mut Members, process: &str, port: u16, metric: &str) -> Result<()> {
+async fn routes(found: &mut Members, format: Format, process: &str, port: u16, metric: &str) -> Result<()> {
     let ask = async |request: &'static str| {
-        let bearer = format!("Bearer {TOKEN}");
+        let bearer = format!("Bearer {}", if request.contains("/targets/") { TARGETS_TOKEN } else { TOKEN });
         tokio::task::spawn_blocking(move || http_send(port, request, &[("Authorization", &bearer)], "")).await?
     };
     wait_for(metric, LIMIT, async || anyhow::Ok(ask("GET /metrics").await?.body.contains(metric))).await?;
     let mut families = Families::new();
-    for request in ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"] {
+    let later = LATER_ROUTES.into_iter().filter(|(asked, _)| format >= Format::Eight && *asked == process);
+    for request in ROUTES.into_iter().chain(later.map(|(_, request)| request)) {
         let answer = ask(request).await?;
         found.insert(format!("{process} {request}: {}", answer.status));
         if let Ok(value) = serde_json::from_str(&answer.body) {
@@ -76,16 +123,30 @@ async fn routes(found: &mut Members, process: &str, port: u16, metric: &str) -> 
 }
 
 /// Runs the commands and asks the routes of a [`Shop`], and returns what was answered.
-pub async fn shop_answers(mut rig: Rig) -> Result<Members> {
+pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     rig.set("admin.token", TOKEN)?;
     rig.set("consumers.databases", &rig.postgres.url())?;
-    let mut shop = Shop::new(&mut rig, super::Format::Two).await?;
+    let has_workers = format >= Format::Eight;
+    if has_workers {
+        rig.set("deliver.token", TARGETS_TOKEN)?;
+    }
+    let mut shop = Shop::new(&mut rig, format).await?;
     shop.make_history(&mut rig).await?;
+    if has_workers {
+        shop.set_schedule().await?;
+        shop.until("(SELECT due_at > now() FROM waljet.timer)").await?;
+        shop.pause_and_set_timer(&rig).await?;
+    }
     // No service calls the function of a trigger.
     let mut found: Members =
         objects(&shop.client).await?.into_iter().filter(|line| !line.ends_with(" trigger")).collect();
-    routes(&mut found, "relay", rig.admin_port(), "consumer=\"billing\"").await?;
-    routes(&mut found, "deliverer", shop.admin.port(), "target=\"acme\"").await?;
+    // The relay counts the waiting events only after the first request.
+    let metric = if has_workers { "waljet_consumer_handler_waiting_events{" } else { "consumer=\"billing\"" };
+    routes(&mut found, format, "relay", rig.admin_port(), metric).await?;
+    routes(&mut found, format, "deliverer", shop.admin.port(), "target=\"acme\"").await?;
+    if has_workers {
+        routes(&mut found, format, "dispatcher", shop.dispatcher_admin.port(), "consumer=\"billing\"").await?;
+    }
 
     let request = shop.requests().into_iter().next().context("no request has arrived")?;
     found.insert(format!("webhook: {}", request.head.lines().next().unwrap_or_default()));
@@ -98,8 +159,10 @@ pub async fn shop_answers(mut rig: Rig) -> Result<Members> {
     let dead = "SELECT number::text FROM waljet.target_event WHERE state = 'dead'";
     let letter: String = shop.client.query_one(dead, &[]).await?.try_get(0)?;
     let mut script = Script { rig, found };
-    for command in COMMANDS.lines() {
-        let out = script.run(command, &command.replace("LETTER", &letter).split(' ').collect::<Vec<_>>()).await?;
+    let later = if has_workers { LATER_COMMANDS } else { "" };
+    for command in later.lines().chain(COMMANDS.lines()) {
+        let line = command.replace("LETTER", &letter).replace("EVENT", request.header("webhook-id"));
+        let out = script.run(command, &line.split(' ').collect::<Vec<_>>()).await?;
         if command.starts_with("targets secret") {
             // The master key is always the same, so these show the formula.
             let secrets = out.split('"').filter(|text| text.starts_with("whsec_") || text.starts_with("whpk_"));

@@ -46,8 +46,14 @@ async fn every_answer_has_its_members_and_every_command_its_exit_code() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn polling_consumers_and_webhooks_keep_their_answers_metrics_tables_and_requests() -> Result<()> {
-    let found = Box::pin(shop_answers(newest().await?)).await?;
+    let found = Box::pin(shop_answers(newest().await?, Format::Two)).await?;
     complete(&lacking(&Format::Two.recorded("shop/answers.txt")?, &found))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workers_timers_and_sql_keep_the_interface_of_format_8() -> Result<()> {
+    let found = Box::pin(shop_answers(newest().await?, Format::Eight)).await?;
+    complete(&lacking(&Format::Eight.recorded("shop/answers.txt")?, &found))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
-//! What commits 7dbd240 (format 1) and 1b60e6f (format 2) offered and stored works with the program of today.
+//! What commits 7dbd240 (format 1), 1b60e6f (format 2) and 0621d164 (format 8) offered and stored works
+//! with the program of today.
 //!
-//! `fixtures/format1` and `fixtures/format2` hold it, as the example `record_format` recorded it with programs of those
+//! The folders in `fixtures` hold it, as the example `record_format` recorded it with programs of those
 //! commits. A line there is never changed to suit a newer program. `fixtures/format4` and `fixtures/format6` have what
 //! commits 0e46b62 and 5d47763a stored for a service with workers.
 

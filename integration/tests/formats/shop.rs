@@ -1,10 +1,10 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4 and 6 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waljet_integration::formats::{Format, Shop};
-use waljet_integration::{LIMIT, newest, oldest, run_cli};
-use waljet_testbed::Rig;
+use waljet_integration::{LIMIT, broker, newest, oldest, run_cli};
+use waljet_testbed::{Rig, STREAM};
 
 use crate::dead_letters::{does, list};
 
@@ -27,19 +27,54 @@ async fn keeps_pause_and_timers(rig: &Rig, shop: &Shop) -> Result<()> {
     .await?;
     let mut unfinished =
         texts(shop, "SELECT aggregate_id FROM outbox WHERE id::text NOT IN (SELECT event_id FROM effect)").await?;
-    unfinished.extend(texts(shop, "SELECT aggregate_id FROM waljet.timer").await?);
+    unfinished.extend(texts(shop, "SELECT aggregate_id FROM waljet.timer WHERE aggregate_id <> 'repeats'").await?);
     ensure!(unfinished == ["held", "later"], "{unfinished:?}");
     succeeds(rig, "consumers resume billing").await?;
-    shop.client.batch_execute("UPDATE waljet.timer SET due_at = now()").await?;
+    shop.client.batch_execute("UPDATE waljet.timer SET due_at = now() WHERE aggregate_id = 'later'").await?;
     shop.until("EXISTS (SELECT FROM outbox WHERE aggregate_id = 'later')").await
 }
 
-async fn continues(mut rig: Rig, format: Format, upgrades: bool) -> Result<()> {
+/// The repeating timer fires for its overdue time, and keeps its calendar. `waljet serve` keeps its record.
+async fn keeps_schedule_and_record(shop: &Shop) -> Result<()> {
+    shop.until(
+        "(SELECT count(*) FROM outbox WHERE aggregate_id = 'repeats') = 1
+         AND (SELECT due_at AT TIME ZONE 'Europe/Berlin' = starts_at AT TIME ZONE 'Europe/Berlin' + interval '100 years'
+              FROM waljet.timer WHERE aggregate_id = 'repeats')",
+    )
+    .await?;
+    let sql = "SELECT place FROM waljet.installation
+        WHERE created_at = (SELECT created_at FROM recorded_installation)";
+    ensure!(texts(shop, sql).await? == ["shop"], "the record of waljet serve has changed");
+    Ok(())
+}
+
+/// How today's program begins with the recorded data.
+#[derive(Clone, Copy)]
+enum Start {
+    WithoutInit,
+    AfterInit,
+    Serve,
+    /// The stream is gone, so the recorded journal has to fill a new one.
+    ServeWithoutStream,
+}
+
+async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
     let mut shop = Shop::new(&mut rig, format).await?;
     let mut accepted = shop.restore(&rig).await?;
-    if upgrades {
-        rig.init().await?;
-        succeeds(&rig, "init --consumer").await?;
+    if format >= Format::Eight {
+        shop.client.batch_execute("CREATE TEMP TABLE recorded_installation AS TABLE waljet.installation").await?;
+    }
+    match start {
+        Start::WithoutInit => {}
+        Start::AfterInit => {
+            rig.init().await?;
+            succeeds(&rig, "init --consumer").await?;
+        }
+        Start::Serve => shop.use_serve(&mut rig)?,
+        Start::ServeWithoutStream => {
+            shop.use_serve(&mut rig)?;
+            broker(&rig).await?.delete_stream(STREAM).await?;
+        }
     }
     let shown: Value = serde_json::from_str(&succeeds(&rig, "targets show acme --json").await?)?;
     ensure!(shown["attempts"].as_array().is_some_and(|all| all.len() > 5), "the log of attempts is gone: {shown}");
@@ -55,7 +90,10 @@ async fn continues(mut rig: Rig, format: Format, upgrades: bool) -> Result<()> {
         does(&rig, &[&["retry", "--all", "--yes"][..], &owner].concat()).await?;
     }
     succeeds(&rig, "targets resume paused").await?;
-    if format == Format::Six {
+    if format >= Format::Eight {
+        keeps_schedule_and_record(&shop).await?;
+    }
+    if format >= Format::Six {
         keeps_pause_and_timers(&rig, &shop).await?;
     }
     shop.until(
@@ -69,7 +107,7 @@ async fn continues(mut rig: Rig, format: Format, upgrades: bool) -> Result<()> {
     let effects = texts(&shop, "SELECT event_id FROM effect ORDER BY n").await?;
     let of = |target: &str| accepted.iter().filter(|(path, _)| path == target).map(|(_, id)| id.clone()).collect();
     for (name, found) in [("effects", effects), ("acme", of("acme")), ("paused", of("paused"))] {
-        for aggregate in ["good", "bad", "held", "due", "later"] {
+        for aggregate in ["good", "bad", "held", "due", "later", "repeats"] {
             let sql =
                 format!("SELECT id::text FROM outbox WHERE aggregate_id = '{aggregate}' ORDER BY payload -> 'version'");
             let committed = texts(&shop, &sql).await?;
@@ -91,24 +129,45 @@ async fn continues(mut rig: Rig, format: Format, upgrades: bool) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn polling_consumers_and_webhooks_continue_from_format_2_without_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Two, false)).await
+    Box::pin(continues(oldest().await?, Format::Two, Start::WithoutInit)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn polling_consumers_and_webhooks_continue_from_format_2_after_init() -> Result<()> {
-    Box::pin(continues(newest().await?, Format::Two, true)).await
+    Box::pin(continues(newest().await?, Format::Two, Start::AfterInit)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_and_webhooks_continue_from_format_4_without_init_and_after_it() -> Result<()> {
     let (without, after) = (oldest().await?, newest().await?);
-    tokio::try_join!(Box::pin(continues(without, Format::Four, false)), Box::pin(continues(after, Format::Four, true)))
-        .map(drop)
+    tokio::try_join!(
+        Box::pin(continues(without, Format::Four, Start::WithoutInit)),
+        Box::pin(continues(after, Format::Four, Start::AfterInit))
+    )
+    .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_pauses_timers_and_webhooks_continue_from_format_6_without_init_and_after_it() -> Result<()> {
     let (without, after) = (oldest().await?, newest().await?);
-    tokio::try_join!(Box::pin(continues(without, Format::Six, false)), Box::pin(continues(after, Format::Six, true)))
-        .map(drop)
+    tokio::try_join!(
+        Box::pin(continues(without, Format::Six, Start::WithoutInit)),
+        Box::pin(continues(after, Format::Six, Start::AfterInit))
+    )
+    .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_parts_continue_from_format_8_without_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Eight, Start::WithoutInit)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_continues_from_format_8() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Eight, Start::Serve)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_8() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Eight, Start::ServeWithoutStream)).await
 }

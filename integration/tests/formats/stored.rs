@@ -75,3 +75,11 @@ async fn a_relay_continues_from_what_format_2_left_in_each_store() -> Result<()>
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_continues_from_what_format_8_left_in_each_store() -> Result<()> {
+    for store in STORES {
+        continues(newest().await?, Format::Eight, store).await?;
+    }
+    Ok(())
+}
