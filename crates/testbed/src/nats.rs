@@ -14,7 +14,8 @@ pub use self::cluster::NatsCluster;
 pub use self::operator::{NatsUser, Operator};
 use self::server::Server;
 use crate::Pair;
-use crate::process::{lock, read_log};
+use crate::log::read_log;
+use crate::process::lock;
 use crate::spawn::off_thread;
 
 /// The limits of JetStream. Without them, nats-server reserves most of the memory and of the disk.

@@ -14,7 +14,8 @@ use anyhow::Result;
 
 use self::server::Server;
 use crate::Pair;
-use crate::process::{lock, read_log};
+use crate::log::read_log;
+use crate::process::lock;
 use crate::spawn::off_thread;
 
 /// The superuser of every cluster.

@@ -1,20 +1,16 @@
 //! A running server process: signals, waiting for its end, and a guard that ends it if this process ends.
 
-use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, io};
 
 use anyhow::{Context, Result};
 
 use crate::spawn::ServerCommand;
 use crate::wait::poll;
-
-/// How many lines of a log an error contains.
-const LOG_LINES: usize = 30;
 
 /// How long a process may take to stop after SIGSTOP.
 const FREEZE_LIMIT: Duration = Duration::from_secs(30);
@@ -162,26 +158,6 @@ fn stat(pid: u32) -> Option<(char, u32)> {
     // The second field is a name in parentheses, which may contain blanks and parentheses.
     let mut fields = text.rsplit_once(") ")?.1.split(' ');
     Some((fields.next()?.chars().next()?, fields.next()?.parse().ok()?))
-}
-
-/// Returns the content of a log; empty if it does not exist.
-pub(crate) fn read_log(path: &Path) -> String {
-    fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
-}
-
-/// Returns the last lines of a log, for an error.
-pub(crate) fn log_tail(path: &Path) -> String {
-    let log = read_log(path);
-    let lines: Vec<&str> = log.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
-}
-
-/// Prints the last lines of a log if the test that used the server is failing.
-pub(crate) fn show_log_if_failing(what: &str, path: &Path) {
-    if thread::panicking() {
-        let tail = log_tail(path);
-        let _ = writeln!(io::stderr(), "--- the last lines of the log of {what}\n{tail}\n---");
-    }
 }
 
 /// Locks a mutex even if a thread panicked while it held it: otherwise, a server might not be stopped.

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 
-use crate::process::{log_tail, read_log, send};
+use crate::hang::show_log_if_hanging;
+use crate::log::{log_tail, read_log};
+use crate::process::send;
 use crate::spawn::{die_with_parent, on_spawner};
 use crate::wait::pause_after;
 
@@ -127,6 +129,7 @@ fn spawn(options: ProgramOptions) -> Result<Child> {
 
 fn spawn_here(options: &ProgramOptions) -> io::Result<Child> {
     let log = open_log(&options.log)?;
+    show_log_if_hanging(&options.log)?;
     let mut command = Command::new(&options.program);
     command.args(&options.args).current_dir(&options.dir).stdin(Stdio::null());
     command.stdout(log.try_clone()?).stderr(log);

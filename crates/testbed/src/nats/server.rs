@@ -14,7 +14,8 @@ use super::cluster::Member;
 use crate::PortLease;
 use crate::folder::{Folder, give, make_private};
 use crate::http::http_get;
-use crate::process::{Process, log_tail, read_log, show_log_if_failing};
+use crate::log::{log_tail, read_log, show_log_if_failing};
+use crate::process::Process;
 use crate::spawn::{ServerCommand, describe};
 use crate::wait::poll;
 

@@ -15,7 +15,8 @@ use super::memory::Segment;
 use super::{PostgresOptions, config, template};
 use crate::PortLease;
 use crate::folder::{Folder, give};
-use crate::process::{Process, children, freeze, log_tail, read_log, send, show_log_if_failing};
+use crate::log::{log_tail, read_log, show_log_if_failing};
+use crate::process::{Process, children, freeze, send};
 use crate::spawn::{ServerCommand, describe};
 use crate::wait::poll;
 

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use super::{Auth, PostgresOptions, ROLE};
 use crate::binaries::{numbers, version};
 use crate::folder::{cache, give, make_private, open_lock};
-use crate::process::log_tail;
+use crate::log::log_tail;
 use crate::spawn::{Account, ServerCommand};
 
 /// Creates a new cluster in `data`, which must not exist.

@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Tells the test below, in a separate process, how to end.
 const ENDING: &str = "WALJET_TESTBED_ENDING";
 
-/// This is not a test of its own: the next test runs it in another process.
+/// This is not a test of its own: the next tests run it in another process.
 #[tokio::test]
 #[allow(clippy::disallowed_methods, reason = "to end without closing anything is the point")]
 async fn start_servers_and_end_abnormally() {
@@ -73,4 +73,22 @@ async fn no_server_outlives_its_parent() {
         assert!(ending != "panic" || !swept.exists(), "a panic unwinds, so the folder is removed at once");
         let _ = fs::remove_dir_all(swept);
     }
+}
+
+#[test]
+fn a_test_that_is_ended_because_it_hangs_prints_the_logs_of_its_servers() {
+    let mut child = Command::new(env::current_exe().unwrap())
+        .args(["--exact", "leaks::start_servers_and_end_abnormally", "--nocapture"])
+        .envs([(ENDING, "hang"), ("NEXTEST", "1")])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("servers ")));
+    Command::new("sh").args(["-c", &format!("kill {}", child.id())]).status().unwrap();
+    let output = child.wait_with_output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(printed.contains("starting PostgreSQL") && printed.contains("client connections"), "{printed}");
 }
