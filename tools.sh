@@ -14,14 +14,16 @@
 #   ./tools.sh --mdbook   prints only WALJET_MDBOOK=..., the program with which deploy/site builds the manual
 #   ./tools.sh --debezium prints only WALJET_DEBEZIUM=..., the folder with the libraries of Debezium's
 #                         engine for ./bench; Maven fetches them, in the version of tools/debezium
+#   ./tools.sh --install-browser
+#                         installs Chromium with apt-get if there is no browser; this needs root
 #
 # With --pairs it also prints WALJET_PROMETHEUS=..., the folder with promtool and prometheus, which
 # a few tests need, and WALJET_CHROMIUM=..., a browser for the status page. If one is not available,
 # its line is missing, and ./test skips those tests. The same applies to WALJET_LANGUAGES=..., the
 # folder of a PostgreSQL that has translations; it also needs localedef. And to WALJET_PGBOUNCER=...
 #
-# Use it as `export $(./tools.sh --pairs)`. It needs no root and no docker. It installs only the
-# browser, with apt-get, and only if it runs as root. Everything else that it fetches goes to one
+# Use it as `export $(./tools.sh --pairs)`. It needs no root and no docker. It installs nothing
+# system-wide, except with --install-browser. Everything that it fetches goes to one
 # folder, $WALJET_TOOLS, by default /var/cache/waljet for root, else waljet in $XDG_CACHE_HOME or
 # ~/.cache. The builds come from PyPI, npm or the distribution, pinned by hash in tools/. They are
 # third parties' builds: for tests and the demo, not for production. cargo-nextest comes from
@@ -548,7 +550,7 @@ case ${1:-}$major in
 '') pairs= ;;
 --pairs | --pairs[0-9][0-9]) pairs=1 ;;
 --matrix) pairs=all ;;
---nextest | --wrk | --mdbook | --debezium) pairs= ;;
+--nextest | --wrk | --mdbook | --debezium | --install-browser) pairs= ;;
 *)
     sed -n '2,/^set -eu/{/^#/s/^# \{0,1\}//p;}' "$0" >&2
     exit 2
@@ -590,6 +592,12 @@ if [ "${1:-}" = --debezium ]; then
     echo "WALJET_DEBEZIUM=$debezium"
     exit
 fi
+if [ "${1:-}" = --install-browser ]; then
+    chromium=$(browser) || { install_browser && chromium=$(browser); } ||
+        die "could not install Chromium, which needs root and apt-get: install it yourself, or set WALJET_CHROMIUM"
+    echo "WALJET_CHROMIUM=$chromium"
+    exit
+fi
 if [ "$pairs" = all ]; then
     nats=$(exact_nats 15)
     for major in 14 15 16 17 18 19; do
@@ -626,9 +634,9 @@ if [ -n "$pairs" ]; then
     else
         say "no PostgreSQL with translations, or no localedef: tests in other languages are skipped (Debian: apt-get install postgresql locales)"
     fi
-    if chromium=$(browser) || { install_browser && chromium=$(browser); }; then
+    if chromium=$(browser); then
         echo "WALJET_CHROMIUM=$chromium"
     else
-        say "no browser is available: tests that need one are skipped; install chromium or set WALJET_CHROMIUM"
+        say "no browser is available: tests that need one are skipped; run ./tools.sh --install-browser as root, or set WALJET_CHROMIUM"
     fi
 fi
