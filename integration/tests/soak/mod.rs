@@ -33,8 +33,8 @@ use waljet_testbed::Pair;
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The random runs that share the minutes: eight on one broker, two with poison, two on three brokers, seven with servers that are
-/// changed, two with all parts.
-const RUNS: u32 = 21;
+/// changed, three with all parts.
+const RUNS: u32 = 22;
 
 /// How long a run lasts unless minutes are given.
 const SHORT: Duration = Duration::from_secs(12);

@@ -32,7 +32,14 @@ const POISON: &str = "
         CASE WHEN n = 2 THEN '{\"Nats-Rollup\": \"all\"}' ELSE '{}' END::jsonb
     FROM (SELECT gen_random_uuid()::text AS aggregate) one, generate_series(1, 4) n ORDER BY n";
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Journal {
+    On,
+    Off,
+}
+
 struct Run {
+    journal: Journal,
     bench: Bench,
     readers: Readers,
     ledger: Ledger,
@@ -50,6 +57,10 @@ async fn no_slot_is_active(rig: &Rig) -> Result<()> {
     let active = "SELECT FROM pg_replication_slots WHERE active";
     wait_for("the slot to be free or gone", LIMIT, async || anyhow::Ok(client.query(active, &[]).await?.is_empty()))
         .await
+}
+
+fn refills(rig: &Rig) -> usize {
+    rig.log().matches(r#""code":"refill-unfinished""#).count()
 }
 
 impl Run {
@@ -111,6 +122,7 @@ impl Run {
         pause(random, 1_500).await;
 
         let loses_messages = matches!(change, Change::RestoreBroker | Change::RecreateStream);
+        let refills = refills(&self.bench.rig);
         change.happen(relay, &mut self.bench, random).await?;
         self.may_report = true;
         if matches!(change, Change::RestoreDatabase | Change::Failover) {
@@ -118,9 +130,7 @@ impl Run {
         }
         if loses_messages {
             self.readers.expect_gap();
-            let rig = &mut self.bench.rig;
-            let exit = wait_for("the relay to report the lost messages", LIMIT, async || rig.relay()?.ended()).await?;
-            ensure!(exit.code() == Some(4), "the relay ended with {exit}");
+            self.notices_loss(refills).await?;
             self.ledger.excuse_deleted_rows().await?;
         }
         // As cron does, whatever the state is. It may refuse, but must not delete what the catch-up needs.
@@ -139,6 +149,20 @@ impl Run {
         rig.ready().await
     }
 
+    /// Waits until the relay has ended with a gap. With a journal, it may begin another refill instead.
+    async fn notices_loss(&mut self, earlier_refills: usize) -> Result<()> {
+        let rig = &mut self.bench.rig;
+        wait_for("the relay to notice the lost messages", LIMIT, async || {
+            anyhow::Ok(rig.relay()?.ended()?.is_some() || refills(rig) > earlier_refills)
+        })
+        .await?;
+        match rig.relay()?.ended()? {
+            Some(exit) => ensure!(exit.code() == Some(4), "the relay ended with {exit}"),
+            None => ensure!(self.journal == Journal::On, "the relay refills the stream without a journal"),
+        }
+        Ok(())
+    }
+
     fn logs(&self) -> String {
         let end = |log: String| {
             let lines: Vec<&str> = log.lines().collect();
@@ -148,15 +172,14 @@ impl Run {
     }
 }
 
-async fn together(mode: &str, store: &str) -> Result<()> {
+async fn together(mode: &str, store: &str, journal: Journal) -> Result<()> {
     let length = length();
-    let (name, pair) = (format!("all parts, {mode}, {store}"), Pair::newest()?);
+    let (name, pair) = (format!("all parts, {mode}, {store}, journal {journal:?}"), Pair::newest()?);
     let mut random = fastrand::Rng::with_seed(printed_seed(&name)?);
     let settings = [
         ("checkpoint.store", store),
         ("dead_letter.store", store),
-        // With a journal, it would be chance whether a loss ends the relay. The tests in `refill` cover that.
-        ("checkpoint.journal", "false"),
+        ("checkpoint.journal", if journal == Journal::On { "true" } else { "false" }),
         ("retention.mode", "delete"),
         // Some rows of stored events are there when the stream is lost, and some are deleted.
         ("retention.keep", "3s"),
@@ -167,7 +190,7 @@ async fn together(mode: &str, store: &str) -> Result<()> {
     let readers = Readers::start(&mut bench.rig, &pair).await?;
     // A target gets only the events that are committed after it was added.
     let ledger = Ledger::create(bench.rig.postgres.url()).await?;
-    let mut run = Run { bench, readers, ledger, may_report: false, catch_ups: 0 };
+    let mut run = Run { journal, bench, readers, ledger, may_report: false, catch_ups: 0 };
 
     let faults = CHANGES.into_iter().flat_map(|change| [(change, Relay::Running), (change, Relay::Killed)]);
     let mut schedule = Schedule::new(&[], faults.collect());
@@ -188,10 +211,15 @@ async fn together(mode: &str, store: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_stores_in_postgres_each_event_reaches_stream_consumer_and_target_whatever_goes_back() -> Result<()> {
-    Box::pin(together("fast", "postgres")).await
+    Box::pin(together("fast", "postgres", Journal::Off)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_journal_each_event_reaches_stream_consumer_and_target_whatever_goes_back() -> Result<()> {
+    Box::pin(together("fast", "postgres", Journal::On)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_stores_in_jetstream_each_event_reaches_stream_consumer_and_target_whatever_goes_back() -> Result<()> {
-    Box::pin(together("chain", "nats")).await
+    Box::pin(together("chain", "nats", Journal::Off)).await
 }
