@@ -13,10 +13,13 @@ def service() -> Iterator[Service]:
         yield service
 
 
-@pytest.fixture(
-    scope="module",
-    params=[pytest.param(name, marks=[pytest.mark.long] * entry.is_long) for name, entry in registered().items()],
-)
+def marks_of(program: Program) -> list[pytest.MarkDecorator]:
+    """The first adapter of each language is in the first tier."""
+    first = next(other for other in registered().values() if other.folder == program.folder)
+    return [pytest.mark.long] if program.is_long else [] if program == first else [pytest.mark.slow]
+
+
+@pytest.fixture(scope="module", params=[pytest.param(name, marks=marks_of(one)) for name, one in registered().items()])
 def program(request: pytest.FixtureRequest) -> Program:
     program = registered()[request.param]
     if obstacle := program.obstacle():

@@ -103,8 +103,8 @@ def new_database(service: Service, name: str) -> str:
     return service.postgres.url(ROLE, name)
 
 
-def test_the_unit_tests_and_the_examples_pass(service: Service, request: pytest.FixtureRequest) -> None:
-    race = ["-race"] if request.config.getoption("--long") else []
+@pytest.mark.parametrize("race", [pytest.param([], id="plain"), pytest.param(["-race"], marks=pytest.mark.long)])
+def test_the_unit_tests_and_the_examples_pass(service: Service, race: list[str]) -> None:
     variables = environment() | {"DATABASE_URL": service.postgres.url(ROLE), "NATS_URL": service.nats.url}
     command = ["./run", "go", "test", "-count=1", "-vet=off", *race, "."]
     assert subprocess.run(command, cwd=CLIENTS / "go", env=variables).returncode == 0

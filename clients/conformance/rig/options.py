@@ -1,23 +1,50 @@
-"""The suite's options for pytest."""
-
-import os
+"""The suite's options for pytest. They choose tests by their tier, and say which tests run in the same process."""
 
 import pytest
 
+# These fixtures give more in the long form, so a test that uses one is in that form, too.
+GROWING_FIXTURES = {"programs"}
+
+# Seconds. Some long tests compile waljet, or an earlier release of it.
+LONG_TIMEOUT = 7200
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="the long form: all faults, all setups, all adapters")
+    parser.addoption("--long", action="store_true", help="also the long form: all faults, all setups, all adapters")
+    parser.addoption("--tier", choices=["first", "second", "long"], help="only the tests of this tier")
+    parser.addoption("--partition", default="1/1", help="only a part of the chosen tests, such as 3/16")
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("--long"):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
-        items[:] = [item for item in items if not item.get_closest_marker("long")]
+def pytest_configure(config: pytest.Config) -> None:
+    config.option.long |= config.option.tier == "long"
 
 
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Notes why a test was skipped, for the summary of `./test`."""
-    if isinstance(report.longrepr, tuple) and (path := os.environ.get("WALJET_SKIPPED")):
-        _file, _line, reason = report.longrepr
-        with open(path, "a") as skipped:
-            print(f"tests of the libraries: {reason.removeprefix('Skipped: ')}", file=skipped)
+# pytest-xdist reads the groups in its own hook.
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    part, parts = map(int, config.option.partition.split("/"))
+    chosen = [item for item in items if _is_chosen(item, config)][part - 1 :: parts]
+    config.hook.pytest_deselected(items=list(set(items) - set(chosen)))
+    items[:] = chosen
+    for item in items:
+        if config.option.long:
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
+        if not item.get_closest_marker("independent"):
+            item.add_marker(pytest.mark.xdist_group(_group_of(item)))
+
+
+def _is_chosen(item: pytest.Function, config: pytest.Config) -> bool:
+    tier = "long" if item.get_closest_marker("long") else "second" if item.get_closest_marker("slow") else "first"
+    match config.option.tier:
+        case None:
+            return tier != "long" or bool(config.option.long)
+        case "long":
+            return tier == "long" or not GROWING_FIXTURES.isdisjoint(item.fixturenames)
+        case wanted:
+            return bool(tier == wanted)
+
+
+def _group_of(item: pytest.Function) -> str:
+    """The tests of one file and adapter share fixtures, such as a running worker."""
+    adapter = item.callspec.params.get("program") if hasattr(item, "callspec") else None
+    return f"{item.path.stem}-{adapter}" if adapter else item.path.stem

@@ -18,6 +18,9 @@ T = TypeVar("T")
 # No test measures time. This only ends a test that would wait forever.
 PATIENCE = 120.0
 
+# The logs of all processes that were started, for the report of a failed test.
+LOGS: set[Path] = set()
+
 PR_SET_PDEATHSIG = 1
 LIBC = ctypes.CDLL(None)
 
@@ -36,6 +39,7 @@ class Process:
     ) -> None:
         self.name = name.name
         self.out, self.log = Path(f"{name}.out"), Path(f"{name}.log")
+        LOGS.add(self.log)
         self._command, self._folder, self._user = command, folder or name.parent, user
         self._variables = environment() | dict(variables or {})
         self.start()

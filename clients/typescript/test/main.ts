@@ -25,9 +25,9 @@ import "./several-workers.js";
 import "./limits.js";
 import "./signals.js";
 import "./tracing.js";
-import "./migrations.js";
 import "./modules.js";
-import "./pages.js";
 import { stopAll } from "./servers.js";
+import { endHangingTests } from "./watchdog.js";
 
+endHangingTests(10);
 after(stopAll);

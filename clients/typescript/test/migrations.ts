@@ -1,11 +1,10 @@
 import assert from "node:assert/strict";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { test } from "node:test";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { publish } from "waljet/prisma";
 import { PrismaClient } from "./generated/client/client.js";
-import { heavyTest } from "./heavy.js";
+import { heavyTest, test } from "./heavy.js";
 import { migrationTo } from "./prisma-engine.js";
 import { newDatabase, OUTBOX, PACKAGE, sql, tool } from "./servers.js";
 

@@ -3,9 +3,8 @@
 import assert from "node:assert/strict";
 import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { test } from "node:test";
 import { publish } from "waljet";
-import { heavyTest } from "./heavy.js";
+import { heavyTest, test } from "./heavy.js";
 import { pgLibrary } from "./libraries.js";
 import { NODE_PAGE, ORDERS } from "./manual.js";
 import {

@@ -25,6 +25,7 @@ import {
   TIMERS,
   until,
 } from "./servers.js";
+import { endHangingTests } from "./watchdog.js";
 
 const PROJECTS = join(PACKAGE, "projects");
 const ARCHIVE = join(PROJECTS, "build/waljet.tgz");
@@ -46,6 +47,7 @@ before(async () => {
   }
 });
 
+endHangingTests(60);
 after(stopAll);
 
 /** Writes the files into an empty folder, and returns a function that runs a command of the shell there. */

@@ -17,7 +17,8 @@ export const PACKAGE = fileURLToPath(new URL("../..", import.meta.url));
 
 export const scratch = mkdtempSync(join(tmpdir(), "waljet-typescript-"));
 chmodSync(scratch, 0o1777);
-const children = new Set<ChildProcess>();
+/** The running programs, each with a function that returns its output. */
+const children = new Map<ChildProcess, () => string>();
 
 export function required(variable: string): string {
   return process.env[variable] ?? assert.fail(`${variable} is not set: run the tests with "./run test"`);
@@ -62,7 +63,7 @@ export function start(command: string, args: string[], options: SpawnOptions = {
       output += chunk;
     });
   }
-  children.add(child);
+  children.set(child, () => output);
   const closed = once(child, "close").finally(() => children.delete(child));
   const stop = async (signal: NodeJS.Signals = "SIGTERM") => {
     child.kill(signal);
@@ -71,9 +72,14 @@ export function start(command: string, args: string[], options: SpawnOptions = {
   return { process: child, output: () => output, stop };
 }
 
+/** Returns the end of what each running program has written. */
+export function lastOutputs(): string {
+  return [...children].map(([child, output]) => `--- ${child.spawnfile}\n${output().slice(-3000)}`).join("\n");
+}
+
 function killAll(): void {
   // PostgreSQL takes SIGQUIT as the order to end at once, with all of its processes.
-  for (const child of children) child.kill(child.spawnfile.endsWith("/postgres") ? "SIGQUIT" : "SIGKILL");
+  for (const child of children.keys()) child.kill(child.spawnfile.endsWith("/postgres") ? "SIGQUIT" : "SIGKILL");
 }
 
 process.on("exit", killAll);
@@ -93,7 +99,7 @@ export function tool(name: string, args: string[], cwd = PACKAGE): Promise<strin
 
 export async function stopAll(): Promise<void> {
   killAll();
-  await Promise.all([...children].map((child) => once(child, "close")));
+  await Promise.all([...children.keys()].map((child) => once(child, "close")));
   rmSync(scratch, { recursive: true, force: true });
 }
 

@@ -3,7 +3,6 @@ import { type TestContext, test } from "node:test";
 import pg from "pg";
 import { cancel, type PublishOptions, publish, publishMany, type Queryable, Worker } from "waljet";
 import { forbidPublishingAlone, published, withClock } from "waljet/testing";
-import { heavyTest } from "./heavy.js";
 import { pgLibrary, testEach } from "./libraries.js";
 import { newDatabase, OUTBOX, sql, TIMERS } from "./servers.js";
 
@@ -197,7 +196,7 @@ test("a repeating timer fires at each of its times, for each tenant", async (t) 
   await assert.rejects(set("report.due", { zone: "UTC", delay: 1 }), /expected every beside it/);
 });
 
-heavyTest("a handler that sets its timer again without a delay ends the test", async (t) => {
+test("a handler that sets its timer again without a delay ends the test", async (t) => {
   const { db, database, set } = await producer(t);
   const worker = new Worker("billing", database).on("it.loops", (_, tx) =>
     publish(tx, "it.loops", 1, null, { delay: 0 }),

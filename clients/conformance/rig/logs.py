@@ -1,0 +1,22 @@
+"""A plugin for pytest that adds the logs of servers and workers to the report of a test that fails or hangs."""
+
+from collections.abc import Generator
+
+import pytest
+
+from .process import LOGS
+
+MOST_LOGS = 12
+MOST_LINES = 20
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed:
+        # Tests share servers, so the logs that were written last are taken.
+        logs = sorted((log for log in LOGS if log.exists()), key=lambda log: log.stat().st_mtime)
+        for log in logs[-MOST_LOGS:]:
+            lines = log.read_text(errors="replace").splitlines()[-MOST_LINES:]
+            report.sections.append((f"the last lines of {log.name}", "\n".join(lines)))
+    return report
