@@ -165,14 +165,30 @@ def test_10000_tenants_have_limits_of_their_own(trial: Trial, size: int) -> None
     trial.finish(events)
 
 
-def test_a_plain_backlog_stays_in_the_stream(trial: Trial) -> None:
+class BacklogWasMoved(Exception):
+    """An expected failure accepts only this one, so it hides no lost or repeated effect."""
+
+
+MOVES_BACKLOG = pytest.mark.xfail(raises=BacklogWasMoved, reason="the dispatcher moves the backlog of two slow handlers")
+
+
+@pytest.mark.parametrize(
+    ("kinds", "size", "seconds"),
+    [
+        (["first"], 20_000, 0),
+        pytest.param(["first", "second"], 10_000, 0.05, marks=MOVES_BACKLOG),
+        # These handlers are slow only on a busy machine.
+        pytest.param(["first", "second"], 20_000, 0, marks=MOVES_BACKLOG(strict=False)),
+    ],
+)
+def test_a_plain_backlog_stays_in_the_stream(trial: Trial, kinds: list[str], size: int, seconds: float) -> None:
     trial.service.sql(COUNT_STORED_EVENTS)
     trial.deploy(*BOTH)
-    # With events of both handlers, the result would depend on the machine's speed: a slow backlog may be moved.
-    events = [Event(f"a-{n % 1000}", event_type="first") for n in range(round(20_000 * SCALE))]
+    events = [Event(f"a-{n % 1000}", {"sleep": seconds}, kinds[n % 3 % len(kinds)]) for n in range(size)]
     work_off(trial, events)
-    assert trial.service.sql("SELECT count(*) FROM stored") == [(0,)]
     trial.finish(events)
+    if moved := trial.service.sql("SELECT count(*) FROM stored")[0][0]:
+        raise BacklogWasMoved(f"{moved} of {size} events were copied into the database")
 
 
 def work_off(trial: Trial, events: list[Event]) -> None:
