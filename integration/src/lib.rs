@@ -13,8 +13,6 @@ mod scrape;
 mod standby;
 mod stream;
 
-use std::fs::File;
-use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -48,13 +46,6 @@ pub const LIMIT: Duration = Duration::from_secs(120);
 pub fn program() -> Result<PathBuf> {
     let named = std::env::var_os("WALJET_PROGRAM");
     named.map(PathBuf::from).context("WALJET_PROGRAM does not name the program waljet: run the tests with ./test")
-}
-
-/// Notes what a test cannot do on this machine. `./test` names it in its summary.
-pub fn report_skipped(what_and_why: &str) -> Result<()> {
-    let Some(path) = std::env::var_os("WALJET_SKIPPED") else { anyhow::bail!("cannot run {what_and_why}") };
-    let mut file = File::options().append(true).open(path).context("open the list of what was skipped")?;
-    Ok(file.write_all(format!("{what_and_why}\n").as_bytes())?)
 }
 
 /// Returns the usual options for a rig on a pair of servers. With `WALJET_SOURCE=poll`, the relay polls, and no slot is possible.

@@ -6,7 +6,7 @@ use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::production::Production;
 use super::staging::example;
-use super::{has_backup_programs, holds, ids_up_to, publish};
+use super::{holds, ids_up_to, publish};
 use crate::pages::{Terminal, commands, prints};
 
 /// Opens a terminal in which `waljet dev` uses both servers of a rig.
@@ -24,10 +24,8 @@ fn refusal(terminal: &Terminal, variables: &str, code: &str) -> Result<PrintedFa
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL's programs for backups"]
 async fn dev_refuses_a_server_and_takes_a_dump_only_after_the_command_for_copies() -> Result<()> {
-    if !has_backup_programs()? {
-        return Ok(());
-    }
     let (production, laptop) = (Box::pin(Production::start(&[])).await?, newest().await?);
     let mut terminal = terminal_of(&laptop)?;
     let (server, on_server) =

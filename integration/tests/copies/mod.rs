@@ -8,17 +8,8 @@ mod staging;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, messages_in, report_skipped, until_true};
+use waljet_integration::{LIMIT, messages_in, until_true};
 use waljet_testbed::{Pair, Rig, connect, wait_for};
-
-/// Returns whether the build of PostgreSQL has the programs for backups. If not, the test is noted as skipped.
-fn has_backup_programs() -> Result<bool> {
-    let has_them = Pair::newest()?.postgres.join("pg_basebackup").exists();
-    if !has_them {
-        report_skipped("the tests of dumps and base backups: this PostgreSQL has no client programs")?;
-    }
-    Ok(has_them)
-}
 
 /// Runs a client program of PostgreSQL, which must succeed.
 fn client_program(name: &str, args: &[&str]) -> Result<()> {

@@ -9,7 +9,7 @@ use waljet_integration::{LIMIT, PrintedFault, broker, copy, newest, run_cli, sql
 use waljet_testbed::{Program, Rig, STREAM, connect, wait_for};
 
 use super::production::{Production, with_worker};
-use super::{client_program, has_backup_programs, holds, ids_up_to, publish, until};
+use super::{client_program, holds, ids_up_to, publish, until};
 use crate::pages::{Terminal, blocks, commands, prints, run_sql, section};
 
 /// Returns a block of code of a section, with the servers of a test.
@@ -133,10 +133,8 @@ impl Staging {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL's programs for backups"]
 async fn a_dump_acts_only_on_its_own_events() -> Result<()> {
-    if !has_backup_programs()? {
-        return Ok(());
-    }
     let (production, rig) = (Box::pin(Production::start(&[])).await?, newest().await?);
     production.dump_into(&rig).await?;
     let mut staging = Staging::set_up(rig, &production, &[]).await?;
@@ -146,10 +144,8 @@ async fn a_dump_acts_only_on_its_own_events() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL's programs for backups"]
 async fn a_base_backup_of_a_polled_database_acts_only_on_its_own_events() -> Result<()> {
-    if !has_backup_programs()? {
-        return Ok(());
-    }
     let settings = [("postgres.source", "poll")];
     let (production, rig) = (Box::pin(Production::start(&settings)).await?, newest().await?);
     rig.postgres.stop_immediate().await?;

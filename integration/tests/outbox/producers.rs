@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{newest, report_skipped, sql_on};
+use waljet_integration::{newest, sql_on};
 use waljet_testbed::{Rig, connect};
 
 use super::{events, subjects};
@@ -50,23 +50,36 @@ async fn sql_and_rust_write_the_order_and_its_event() -> Result<()> {
     paid(&rig, 3).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn other_languages_write_the_order_and_its_event_where_they_are_on_the_machine() -> Result<()> {
+async fn writes_the_order_and_its_event(language: &'static str) -> Result<()> {
     let rig = shop().await?;
-    let mut ran = 0;
-    for language in ["python", "node", "java", "go"] {
-        let url = rig.postgres.url();
-        let run = move || Command::new(folder().join("run")).arg(language).env("DATABASE_URL", url).output();
-        let output =
-            tokio::task::spawn_blocking(run).await?.with_context(|| format!("run the producer in {language}"))?;
-        let printed = String::from_utf8_lossy(&output.stderr);
-        if output.status.code() == Some(77) {
-            report_skipped(&format!("the producer in {language}: {}", printed.trim().lines().last().unwrap_or("")))?;
-            continue;
-        }
-        ensure!(output.status.success(), "the producer in {language} ended with {}:\n{printed}", output.status);
-        ran += 1;
-        paid(&rig, ran).await.with_context(|| format!("after the producer in {language}"))?;
-    }
-    Ok(())
+    let url = rig.postgres.url();
+    let run = move || Command::new(folder().join("run")).arg(language).env("DATABASE_URL", url).output();
+    let output = tokio::task::spawn_blocking(run).await?.context("run the producer")?;
+    let printed = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "the producer ended with {}:\n{printed}", output.status);
+    paid(&rig, 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
+async fn python_writes_the_order_and_its_event() -> Result<()> {
+    writes_the_order_and_its_event("python").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Node"]
+async fn node_writes_the_order_and_its_event() -> Result<()> {
+    writes_the_order_and_its_event("node").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a JDK"]
+async fn java_writes_the_order_and_its_event() -> Result<()> {
+    writes_the_order_and_its_event("java").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Go"]
+async fn go_writes_the_order_and_its_event() -> Result<()> {
+    writes_the_order_and_its_event("go").await
 }

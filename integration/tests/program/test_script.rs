@@ -1,30 +1,124 @@
-//! The script `./test`, with a stand-in for cargo-nextest.
+//! The script `./test`, in a repository of its own, with a stand-in for cargo-nextest.
 
+use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 
+/// It knows two tests, of which one needs a browser. The other one fails if the arguments contain `$FAILS_WITH`.
+const NEXTEST: &str = r#"#!/bin/sh
+[ "$2" != list ] || exec printf 'main plain\nmain status_page::the_page_works\n'
+echo "umask=$(umask)"
+env
+echo "nextest ran: $*"
+for argument; do
+    case $argument in waljet:*) report=$(cut -d "'" -f 2 "${argument#waljet:}") ;; esac
+done
+case $* in
+*"${FAILS_WITH:-nothing}"*) echo '<testcase name="plain"><failure/></testcase>' >"$report" && exit 100 ;;
+*) echo '<testcase name="plain"></testcase>' >"$report" ;;
+esac
+"#;
+
+/// The runners for Python and TypeScript say that they cannot run here.
+const SET_UP: &str = r#"
+mkdir -p tools src clients/conformance clients/typescript integration/tests/polling
+cp "$0/test" . && cp -R "$0/tools/test" tools
+printf '[package]\nname = "empty"\nedition = "2021"\n[workspace]\n' >Cargo.toml
+touch src/lib.rs integration/tests/polling/suites
+echo target >.gitignore
+echo '[ "$1" = --matrix ] || echo WALJET_NEXTEST=$PWD/nextest' >tools.sh
+echo 'exit 77' | tee clients/conformance/run >clients/typescript/run
+install script nextest && chmod +x tools.sh clients/*/run
+git init --quiet
+"#;
+
+struct Repository(PathBuf);
+
+struct Run {
+    code: Option<i32>,
+    out: String,
+    err: String,
+}
+
+impl Repository {
+    fn create(name: &str) -> Result<Self> {
+        let repository = Self(std::env::temp_dir().join(format!("waljet-{name}-{}", std::process::id())));
+        fs::create_dir_all(&repository.0)?;
+        fs::write(repository.0.join("script"), NEXTEST)?;
+        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+        ensure!(Command::new("sh").args(["-ec", SET_UP, root]).current_dir(&repository.0).status()?.success());
+        Ok(repository)
+    }
+
+    fn test(&self, form: &str, variables: &[(&str, &str)]) -> Result<Run> {
+        let mut command = Command::new("sh");
+        command.args(["-c", "umask 077 && exec ./test $0", form]).current_dir(&self.0);
+        command.env_remove("WALJET_CHROMIUM").env("CARGO_TARGET_DIR", "target").envs(variables.iter().copied());
+        let output = command.output()?;
+        Ok(Run {
+            code: output.status.code(),
+            out: String::from_utf8(output.stdout)?,
+            err: String::from_utf8(output.stderr)?,
+        })
+    }
+}
+
+impl Drop for Repository {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+impl Run {
+    fn calls_of_nextest(&self) -> Vec<&str> {
+        self.out.lines().filter(|line| line.starts_with("nextest ran: ")).collect()
+    }
+}
+
 #[test]
 fn the_settings_of_the_users_shell_do_not_reach_the_tests() -> Result<()> {
-    let folder = std::env::temp_dir().join(format!("waljet-settings-{}", std::process::id()));
-    std::fs::create_dir_all(&folder)?;
-    let nextest = "#!/bin/sh\n[ \"$1\" != --version ] || exec echo 0.9.132\necho \"umask=$(umask)\"\nenv\n";
-    std::fs::write(folder.join("script"), nextest)?;
-    let start = r#"install script nextest && umask 077 && WALJET_NEXTEST=$PWD/nextest exec "$0" --fast"#;
     let names = ["PGHOST", "DATABASE_URL", "NATS_STREAM", "WALJET_LOG__LEVEL", "RUST_LOG", "LANGUAGE", "TZ", "CI"];
-    let mut command = Command::new("sh");
-    command.args(["-c", start, concat!(env!("CARGO_MANIFEST_DIR"), "/../test")]).current_dir(&folder);
-    command.envs(names.map(|name| (name, "of-the-user"))).env("no_proxy", "intranet").env("WALJET_SEED", "7");
-    let output = command.output();
-    std::fs::remove_dir_all(&folder)?;
-    let output = output?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let mut variables = names.map(|name| (name, "of-the-user")).to_vec();
+    variables.extend([("no_proxy", "intranet"), ("WALJET_SEED", "7")]);
+    let run = Repository::create("settings")?.test("--fast", &variables)?;
+    ensure!(run.code == Some(0), "{}", run.err);
 
-    let seen = String::from_utf8_lossy(&output.stdout);
-    let inherited: Vec<&str> = seen.lines().filter(|line| line.ends_with("=of-the-user")).collect();
+    let inherited: Vec<&str> = run.out.lines().filter(|line| line.ends_with("=of-the-user")).collect();
     ensure!(inherited.is_empty(), "the tests got {inherited:?}");
     for expected in ["umask=0022", "no_proxy=127.0.0.1,localhost,intranet", "WALJET_SEED=7"] {
-        ensure!(seen.lines().any(|line| line == expected), "the tests did not get {expected}");
+        ensure!(run.out.lines().any(|line| line == expected), "the tests did not get {expected}");
     }
+    Ok(())
+}
+
+#[test]
+fn the_last_line_counts_passed_failed_and_skipped_tests() -> Result<()> {
+    let repository = Repository::create("totals")?;
+    let run = repository.test("--fast", &[])?;
+    assert_eq!((run.code, run.out.lines().last()), (Some(0), Some("test: 1 passed, 0 failed, 1 skipped")));
+    ensure!(run.err.contains("skipped 1: there is no Chromium"), "{}", run.err);
+    ensure!(run.out.contains("--skip status_page::the_page_works"));
+
+    let run = repository.test("--fast", &[("FAILS_WITH", "--workspace")])?;
+    assert_eq!((run.code, run.out.lines().last()), (Some(1), Some("test: 0 passed, 1 failed, 1 skipped")));
+    Ok(())
+}
+
+#[test]
+fn the_long_run_continues_with_what_has_not_passed_until_a_file_changes() -> Result<()> {
+    let repository = Repository::create("resume")?;
+    let first = repository.test("--long", &[("FAILS_WITH", "webhooks::many::")])?;
+    ensure!(first.code == Some(1) && first.calls_of_nextest().len() > 8, "{}", first.err);
+
+    let second = repository.test("--long", &[])?;
+    ensure!(second.code == Some(0), "{}", second.err);
+    ensure!(matches!(second.calls_of_nextest()[..], [call] if call.contains("webhooks::many::")), "{}", second.err);
+
+    fs::write(repository.0.join("src/lib.rs"), "// changed")?;
+    let third = repository.test("--long", &[])?;
+    assert_eq!(third.calls_of_nextest().len(), first.calls_of_nextest().len());
+    assert_eq!(third.out.lines().last(), second.out.lines().last());
     Ok(())
 }

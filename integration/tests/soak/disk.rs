@@ -2,14 +2,14 @@
 //!
 //! A disk that is small enough is a tmpfs in a mount namespace of a user namespace, which needs no root; the namespace
 //! is held by a shell that ends with the test, and the broker enters it at each start. Where the kernel does not let
-//! users make namespaces, the test says so and is skipped.
+//! users make namespaces, `./test` skips the test.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use waljet_integration::{options, report_skipped};
+use anyhow::{Context, Result, bail, ensure};
+use waljet_integration::options;
 use waljet_testbed::{Pair, Rig, Workload, WorkloadOptions, large_transaction, wait_for};
 
 use super::LIMIT;
@@ -67,6 +67,7 @@ impl Drop for Script {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs user namespaces"]
 async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
     let pair = Pair::newest()?;
     let script = Script::write(&pair.nats)?;
@@ -76,7 +77,7 @@ async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
     let folder = rig.nats.store_dir().parent().context("the store has no folder")?.to_owned();
     if folder.join("refused").exists() {
         let why = std::fs::read_to_string(folder.join("holder.log")).unwrap_or_default();
-        return report_skipped(&format!("the test of a full disk: the kernel allows no small disk: {}", why.trim()));
+        bail!("the kernel allows no small disk: {}", why.trim());
     }
     rig.up().await?;
     let workload = WorkloadOptions { rate: Some(100.0), ..WorkloadOptions::new(rig.postgres.url()) };

@@ -1,24 +1,11 @@
 //! What PostgreSQL 19 has changed. `./test --postgres 19` and `./test --matrix` run these tests with that version.
 
 use anyhow::Result;
-use waljet_integration::{
-    LIMIT, found, found_warning, good, insert, newest, not_ready, report_skipped, rig, settings, sql_on,
-};
-use waljet_testbed::Pair;
-
-fn is_skipped() -> Result<bool> {
-    let is_older = Pair::newest()?.postgres_major()? < 19;
-    if is_older {
-        report_skipped("the tests in upgrades::postgres_19, which need ./test --postgres 19")?;
-    }
-    Ok(is_older)
-}
+use waljet_integration::{LIMIT, found, found_warning, good, insert, newest, not_ready, rig, settings, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL 19"]
 async fn the_default_wal_level_is_enough() -> Result<()> {
-    if is_skipped()? {
-        return Ok(());
-    }
     let mut rig = rig(|options| settings(options, &[("wal_level", "replica")])).await?;
     rig.up().await?;
     good(&rig).await?;
@@ -29,10 +16,8 @@ async fn the_default_wal_level_is_enough() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL 19"]
 async fn a_publication_that_excepts_the_outbox_is_reported_and_its_events_follow() -> Result<()> {
-    if is_skipped()? {
-        return Ok(());
-    }
     let mut rig = newest().await?;
     let publication =
         "CREATE TABLE secret (); CREATE PUBLICATION waljet FOR ALL TABLES EXCEPT (TABLE secret), ALL SEQUENCES";

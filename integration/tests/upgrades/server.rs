@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, Readers, insert, report_skipped, rig, run_cli, slot_free, sql_on, until_true};
+use waljet_integration::{LIMIT, Readers, insert, rig, run_cli, slot_free, sql_on, until_true};
 use waljet_testbed::{Pair, Rig, wait_for};
 
 use crate::pages::section;
@@ -21,10 +21,7 @@ fn command<'a>(steps: &'a str, beginning: &str) -> Result<Vec<&'a str>> {
 /// Starts all parts, with a worker, a target and timers. Then `upgrade` ends them, and starts them on the new server.
 async fn around(polls: bool, upgrade: impl AsyncFnOnce(&mut Rig, PathBuf) -> Result<()>) -> Result<()> {
     let old = Pair::newest()?.postgres;
-    let new = std::env::var_os("WALJET_UPGRADE_TO").map_or_else(|| old.clone(), PathBuf::from);
-    if !new.join("pg_upgrade").exists() || !old.join("pg_controldata").exists() {
-        return report_skipped("the tests in upgrades::server, which need a PostgreSQL with pg_upgrade");
-    }
+    let new = std::env::var_os("WALJET_UPGRADE_TO").map_or(old, PathBuf::from);
     let mut rig = rig(|options| {
         options.polls = polls;
         // The default differs between versions, and both clusters must agree.
@@ -60,6 +57,7 @@ async fn upgrade_server(rig: &Rig, new: PathBuf) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs pg_upgrade"]
 async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_a_slot() -> Result<()> {
     let steps = section("docs/advanced/upgrades.md", "Upgrade PostgreSQL")?;
     around(false, async |rig, new| {
@@ -82,6 +80,7 @@ async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_a_slot() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs pg_upgrade"]
 async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_polling() -> Result<()> {
     let steps = section("docs/advanced/polling.md", "After a failover or a restore")?;
     around(true, async |rig, new| {

@@ -1,0 +1,156 @@
+# A part of ./test: the long forms, which are the third tier.
+
+all_simulations='package(waljet-pipeline) & kind(test) | test(simulation::)'
+polling_simulation='package(waljet-pipeline) & kind(test) & test(/^polling::/)'
+fault_schedules='test(/^soak::/)'
+all_recipes='test(_recipes_pass) | test(killed_and_frozen_processes)'
+outage=test_a_provider_that_is_down_gets_few_calls_and_then_all_events
+
+long() {
+    resumes=1
+    # Each form runs in a subshell, so that its variables do not reach the next one.
+    (heavy "$fault_schedules | $all_recipes")
+    (simulations)
+    (soak 10)
+    (matrix)
+    (poll)
+    (recipes)
+    (workers)
+    (webhooks)
+}
+
+# heavy FILTER: runs the heavy tests, except those of the filter. It has several stages, so that Ctrl-C loses little.
+heavy() {
+    use_everything release
+    NEXTEST_TEST_THREADS=$((cores + 1))
+    for part in 1 2 3 4; do
+        stage "part $part of 4 of the heavy tests" \
+            rust --profile long --workspace --partition "hash:$part/4" --filterset "not default() - ($1)"
+    done
+}
+
+simulations() {
+    use_tools --nextest
+    seeds=${WALJET_SIM_SEEDS:-2000}
+    stage "the simulations, with $seeds seeds" simulate "$seeds" "($all_simulations) - ($polling_simulation)"
+    seeds=${WALJET_SIM_SEEDS:-5000}
+    stage "the simulation of polling, with $seeds seeds" simulate "$seeds" "$polling_simulation"
+}
+
+# simulate SEEDS FILTER: runs the simulations of the filter in an optimized build.
+simulate() {
+    export WALJET_SIM_SEEDS="$1"
+    rust --profile long --cargo-profile simulation -p waljet-pipeline -p waljet-dispatch -p waljet-deliver --filterset "$2"
+}
+
+# soak MINUTES [ARGUMENT...]
+soak() {
+    case ${1:-} in '' | *[!0-9]*) die "--soak wants a number of minutes, such as --soak 10" ;; esac
+    # The runs go one after the other, and each prints what it has done.
+    export WALJET_SOAK_MINUTES="$1" NEXTEST_TEST_THREADS=1 NEXTEST_SUCCESS_OUTPUT=immediate
+    shift
+    use_everything release
+    stage "the random fault schedules" rust --profile long --workspace --filterset "$fault_schedules" "$@"
+}
+
+matrix() {
+    use_everything release
+    ./tools.sh --matrix >"$work/matrix" || die "a server is missing (see above)"
+    seen=
+    while read -r pg nats; do
+        export "${pg?}" "${nats?}"
+        set -- delivery::mixed_transactions_arrive_once_and_in_order_on_the_newest_servers
+        # These depend only on PostgreSQL, so they run once for each of its versions.
+        case "$seen " in
+        *" $pg "*) ;;
+        *)
+            seen="$seen $pg"
+            set -- "$@" privileges::the_documented_privileges_are_enough \
+                pages::install::the_install_page_leads_from_fresh_servers_to_the_first_event \
+                init::a_producer_may_use_the_sequences_of_column_defaults \
+                consumers::first_time::an_event_takes_effect_once_at_each_isolation_level
+            case $pg in
+            *postgres-19-* | */19/*)
+                set -- "$@" upgrades::postgres_19::the_default_wal_level_is_enough \
+                    upgrades::postgres_19::a_publication_that_excepts_the_outbox_is_reported_and_its_events_follow
+                ;;
+            esac
+            ;;
+        esac
+        pg=$("$WALJET_PG_BIN/postgres" --version | sed 's/^[^0-9]*/PostgreSQL /; s/ (.*//')
+        nats=$("$WALJET_NATS_SERVER" --version | sed 's/: v/ /')
+        stage "$pg with $nats" each_of "$@" </dev/null
+    done <"$work/matrix"
+}
+
+poll() {
+    use_everything release
+    export WALJET_SOURCE=poll
+    suites=$(sed '/^#/d' integration/tests/polling/suites)
+    for version in 14 15 18; do
+        WALJET_PG_BIN=$(postgres_folder "$version") || die "no PostgreSQL $version (see above)"
+        # shellcheck disable=SC2086 # several words
+        stage "polling on PostgreSQL $version" rust --profile long --workspace --test main -- $suites
+    done
+}
+
+recipes() {
+    # Each test runs up to four consumers at once. With all languages together, a consumer cannot even connect in time.
+    export WALJET_RECIPES=long NEXTEST_TEST_THREADS="$cores" NEXTEST_SUCCESS_OUTPUT=final
+    use_everything release
+    stage "the recipes" rust --profile long --workspace --test main --filterset "$all_recipes"
+}
+
+webhooks() {
+    export WALJET_WEBHOOKS=long NEXTEST_SUCCESS_OUTPUT=final
+    use_everything release
+    stage "webhooks under faults" rust --profile long --workspace --test main -- webhooks::many::
+}
+
+workers() {
+    use_servers
+    use_program release
+    side_by_side long_tests_of_libraries outage_of_a_provider
+    stage "the heavy tests of TypeScript" typescript heavy
+    stage "projects with Jest, bundlers and frameworks of Node" typescript projects
+}
+
+# Each file is a stage, so that Ctrl-C loses little. Most of them keep all cores busy, so they do not run in parallel.
+long_tests_of_libraries() {
+    # If they cannot be listed, the stage says why.
+    listed=$(clients/conformance/run --tier=long --collect-only -q) || listed=conformance::
+    for file in $(echo "$listed" | sed -n 's/::.*//p' | sort -u); do
+        stage "the long tests of clients/$file" pytest --tier=long -rP -k "not $outage" "$file"
+    done
+}
+
+# It only waits, for ten minutes.
+outage_of_a_provider() { stage "the outage of a provider" pytest --tier=long -rP -k "$outage"; }
+
+# share [NUMBER]: runs a sample of the long forms.
+share() {
+    parts=16
+    if [ $# = 0 ]; then
+        # The hash of the files, so that a new message, or a merge that changes no file, keeps the number.
+        tree=$(git rev-parse 'HEAD^{tree}') || die "git finds no commit here; give a number, such as ./test --share 7"
+        set -- $((0x$(echo "$tree" | cut -c 1-6)))
+    fi
+    case $* in
+    '' | *[!0-9]* | 0?* | ??????????*) die "--share wants a number from 0 to 999999999, such as --share 7" ;;
+    esac
+    part=$(($1 % parts + 1))
+    repeat="repeat this share with: ./test ${postgres:+--postgres $postgres }--share $1"
+    echo "test: $repeat" >&2
+
+    use_everything release
+    export WALJET_SEED="$1" NEXTEST_TEST_THREADS=$((cores + 1))
+    # Tests with similar names cost about the same, so the parts take turns in the sorted list.
+    # A hundred losses of NATS take ten minutes, as the outage does. The second tier has the same tests with fewer losses.
+    stage "part $part of $parts of the heavy tests" rust --profile long --workspace --partition "count:$part/$parts" \
+        --filterset 'not default() - test(_after_a_hundred_losses)'
+    stage "part $part of $parts of the long tests in Python" pytest --tier=long --partition="$part/$parts" -q -k "not $outage"
+
+    export WALJET_SIM_FIRST_SEED="$1" WALJET_SIM_SEEDS=20 NEXTEST_STATUS_LEVEL=slow
+    stage "the simulations, with $WALJET_SIM_SEEDS seeds from $1 on" rust --workspace --filterset "$all_simulations"
+    echo "$repeat" >>"$work/summary"
+}

@@ -1,0 +1,56 @@
+# A part of ./test: starts the test runner of each language within a stage.
+
+# These are no tests. Other tests start them as their processes.
+child_processes='consumer_crate::processes::service leaks::start_servers_and_end_abnormally'
+
+# nextest list | run ARGUMENT...
+nextest() {
+    verb=$1
+    shift
+    # Unless the arguments choose targets, cargo would also build the examples. Those that tests start are programs of
+    # the integration tests, and the lints check the others.
+    arguments=" $* "
+    case "${arguments%% -- *} " in
+    *" --lib "* | *" --bin"* | *" --test "* | *" --test="* | *" --tests "*) ;;
+    *" --example"* | *" --bench"* | *" --all-targets "*) ;;
+    *) set -- --tests "$@" ;;
+    esac
+    "$WALJET_NEXTEST" nextest "$verb" --locked --run-ignored all --ignore-default-filter "$@"
+}
+
+# rust ARGUMENT...: runs those Rust tests that the arguments choose, and that can run here.
+rust() {
+    # Exit code 2 means an option that only `run` has, such as --stress-count. Then nothing is skipped.
+    with_progress "building and listing the tests" nextest list --color never "$@" >"$stage/list" || [ $? = 2 ] || return 1
+    # Older versions of nextest print each test program as a heading.
+    awk '!/:$/ { print $NF }' "$stage/list" | sort -u >"$stage/chosen"
+    find_unrunnable "$stage/chosen" | sort >"$stage/unrunnable"
+    [ ! -s "$stage/chosen" ] || ! cmp -s "$stage/chosen" "$stage/unrunnable" || return 77
+
+    case " $* " in *" -- "*) ;; *) set -- "$@" -- ;; esac
+    for name in $child_processes $(cat "$stage/unrunnable"); do
+        set -- "$@" --skip "$name"
+    done
+    echo "profile.default.junit.path = '$stage/junit.xml'" >"$stage/nextest.toml"
+    counted nextest run --tool-config-file "waljet:$stage/nextest.toml" "$@"
+}
+
+# each_of NAME...: runs these integration tests, one by one, so that a name without a test is an error.
+each_of() {
+    for wanted; do
+        rust --workspace --test main --cargo-quiet -- --exact "$wanted" || return 1
+    done
+}
+
+# cargo writes no report for programs, so all examples together count as one test.
+rust_documentation() {
+    cargo test --workspace --locked --doc --quiet && echo passed >>"$stage/results"
+}
+
+# pytest ARGUMENT...
+pytest() { counted clients/conformance/run --junit-xml="$stage/junit.xml" "$@"; }
+
+# typescript test | slow | heavy | projects
+typescript() {
+    counted clients/typescript/run "$1" --test-reporter=junit --test-reporter-destination="$stage/junit.xml" </dev/null
+}

@@ -1,0 +1,92 @@
+# A part of ./test: the first two tiers, and tests that the user chooses.
+
+first_tier() {
+    use_everything debug
+    side_by_side build_tests install_libraries
+    keep_files_in_memory
+    side_by_side first_tier_of_rust first_tier_of_libraries
+}
+
+both_tiers() {
+    resumes=1
+    first_tier
+    resumes=
+    side_by_side second_tier_of_rust second_tier_of_libraries
+}
+
+build_tests() { build "the tests" --workspace --tests --example conformance-worker; }
+
+# This happens before the tests, so that their time limits do not include it. If it fails, the tests say why.
+install_libraries() {
+    echo "test: installing the packages for Python, Node and Go" >&2
+    clients/conformance/environment >/dev/null || :
+    clients/typescript/run ready || :
+    clients/go/run ready || :
+}
+
+second_tier_filter() { sed '/^#/d; s/.*/test(=&) |/' .config/second-tier.txt && echo 'none()'; }
+
+# It sets no WALJET_SIM_SEEDS: with fewer seeds than its own, a simulation does not check that every incident has occurred.
+first_tier_of_rust() {
+    stage "Rust, first tier" rust --workspace --filterset "default() - ($(second_tier_filter))"
+}
+
+first_tier_of_libraries() {
+    stage "Python, Go and conformance, first tier" pytest_tier first
+    stage "TypeScript, first tier" typescript test
+}
+
+second_tier_of_rust() {
+    stage "Rust, second tier" rust --workspace --filterset "default() & ($(second_tier_filter))"
+    stage "the examples in Rust's documentation" rust_documentation
+    stage "a crash test on PostgreSQL 14" on_postgres_14
+}
+
+second_tier_of_libraries() {
+    stage "Python, Go and conformance, second tier" pytest_tier second
+    stage "TypeScript, second tier" typescript slow
+}
+
+# pytest_tier first | second
+pytest_tier() { pytest --tier="$1" --numprocesses="$((cores < 6 ? cores * 2 : 12))" -q --durations=10; }
+
+# The oldest servers of the other tests have PostgreSQL 15, as Debian 12 does. But 14 is supported, too.
+on_postgres_14() {
+    WALJET_PG_BIN=$(postgres_folder 14) || return 77
+    each_of delivery::mixed_transactions_arrive_once_and_in_order_on_the_newest_servers
+}
+
+fast() {
+    export WALJET_SIM_SEEDS="${WALJET_SIM_SEEDS:-10}"
+    use_tools --nextest
+    # Each test program is named, so that the two with servers, of integration and testbed, are not even built.
+    set -- --workspace --lib --bins --example definitions --test simulations
+    for file in crates/*/tests/*.rs; do
+        set -- "$@" --test "$(basename "$file" .rs)"
+    done
+    # The tests of logins are the only unit tests that start servers.
+    stage "the tests without servers" rust "$@" --filterset 'default() - test(access_tests::)'
+}
+
+# chosen_rust ARGUMENT...
+chosen_rust() {
+    # With a package among the arguments, only that one is built.
+    arguments=" $* "
+    case "${arguments%% -- *} " in *" -p"* | *" --package"*) ;; *) set -- --workspace "$@" ;; esac
+    case $* in *cost* | *measured* | *bounds* | *memory*) profile=release ;; *) profile=debug ;; esac
+    case $* in
+    --workspace* | *waljet-integration*) use_everything "${WALJET_TEST_PROFILE:-$profile}" ;;
+    *) use_tools --nextest && use_servers ;;
+    esac
+    # They may be heavy ones.
+    export NEXTEST_PROFILE="${NEXTEST_PROFILE:-long}"
+    stage "the chosen tests" rust "$@"
+}
+
+# chosen_clients debug | release ARGUMENT...
+chosen_clients() {
+    use_servers
+    use_program "$1"
+    shift
+    stage "Python, Go and conformance" pytest "$@"
+}
