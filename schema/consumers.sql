@@ -610,7 +610,10 @@ DECLARE
     -- lack these characters.
     control constant text := '^(..)*([01].|7f|c2[89])';
     space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
-    refused record;
+    invisible constant text := '([01].|7f|c2[89].|' || space || ')+';
+    ends constant text := '^' || invisible || '|' || invisible || '$';
+    twin text;
+    judged record;
 BEGIN
     IF wrong IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
@@ -619,34 +622,47 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING
             MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
     END IF;
-    -- Workers declare again at each start. So only what is new is refused, and no running service stops.
+    -- Workers declare again at each start. So only what is new is checked, and no running service stops.
     IF encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C" ~ (control || '|^' || space || '|' || space || '$')
         AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)
         AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = $1)
     THEN
-        RAISE invalid_parameter_value USING MESSAGE = format('waljet.add_consumer: the name %s has a control '
-            'character, or begins or ends with a space; remove that character', to_json($1));
+        -- A stray blank in the name of a running service would repeat all its effects.
+        SELECT name INTO twin FROM (SELECT name FROM waljet.consumer_declaration UNION SELECT name FROM waljet.consumer) known
+        WHERE name <> $1 AND regexp_replace(encode(convert_to(name, 'UTF8'), 'hex') COLLATE "C", ends, '', 'g')
+            = regexp_replace(encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C", ends, '', 'g');
+        IF FOUND THEN
+            RAISE invalid_parameter_value USING MESSAGE = format('waljet.add_consumer: the name %s differs from that of '
+                'consumer %s only in invisible characters, and would get all its events again; use that name',
+                to_json($1), to_json(twin));
+        END IF;
+        RAISE WARNING 'waljet.add_consumer: the name % has a control character, or begins or ends with a space; each '
+            'other spelling is another consumer', to_json($1);
     END IF;
-    -- Patterns in the style of other systems would match no event.
-    SELECT * INTO refused FROM (
+    -- Patterns in the style of other systems would match no event. But a real type can have a space or a comma.
+    FOR judged IN
         SELECT given, CASE
             WHEN hex COLLATE "C" ~ control THEN 'has a control character; remove that character'
-            WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-                'begins or ends with a space; remove that character'
             WHEN given ~ '(^|[.])[>#%]([.]|$)' THEN
                 'has a wildcard that waljet does not know; write * for any characters, as in order.*'
-            WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
-                'itself; if one type really has the separator, write * in its place'
             WHEN given ~ '^[.]|^[^.]*[.]$' THEN
                 'has nothing on one side of its dot; write * for any characters, as in order.*'
-        END AS why
+        END AS refusal, CASE
+            WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+                'begins or ends with a space; remove that character'
+            WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
+                'itself; if one type really has the separator, write * in its place'
+        END AS warning
         FROM unnest($2 COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
-    ) judged
-    WHERE why IS NOT NULL AND given NOT IN (SELECT pattern FROM waljet.consumer_type WHERE name = $1) LIMIT 1;
-    IF FOUND THEN
-        RAISE invalid_parameter_value USING
-            MESSAGE = format('waljet.add_consumer: the type %s %s', to_json(refused.given), refused.why);
-    END IF;
+        WHERE given NOT IN (SELECT pattern FROM waljet.consumer_type WHERE name = $1)
+    LOOP
+        IF judged.refusal IS NOT NULL THEN
+            RAISE invalid_parameter_value USING
+                MESSAGE = format('waljet.add_consumer: the type %s %s', to_json(judged.given), judged.refusal);
+        ELSIF judged.warning IS NOT NULL THEN
+            RAISE WARNING 'waljet.add_consumer: the type % %', to_json(judged.given), judged.warning;
+        END IF;
+    END LOOP;
     -- If a crash lost the declaration, events of its types would be skipped.
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
@@ -759,7 +775,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 11, '0.1.0' $$;
 
 -- ==== Triggers ====
 

@@ -354,9 +354,9 @@ END
 $$;
 
 -- Returns why a timer is refused at the call that sets it, or NULL. An operator can lower the limit in the constraint
--- of the outbox, and that limit holds for timers, too.
+-- of the outbox, and that limit holds for timers, too. What only looks like a mistake gets one warning in a session.
 CREATE OR REPLACE FUNCTION waljet.new_timer_fault(timer waljet.timer) RETURNS text
-    LANGUAGE plpgsql STABLE
+    LANGUAGE plpgsql VOLATILE
     SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -364,19 +364,25 @@ DECLARE
     space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
     type constant text := concat_ws('.', timer.aggregate_type, timer.event_type);
     fault constant text := waljet.timer_fault(timer);
+    warned constant text := coalesce(current_setting('waljet.timer_warnings', true), '');
+    warning text;
     bytes bigint;
     most numeric;
 BEGIN
     IF fault IS NOT NULL THEN
         RETURN fault;
     ELSIF encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-        RETURN 'its type begins or ends with a space';
-    ELSIF timer.due_at > '1970-01-01 00:00+00' AND timer.due_at < '1971-01-01 00:00+00' THEN
-        RETURN format('due_at is %L, which is a delay or a number in the wrong unit; expected a time such as now() + '
-            'interval ''1 day''', timer.due_at);
+        warning := 'its type begins or ends with a space';
+    -- The start of a repeating timer only fixes its rhythm.
+    ELSIF timer.every IS NULL AND timer.due_at > '1970-01-01 00:00+00' AND timer.due_at < '1971-01-01 00:00+00' THEN
+        warning := 'due_at is in 1970, like a delay or a number in the wrong unit, so it is due at once; expected a time '
+            'such as now() + interval ''1 day''';
     ELSIF timer.due_at >= '10000-01-01 00:00+00' THEN
-        RETURN format('due_at is %L, expected a time before the year 10000; to_timestamp takes seconds, not milliseconds',
-            timer.due_at);
+        warning := 'due_at is after the year 9999; to_timestamp takes seconds, not milliseconds';
+    END IF;
+    IF strpos(warned, warning) = 0 THEN
+        PERFORM set_config('waljet.timer_warnings', warned || warning, false);
+        RAISE WARNING 'timer %: %', to_json(left(type, 100)), warning;
     END IF;
     bytes := octet_length(concat(timer.aggregate_type, timer.aggregate_id, timer.event_type, timer.tenant_id))::bigint
         + octet_length(coalesce(timer.headers::text, '{}')) + coalesce(octet_length(timer.payload::text), 0);
@@ -569,7 +575,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.timers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
 
 -- ==== Triggers ====
 

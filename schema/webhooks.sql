@@ -379,7 +379,7 @@ DECLARE
     -- The same for the rules of patterns: a control character, and a space of any width.
     control constant text := '^(..)*([01].|7f|c2[89])';
     space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
-    refused record;
+    judged record;
     digits text COLLATE "C";
     parts text[];
     host text COLLATE "C";
@@ -397,27 +397,32 @@ BEGIN
     -- Patterns in the style of other systems would match no event. One that the target has already may stay. The
     -- constraint of the table refuses a list that is too long.
     IF NEW.events IS DISTINCT FROM OLD.events AND length(NEW.events::text) <= 10000 THEN
-        SELECT * INTO refused FROM (
+        FOR judged IN
             SELECT given, CASE
                 WHEN given = '' THEN 'is empty; write a type such as order.created, or * for all types'
                 WHEN hex COLLATE "C" ~ control THEN 'has a control character; remove that character'
-                WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-                    'begins or ends with a space; remove that character'
                 WHEN given ~ '(^|[.])[>#%]([.]|$)' THEN
                     'has a wildcard that waljet does not know; write * for any characters, as in order.*'
-                WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
-                    'itself; if one type really has the separator, write * in its place'
                 WHEN given ~ '^[.]|^[^.]*[.]$' THEN
                     'has nothing on one side of its dot; write * for any characters, as in order.*'
-            END AS why
+            END AS refusal, CASE
+                WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+                    'begins or ends with a space; remove that character'
+                WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
+                    'itself; if one type really has the separator, write * in its place'
+            END AS warning
             FROM unnest(NEW.events COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
             WHERE (given = ANY (OLD.events)) IS NOT TRUE
-        ) judged WHERE why IS NOT NULL LIMIT 1;
-        IF FOUND THEN
-            RAISE check_violation USING COLUMN = 'events', CONSTRAINT = 'events_can_match_a_type',
-                MESSAGE = format('events of target "%s": the type %s %s',
-                    left(NEW.name, 200), to_json(left(refused.given, 300)), refused.why);
-        END IF;
+        LOOP
+            IF judged.refusal IS NOT NULL THEN
+                RAISE check_violation USING COLUMN = 'events', CONSTRAINT = 'events_can_match_a_type',
+                    MESSAGE = format('events of target "%s": the type %s %s',
+                        left(NEW.name, 200), to_json(left(judged.given, 300)), judged.refusal);
+            ELSIF judged.warning IS NOT NULL THEN
+                RAISE WARNING 'events of target "%": the type % %',
+                    left(NEW.name, 200), to_json(left(judged.given, 300)), judged.warning;
+            END IF;
+        END LOOP;
     END IF;
     IF length(NEW.tenant_id) > 1000 AND NEW.tenant_id IS DISTINCT FROM OLD.tenant_id THEN
         RAISE check_violation USING COLUMN = 'tenant_id', CONSTRAINT = 'tenant_id_has_at_most_1000_characters',
@@ -470,7 +475,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
 
 -- ==== Triggers ====
 

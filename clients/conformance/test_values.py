@@ -1,16 +1,13 @@
-"""What a user writes arrives as it was meant, or is refused."""
+"""What a user writes arrives as it was meant, or else is refused or gets a warning."""
 
 import json
 import os
 import re
-from pathlib import Path
 
 import pytest
 from rig.consumer import Consumer
 from rig.process import Process
 from rig.programs import Program, registered, search_path
-
-SHARED = json.loads(Path(__file__).with_name("options.json").read_text())
 
 # For each language, an adapter that prepares its folder, and the command of the program with the generated values.
 GENERATORS = {
@@ -22,7 +19,7 @@ COUNT = 200
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
 @pytest.mark.parametrize("language", GENERATORS)
-def test_a_generated_value_arrives_equal_or_the_call_fails(consumer: Consumer, language: str, seed: int) -> None:
+def test_a_generated_value_arrives_equal_or_the_caller_is_told(consumer: Consumer, language: str, seed: int) -> None:
     adapter, command = GENERATORS[language]
     program, service = registered()[adapter], consumer.service
     if obstacle := program.obstacle():
@@ -42,12 +39,14 @@ def test_a_generated_value_arrives_equal_or_the_call_fails(consumer: Consumer, l
     assert int(arrived) > COUNT / 2 and int(refused) > 0
 
 
-@pytest.mark.parametrize(("section", "rule"), [("patterns", "wildcard"), ("patterns", "list"), ("names", "space")])
-def test_a_type_or_a_name_that_means_something_else_ends_the_worker(
-    consumer: Consumer, programs: list[Program], section: str, rule: str
-) -> None:
-    text = next(example["text"] for example in SHARED[section]["refused"] if example["rule"] == rule)
-    variables = {"WORKER_HANDLERS": json.dumps([{"on": text}])} if section == "patterns" else {"WORKER_CONSUMER": text}
+def test_a_type_that_matches_no_event_ends_the_worker(consumer: Consumer, programs: list[Program]) -> None:
+    variables = {"WORKER_HANDLERS": json.dumps([{"on": "order.>"}])}
     for worker in [consumer.start(program, wait=False, variables=variables) for program in programs]:
-        assert worker.wait() != 0 and text in worker.log.read_text(), worker.name
-    assert consumer.service.sql("SELECT FROM waljet.consumer_type WHERE %s IN (name, pattern)", [text]) == []
+        assert worker.wait() != 0 and "order.>" in worker.log.read_text(), worker.name
+    assert consumer.service.sql("SELECT FROM waljet.consumer_type WHERE pattern = 'order.>'") == []
+
+
+def test_a_type_with_a_comma_is_declared_with_a_warning(consumer: Consumer, programs: list[Program]) -> None:
+    for program in programs:
+        kind = f"Paid, {program.name}"
+        assert kind in consumer.start(program, kinds=[kind]).log.read_text()

@@ -132,11 +132,8 @@ func explainDeclaration(err error, stream string) error {
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = errors.New("the database did not answer in time")
 	}
-	switch {
-	case errors.Is(err, adapter.ErrNoPool), errors.Is(err, adapter.ErrWrongAdapter):
+	if errors.Is(err, adapter.ErrNoPool) || errors.Is(err, adapter.ErrWrongAdapter) {
 		return &InvalidError{err}
-	case errors.Is(err, adapter.ErrUnreadableDriver):
-		return &SetupError{err, "use the driver of pgx, lib/pq or bun; a wrapper around it has to wrap its errors with %w"}
 	}
 	err = fmt.Errorf("could not call waljet.add_consumer: %w", err)
 	var hint string

@@ -93,28 +93,25 @@ type getError struct{ fields fieldError }
 func (e getError) Error() string        { return e.fields.Error() }
 func (e getError) Get(name byte) string { return e.fields.Field(name) }
 
-func TestADriverIsRefusedIfItsErrorsCannotBeRead(t *testing.T) {
-	begin := func(change func(error) error) (waljet.Database[*sql.Tx], error) {
+func TestADriverGetsAWarningIfItsErrorsCannotBeRead(t *testing.T) {
+	warnings := watchWarnings(t)
+	begin := func(change func(error) error) error {
 		db := sql.OpenDB(wrappedDriver{stdlib.GetConnector(*must(pgx.ParseConfig(os.Getenv("DATABASE_URL")))), change})
 		t.Cleanup(func() { _ = db.Close() })
 		database := waljetsql.Database(db)
 		_, err := database.Begin(t.Context(), adapter.Plan{First: "SELECT 1/0"})
-		return database, err
+		return err
 	}
-	_, err := begin(func(err error) error { return fmt.Errorf("traced: %w", err) })
+	err := begin(func(err error) error { return fmt.Errorf("traced: %w", err) })
 	wantEqual(t, adapter.SQLState(err), "22012")
-	_, err = begin(func(err error) error { return fieldError{err.(*pgconn.PgError).Code} })
+	err = begin(func(err error) error { return fieldError{err.(*pgconn.PgError).Code} })
 	wantEqual(t, adapter.SQLState(err), "22012")
-	_, err = begin(func(err error) error { return getError{fieldError{err.(*pgconn.PgError).Code}} })
+	err = begin(func(err error) error { return getError{fieldError{err.(*pgconn.PgError).Code}} })
 	wantEqual(t, adapter.SQLState(err), "22012")
+	wantEqual(t, warnings.count("wrappedDriver"), 0)
 
-	database, err := begin(func(err error) error { return errors.New(err.Error()) })
-	if !errors.Is(err, adapter.ErrUnreadableDriver) {
-		t.Fatalf("got %v", err)
-	}
-	worker := waljet.NewWorker("billing", database)
-	waljet.On(worker, "a.b", func(context.Context, anyEvent, *sql.Tx) error { return nil })
-	wantError(t, wantType[*waljet.SetupError](t, worker.Run(t.Context())), "wrappedDriver", "hint: use the driver of pgx")
+	wantError(t, begin(func(err error) error { return errors.New(err.Error()) }), "division by zero")
+	wantEqual(t, warnings.count("wrappedDriver"), 1)
 }
 
 func TestAnErrorThatHidesAnOutageIsNoAttempt(t *testing.T) {

@@ -30,22 +30,25 @@ func (e *RejectedError) Unwrap() error { return e.Reason }
 // transaction is rolled back, and the event's aggregate waits. It is no attempt, but [RetryFor] runs. More than 30 days
 // count as 30 days. The error may be wrapped.
 //
-// For a time between 0 and a millisecond, which is a number without its unit, and for a timestamp, the result is an
-// [InvalidError]. The attempt then fails in the ordinary way.
+// A time between 0 and a millisecond gets a warning, since it may be a number without its unit. So does the time since
+// 1970, which is taken as a point in time.
 func RetryLater(after time.Duration) error {
-	if err := values.CheckDelay("the time of RetryLater", after); err != nil {
-		return &InvalidError{err}
-	}
-	return &RetryLaterError{After: after}
+	return &RetryLaterError{After: fromNow("the time of RetryLater", after)}
 }
 
 // Pause is like [RetryLater], and until then the handler gets no other event either, in any worker. With [PerTenant],
 // that holds only for the events of this tenant.
 func Pause(length time.Duration) error {
-	if err := values.CheckDelay("the time of Pause", length); err != nil {
-		return &InvalidError{err}
+	return &RetryLaterError{After: fromNow("the time of Pause", length), Pause: true}
+}
+
+// fromNow also reads the timestamp with which some providers name the end of a limit.
+func fromNow(what string, length time.Duration) time.Duration {
+	values.WarnOfDelay(what, length)
+	if values.IsTimestamp(length) {
+		return time.Until(time.Unix(0, 0).Add(length))
 	}
-	return &RetryLaterError{After: length, Pause: true}
+	return length
 }
 
 // A RetryLaterError is the result of [RetryLater] or [Pause]. Leave it out of your reports of errors.

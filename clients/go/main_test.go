@@ -7,6 +7,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"log"
 	"os"
 	"reflect"
 	"strings"
@@ -119,4 +120,12 @@ func wantType[E error](t *testing.T, err error) error {
 		t.Errorf("got the error %v; want a %v", err, reflect.TypeFor[E]())
 	}
 	return err
+}
+
+// watchWarnings collects what the default logger writes until the test ends.
+func watchWarnings(t *testing.T) *lines {
+	warnings, before := &lines{}, log.Writer()
+	log.SetOutput(warnings)
+	t.Cleanup(func() { log.SetOutput(before) })
+	return warnings
 }

@@ -16,8 +16,8 @@ import (
 )
 
 type examples struct {
-	Accepted []string
-	Refused  []struct{ Text, Rule string }
+	Accepted        []string
+	Warned, Refused []struct{ Text, Rule string }
 }
 
 type sharedOption struct {
@@ -114,6 +114,11 @@ func TestTheSharedExamplesAreAcceptedOrRefused(t *testing.T) {
 		}
 		for _, text := range texts.Accepted {
 			wantEqual(t, try(text), nil)
+		}
+		for _, example := range texts.Warned {
+			warnings := watchWarnings(t)
+			wantEqual(t, try(example.Text), nil)
+			wantEqual(t, warnings.count(words[example.Rule]), 1)
 		}
 		for _, example := range texts.Refused {
 			wantError(t, wantType[*waljet.InvalidError](t, try(example.Text)), fmt.Sprintf("%.80q", example.Text), words[example.Rule])

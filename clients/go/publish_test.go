@@ -101,24 +101,19 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 		return func(m *waljet.Message) { m.Headers = map[string]string{name: value} }
 	}
 	for reason, spoil := range map[string]func(*waljet.Message){
-		"two parts with a dot":    func(m *waljet.Message) { m.Type = "created" },
-		"is empty":                func(m *waljet.Message) { m.AggregateID = "" },
-		"white space at its ends": func(m *waljet.Message) { m.Type = " order.created" },
-		"more than white space":   func(m *waljet.Message) { m.AggregateID = " \u00a0" },
-		"would become {}":         func(m *waljet.Message) { m.Data = struct{ total int }{99} },
-		"errorString would":       func(m *waljet.Message) { m.Data = map[string]any{"why": errors.New("no")} },
-		"big.Int would":           func(m *waljet.Message) { m.Data = struct{ Total big.Int }{*big.NewInt(5)} },
-		"use a []byte":            func(m *waljet.Message) { m.Data = []string{"\xff"} },
-		"line break":              func(m *waljet.Message) { m.AggregateID = "1\n" },
-		"valid UTF-8":             func(m *waljet.Message) { m.TenantID = "\xff" },
-		"schema version":          func(m *waljet.Message) { m.SchemaVersion = -1 },
-		"json.RawMessage":         func(m *waljet.Message) { m.Data = []byte("{}") },
-		"written as JSON":         func(m *waljet.Message) { m.Data = math.NaN() },
-		"publish them apart":      func(m *waljet.Message) { m.Table = "other" },
-		"no valid name":           header("a:b", ""),
-		"is reserved":             header("NATS-Msg-Id", ""),
-		"control character":       header("Note", "\u0085"),
-		"at most 65535":           header("Note", strings.Repeat("x", 65_535)),
+		"two parts with a dot":  func(m *waljet.Message) { m.Type = "created" },
+		"is empty":              func(m *waljet.Message) { m.AggregateID = "" },
+		"more than white space": func(m *waljet.Message) { m.AggregateID = " \u00a0" },
+		"line break":            func(m *waljet.Message) { m.AggregateID = "1\n" },
+		"valid UTF-8":           func(m *waljet.Message) { m.TenantID = "\xff" },
+		"schema version":        func(m *waljet.Message) { m.SchemaVersion = -1 },
+		"json.RawMessage":       func(m *waljet.Message) { m.Data = []byte("{}") },
+		"written as JSON":       func(m *waljet.Message) { m.Data = math.NaN() },
+		"publish them apart":    func(m *waljet.Message) { m.Table = "other" },
+		"no valid name":         header("a:b", ""),
+		"is reserved":           header("NATS-Msg-Id", ""),
+		"control character":     header("Note", "\u0085"),
+		"at most 65535":         header("Note", strings.Repeat("x", 65_535)),
 	} {
 		messages := []waljet.Message{{Type: "order.created", AggregateID: "1"}, {Type: "order.created", AggregateID: "1"}}
 		spoil(&messages[1])
@@ -130,7 +125,40 @@ func TestWhatTheRelayCouldNotPublishIsRefusedAtTheCall(t *testing.T) {
 	wantEqual(t, len(s.outbox.Events()), 0)
 }
 
-func TestDataThatJSONKeepsIsNotRefused(t *testing.T) {
+func TestAnUnusualMessageIsPublishedWithOneWarning(t *testing.T) {
+	s := pgxShop(t)
+	for reason, change := range map[string]func(*waljet.Message){
+		"white space at its ends": func(m *waljet.Message) { m.Type = " order.created" },
+		"would become {}":         func(m *waljet.Message) { m.Data = struct{ total int }{99} },
+		"errorString would":       func(m *waljet.Message) { m.Data = map[string]any{"why": errors.New("no")} },
+		"big.Int would":           func(m *waljet.Message) { m.Data = struct{ Total big.Int }{*big.NewInt(5)} },
+		"use a []byte":            func(m *waljet.Message) { m.Data = []string{"\xff"} },
+	} {
+		warnings, message := watchWarnings(t), waljet.Message{Type: "order.created", AggregateID: "1"}
+		change(&message)
+		must(s.publishMany(t.Context(), s.tx, []waljet.Message{message, message}))
+		wantEqual(t, warnings.count(reason), 1)
+	}
+	wantEqual(t, len(s.outbox.Events()), 10)
+}
+
+func TestAnUnusualTimeIsTakenWithAWarning(t *testing.T) {
+	s := pgxShop(t)
+	for reason, timing := range map[string]waljet.Timing{
+		"3600 * time.Second":  {Delay: 3600},
+		"the time since 1970": {Delay: time.Duration(time.Now().Unix()) * time.Second},
+		"in the year 1970":    {At: time.UnixMilli(time.Now().Unix())},
+	} {
+		warnings := watchWarnings(t)
+		must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, timing))
+		wantEqual(t, warnings.count(reason), 1)
+	}
+	pause := waljet.Pause(time.Duration(time.Now().Add(time.Hour).UnixNano())).(*waljet.RetryLaterError)
+	wantEqual(t, pause.After > 0 && pause.After <= time.Hour, true)
+}
+
+func TestDataThatJSONKeepsGetsNoWarning(t *testing.T) {
+	warnings := watchWarnings(t)
 	type hidden struct{ Cause error }
 	type line struct{ Total int }
 	type order struct {
@@ -152,21 +180,19 @@ func TestDataThatJSONKeepsIsNotRefused(t *testing.T) {
 		_, err := s.publishMany(t.Context(), s.tx, []waljet.Message{{Type: "order.created", AggregateID: "1", Data: data}})
 		wantEqual(t, err, nil)
 	}
+	wantEqual(t, warnings.count("is lost"), 0)
 }
 
 func TestTimersThatCannotWorkAreRefusedAtTheCall(t *testing.T) {
 	s := pgxShop(t)
 	for reason, timing := range map[string]waljet.Timing{
-		"both Delay and At":   {Delay: time.Second, At: time.Now()},
-		"0 to 100 years":      {Delay: -time.Second},
-		"out of range":        {At: time.Now().AddDate(10_000, 0, 0)},
-		"3600 * time.Second":  {Delay: 3600},
-		"the time since 1970": {Delay: time.Duration(time.Now().Unix()) * time.Second},
-		"in the year 1970":    {At: time.UnixMilli(time.Now().Unix())},
-		"the key":             {Key: "\x00"},
-		"set Every":           {Zone: "Europe/Berlin"},
-		"Delay and Every":     {Every: "1 day", Delay: time.Hour},
-		"with a unit":         {Every: "0 3 * * *"},
+		"both Delay and At": {Delay: time.Second, At: time.Now()},
+		"0 to 100 years":    {Delay: -time.Second},
+		"out of range":      {At: time.Now().AddDate(10_000, 0, 0)},
+		"the key":           {Key: "\x00"},
+		"set Every":         {Zone: "Europe/Berlin"},
+		"Delay and Every":   {Every: "1 day", Delay: time.Hour},
+		"with a unit":       {Every: "0 3 * * *"},
 	} {
 		_, err := s.schedule(t.Context(), s.tx, waljet.Message{Type: "order.overdue", AggregateID: "1"}, timing)
 		wantError(t, wantType[*waljet.InvalidError](t, err), reason)

@@ -71,7 +71,7 @@ func (d dice) untyped(depth int) (sent, want any) {
 		return number, float64(number)
 	case 2:
 		if d.IntN(20) == 0 {
-			return oneOf[any](d, errors.New("lost"), struct{ total int }{5}, *big.NewInt(5), func() {}, math.NaN()), "a refusal"
+			return oneOf[any](d, errors.New("lost"), struct{ total int }{5}, *big.NewInt(5), func() {}, math.NaN()), "a refusal or a warning"
 		}
 		return nil, nil
 	case 3, 4:
@@ -128,17 +128,19 @@ func TestAHandlerGetsEachValueAsItWasPublishedAndAsAUnitTestShowsIt(t *testing.T
 	tx := must(db.Begin())
 	outbox := waljettest.NewOutbox(t, waljetsql.Database(nil), tx)
 	published := map[string]waljet.Message{}
-	for range count {
+	warnings := watchWarnings(t)
+	for n := range count {
 		sent, want := d.sample(1)
 		message := waljet.Message{
-			Type: name + "." + oneOf(d, "created", "line.added", "geändert"), AggregateID: d.text(), Data: sent,
+			Type: fmt.Sprint(name, ".", oneOf(d, "created", "line.added", "geändert"), n), AggregateID: d.text(), Data: sent,
 			TenantID: oneOf(d, "", d.text()), SchemaVersion: 1 + d.IntN(3), Headers: map[string]string{"Note": d.text()},
 		}
 		if d.IntN(10) == 0 {
 			message.Data, want = nil, sample{}
 		}
 		must(tx.Exec("SAVEPOINT before"))
-		if id, err := waljetsql.Publish(t.Context(), tx, message); err == nil {
+		// Each event has its own type, since a warning comes once for a type.
+		if id, err := waljetsql.Publish(t.Context(), tx, message); err == nil && warnings.count(message.Type+" is lost") == 0 {
 			message.Data = want
 			published[id] = message
 		} else {

@@ -42,7 +42,7 @@ func NewWorker[Tx any](name string, database Database[Tx], options ...WorkerOpti
 			name: name, concurrency: defaultConcurrency, timeout: defaultTimeout, maxSilence: defaultSilence,
 		},
 		database: database,
-		mistakes: []error{values.CheckName("the name of the consumer", name, 200)},
+		mistakes: []error{values.CheckConsumer(name)},
 	}
 	if database == nil {
 		w.mistakes = append(w.mistakes, errors.New("the database is nil; expected one like waljetpgx.Database(pool)"))

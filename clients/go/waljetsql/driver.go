@@ -7,7 +7,6 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"os"
@@ -15,6 +14,7 @@ import (
 	"slices"
 
 	"example.com/waljet/internal/adapter"
+	"example.com/waljet/internal/values"
 )
 
 // The errors of these drivers have their SQLSTATE, so they need no check that leaves an error in the server's log.
@@ -22,7 +22,7 @@ var knownDrivers = []string{"github.com/jackc/pgx/v5/stdlib", "github.com/lib/pq
 
 const provokeError = "SELECT 'waljet checks once whether it can read the errors of this driver'::integer"
 
-// checkDriver refuses a driver that hides SQLSTATE. The worker could not tell a conflict from a failure, or a refused
+// checkDriver warns of a driver that hides SQLSTATE. The worker cannot tell a conflict from a failure, or a refused
 // commit from an outage.
 func checkDriver(ctx context.Context, db *sql.DB) error {
 	kind := reflect.TypeOf(db.Driver())
@@ -45,7 +45,9 @@ func checkDriver(ctx context.Context, db *sql.DB) error {
 	if _, err := conn.ExecContext(ctx, "SELECT 1"); err != nil {
 		return err
 	}
-	return fmt.Errorf("%w: the driver %T returns %T", adapter.ErrUnreadableDriver, db.Driver(), provoked)
+	values.WarnOnce("the errors of the driver %T have no method SQLState, so a conflict costs an attempt, and a refused "+
+		"commit counts as an outage; use the driver of pgx, lib/pq or bun, and let a wrapper wrap errors with %%w", db.Driver())
+	return nil
 }
 
 // discard closes the connection to the server.

@@ -1,4 +1,4 @@
-"""Publishes generated values, and requires that the handler gets an equal value, or that the call fails.
+"""Publishes generated values, and requires that the handler gets an equal value, or that the call fails or warns.
 
 Each event must also look in a unit test as it does in the worker. clients/conformance/test_values.py runs this program.
 """
@@ -22,6 +22,7 @@ import pydantic
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
 import waljet
+from waljet._log import _warned
 from waljet.psycopg import Database
 from waljet.testing import Outbox
 
@@ -36,7 +37,7 @@ class Region(str, enum.Enum):  # noqa: UP042
 
 
 class Sample(NamedTuple):
-    """A generated value, what a handler has to get for it, and whether `publish` may refuse it."""
+    """A generated value, what a handler has to get for it, and whether `publish` may refuse it or warn."""
 
     sent: Any
     meant: Any
@@ -167,9 +168,12 @@ def main() -> None:
             aggregate, tenant = identifier(), chance.choice([identifier(), usual(None), Sample("", None)])
             header = chance.choice(["Note", "aggregate-id"]), word()
             details: Any = {"tenant_id": tenant.sent, "headers": dict([header]), "schema_version": 1 + number % 3}
+            _warned.clear()
             try:
                 with tx.transaction():
                     id = waljet.publish(tx, name, aggregate.sent, data.sent, **details)
+                    if _warned:
+                        raise ValueError(_warned)
             except (TypeError, ValueError, psycopg.DataError):
                 if not (aggregate.is_odd or tenant.is_odd or data.is_odd):
                     raise

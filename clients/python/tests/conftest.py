@@ -1,7 +1,7 @@
 """These tests need PostgreSQL and nats-server, but not the program waljet. They use the conformance suite's rig."""
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import psycopg
@@ -9,6 +9,7 @@ import pytest
 from rig.servers import Nats, Postgres, program, temporary_folder
 
 import waljet
+from waljet import _log
 
 numbers = itertools.count()
 
@@ -51,3 +52,17 @@ def url(empty_url: str) -> str:
         connection.execute(waljet.schema())
         connection.execute("CREATE TABLE invoice (order_id text PRIMARY KEY)")
     return empty_url
+
+
+@pytest.fixture
+def warned(caplog: pytest.LogCaptureFixture) -> Callable[[], str]:
+    """Returns the one warning since its last call, or an empty text. The library may then give that warning again."""
+
+    def take() -> str:
+        [message] = caplog.messages or [""]
+        caplog.clear()
+        _log._warned.clear()
+        return message
+
+    _log._warned.clear()
+    return take

@@ -95,9 +95,13 @@ def test_a_rate_for_a_day_needs_a_newer_dispatcher_than_other_rates() -> None:
 
 
 @pytest.mark.parametrize(("section", "argument"), [("patterns", "pattern"), ("names", "name")])
-def test_patterns_and_names(section: str, argument: str) -> None:
+def test_patterns_and_names(section: str, argument: str, warned) -> None:
     for text in SHARED[section]["accepted"]:
         worker_with(**{argument: text})
+        assert not warned()
+    for example in SHARED[section]["warned"]:
+        worker_with(**{argument: example["text"]})
+        assert re.search(WORDS[example["rule"]], warned())
     for example in SHARED[section]["refused"]:
         with pytest.raises(ValueError, match=WORDS[example["rule"]]):
             worker_with(**{argument: example["text"]})
@@ -111,3 +115,8 @@ def test_a_rate_keeps_its_meaning() -> None:
             rate["calls"],
             rate["seconds"],
         )
+
+
+def test_a_text_that_does_not_say_false_turns_a_switch_on(warned) -> None:
+    assert worker_with(worker={"inbox": "enabled"})._settings.inbox
+    assert "counts as True" in warned()

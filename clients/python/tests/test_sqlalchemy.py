@@ -196,6 +196,7 @@ def test_another_session_may_read_lock_and_commit(url: str) -> None:
             "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
             "SELECT 'insert into invoice', nextval('number')",
             "SELECT * FROM invoice FOR UPDATE",
+            "CREATE TEMP TABLE scratch AS SELECT * FROM invoice",
         ):
             scoped.execute(sa.text(statement))
 

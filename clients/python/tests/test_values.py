@@ -1,10 +1,11 @@
-"""A value arrives as it was meant, or the call fails. The conformance suite does the same with generated values."""
+"""A value arrives as it was meant, or the caller is told. The conformance suite does that with generated values."""
 
 import contextlib
 import dataclasses
 import decimal
 import enum
 import ipaddress
+import re
 import time
 import uuid
 from collections.abc import Iterator
@@ -149,7 +150,7 @@ def test_other_consumers_and_producers_keep_their_names(tx) -> None:
     assert received(tx, {"couponCode": "A", "coupon": "B"}, ForInput).coupon == "A"
 
 
-def test_what_pydantic_would_change_is_refused(tx) -> None:
+def test_what_pydantic_changes_gets_one_warning(tx, warned) -> None:
     class Login(BaseModel):
         tokens: list[SecretStr] = []
         key: SecretBytes | None = None
@@ -161,9 +162,21 @@ def test_what_pydantic_would_change_is_refused(tx) -> None:
         ({"login": Login(key=b"abc")}, r"Login\.key .* only stars"),
         (Login(details={"ratio": float("nan")}), r"Login\.details .* is nan"),
     ]:
-        with pytest.raises((TypeError, ValueError), match=message):
+        for _ in range(2):
             waljet.publish(tx, "user.created", 1, data)
+        assert re.search(message, warned())
     assert received(tx, Login(password="abc", tokens=[""]), Login) == Login(tokens=[""])
+    assert not warned()
+
+
+def test_models_may_form_a_circle_that_a_serializer_breaks(tx) -> None:
+    class Node(BaseModel):
+        parent: Annotated[Any, pydantic.PlainSerializer(lambda _: "root")] = None
+
+    node, outbox = Node(), Outbox(tx)
+    node.parent = node
+    waljet.publish(tx, "node.moved", 1, node)
+    assert outbox.events()[0].data == {"parent": "root"}
 
 
 class Region(str, enum.Enum):  # noqa: UP042
@@ -196,32 +209,41 @@ def test_an_id_has_the_text_that_was_meant(tx) -> None:
 
 
 def test_what_is_no_id_is_refused(tx) -> None:
-    others = [True, b"42", bytearray(b"42"), (42,), (), (1, object()), [1], {"id": 1}, uuid.uuid4, int, KeyError(1)]
-    others += [float("nan"), float("inf"), 2.0**53, decimal.Decimal("NaN"), SecretStr("a"), sa.column("id"), F("id")]
+    others = [(1, object()), [1], {"id": 1}, uuid.uuid4, int]
+    others += [float("nan"), float("inf"), decimal.Decimal("NaN"), SecretStr("a"), sa.column("id"), F("id")]
     for value in others:
         for arguments in {"aggregate_id": value}, {"tenant_id": value}, {"key": value, "delay": 1}:
             with pytest.raises(TypeError, match="expected a string, a number or a UUID"):
                 waljet.publish(tx, "order.created", **{"aggregate_id": 1} | arguments)
-    with pytest.raises(TypeError, match=r"pass its \.value"):
-        waljet.publish(tx, "order.created", 1, tenant_id=Step.FIRST)
     with pytest.raises(ValueError, match="more than blanks"):
         waljet.publish(tx, "order.created", " ")
-    with pytest.raises(ValueError, match="white space"):
-        waljet.publish(tx, " order.created", 1)
 
 
-def test_a_time_in_the_wrong_unit_is_refused(tx) -> None:
+def test_an_unusual_id_or_type_keeps_its_text_and_gets_a_warning(tx, warned) -> None:
+    for value in True, b"42", (42,), 2.0**53, KeyError(1), Step.FIRST:
+        outbox = Outbox(tx)
+        waljet.publish(tx, "order.created", value)
+        assert outbox.events()[0].aggregate_id == str(value)
+        assert "expected a string, a number or a UUID" in warned()
+    waljet.publish(tx, " order.created", 1)
+    assert "white space" in warned()
+
+
+def test_a_time_that_seems_to_have_the_wrong_unit_gets_a_warning(tx, warned) -> None:
     soon = time.time() + 3600
-    with pytest.raises(ValueError, match="looks like a timestamp"):
-        waljet.publish(tx, "order.overdue", 1, delay=soon)
-    with pytest.raises(ValueError, match="wrong unit"):
-        waljet.publish(tx, "order.overdue", 1, at=datetime.fromtimestamp(soon / 1000, UTC))
+    waljet.publish(tx, "order.overdue", 1, delay=soon)
+    assert "looks like a timestamp" in warned()
+    waljet.publish(tx, "order.overdue", 1, at=datetime.fromtimestamp(soon / 1000, UTC))
+    assert "wrong unit" in warned()
     for value in soon, int(soon), str(int(soon)):
-        with pytest.raises(ValueError, match="looks like a timestamp"):
-            waljet.RetryLater(value)
+        assert 0 < waljet.RetryLater(value).seconds <= 3600
+    assert waljet.RetryLater(soon + 10**8).seconds == 30 * 86400
+    assert "looks like a timestamp" in warned()
+    waljet.publish(tx, "report.due", 1, every="1 week", at=datetime(1970, 1, 5, tzinfo=UTC))
     for delay in timedelta(seconds=soon), 50 * 365 * 86400, 100 * 365 * 86400:
         waljet.publish(tx, "order.overdue", 1, delay=delay)
     waljet.publish(tx, "order.overdue", 1, at=datetime.fromtimestamp(0, UTC))
+    assert not warned()
 
 
 class Signup(BaseModel):

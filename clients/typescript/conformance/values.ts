@@ -41,12 +41,14 @@ const odd = (sent: unknown, meant = sent): Sample => ({ sent, meant, isOdd: true
 function id(): Sample {
   const number = below(2 ** 31) - 1000;
   if (below(12) > 0) return pick([usual(word()), usual(number, `${number}`), usual(2n ** 64n, "18446744073709551616")]);
-  return pick([odd(Number("9007199254740993"), "9007199254740993"), odd("a\ud83d"), odd("a\nb"), odd(true), odd([1])]);
+  return pick([usual(2 ** 53, "9007199254740992"), usual("a\ud83d", "a\ufffd"), odd("a\nb"), odd(true), odd([1])]);
 }
 
 function oddValue(): Sample {
   const containers = [new Map([["a", 1]]), new Set([1]), new Uint8Array(1), Promise.resolve(1), new Error("no"), /a/];
-  return odd(pick([...containers, Number.NaN, Infinity, 1n, new Date(Number.NaN), "\0", "\ud83d"]));
+  const lossy = pick([...containers, Number.NaN, Infinity, new Date(Number.NaN)]);
+  // As a member, it arrives as JSON writes it. test/values.ts requires the warning, which comes only once.
+  return pick([usual({ lossy }, JSON.parse(JSON.stringify({ lossy }))), odd(pick([1n, "\0", "\ud83d"]))]);
 }
 
 function value(depth = 0): Sample {

@@ -2,6 +2,7 @@
 
 import { isDate } from "node:util/types";
 import { describe } from "./errors.js";
+import { warnOnce } from "./warnings.js";
 
 export interface TimerOptions {
   /** The event is published after so many milliseconds on the database's clock, unless it is cancelled before. */
@@ -37,15 +38,12 @@ export interface DueTime {
 export function dueTime(options: TimerOptions): DueTime {
   const { delay, at } = options;
   if (delay !== undefined && at !== undefined) throw new TypeError("options delay and at are both set, expected one");
-  if (at !== undefined) return { sql: "$1::text::timestamptz", value: timeText(at) };
+  if (at !== undefined) return { sql: "$1::text::timestamptz", value: checkUnit(timeText(at)) };
   if (delay === undefined) {
     throw new TypeError(`option ${timerOption(options)} is only for a timer, expected delay or at beside it`);
   }
   if (isTimestamp(checkDelay("option delay", delay))) {
-    throw new RangeError(
-      `option delay is ${delay}, which looks like a timestamp, expected the milliseconds from now: ` +
-        "for a point in time, set at: new Date(…)",
-    );
+    warnOnce("option delay looks like a timestamp, expected the milliseconds from now: for a point in time, set at");
   }
   return { sql: "clock_timestamp() + $1::text::float8 * interval '1 ms'", value: String(delay) };
 }
@@ -110,7 +108,7 @@ function timeText(at: unknown): string {
   const text: unknown = isDate(at) ? at.toJSON() : at;
   const day = typeof text === "string" ? MOMENT.exec(text)?.[1] : undefined;
   // JavaScript would take February 30 for a day in March.
-  if (day && new Date(day).toJSON()?.startsWith(day)) return refuseWrongUnit(text as string);
+  if (day && new Date(day).toJSON()?.startsWith(day)) return text as string;
   throw new RangeError(
     `option at is ${describe(at)}, expected a valid Date before the year 10000, or a time with its time zone, ` +
       'such as "2030-01-05T10:00:00Z" or "2030-01-05T11:00:00+01:00"',
@@ -118,8 +116,10 @@ function timeText(at: unknown): string {
 }
 
 /** A Date that was made of seconds is in January 1970. */
-function refuseWrongUnit(text: string): string {
+function checkUnit(text: string): string {
   const time = Date.parse(text);
-  if (!(time > 0 && time < YEAR && Date.now() > YEAR)) return text;
-  throw new RangeError(`option at is ${text}, so its timestamp had the wrong unit, expected new Date(milliseconds)`);
+  if (time > 0 && time < YEAR && Date.now() > YEAR) {
+    warnOnce("option at is in 1970, like a timestamp in the wrong unit, expected new Date(milliseconds)");
+  }
+  return text;
 }

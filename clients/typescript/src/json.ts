@@ -1,24 +1,38 @@
-/** Writes the data of an event as JSON, and refuses what `JSON.stringify` would silently turn into `{}` or `null`. */
+/** Writes the data of an event as JSON, and notices what `JSON.stringify` silently turns into `{}` or `null`. */
 
 import { isBoxedPrimitive, isDate, isMap, isNativeError, isSet, isTypedArray } from "node:util/types";
+import { warnOnce } from "./warnings.js";
 
 /** Returns null for an event without data. */
-export function payloadOf(data: unknown): string | null {
-  return JSON.stringify(data, refuseLoss) ?? null;
+export function payloadOf(type: string, data: unknown): string | null {
+  let warning: string | undefined;
+  // `value` is the result of `toJSON`, if the member has that method.
+  const payload = JSON.stringify(data, function (this: Record<string, unknown>, key: string, value: unknown) {
+    // A member that is a function is a method, and no data.
+    if (warning || (typeof value === "function" && key !== "" && !Array.isArray(this))) return value;
+    const loss = lossOf(value, typeof value === "object" ? this[key] : value);
+    if (loss && value === data && isLostWhole(value)) throw new TypeError(`the data of ${type} is ${loss}`);
+    if (loss) warning = `${placeOf(key)} of ${type} is ${loss}`;
+    return value;
+  });
+  if (warning) warnOnce(warning);
+  return payload ?? null;
 }
 
 export function isThenable(value: unknown): boolean {
   return typeof (value as { then?: unknown } | null | undefined)?.then === "function";
 }
 
-/** `value` is the result of `toJSON`, if the member has that method. */
-function refuseLoss(this: Record<string, unknown>, key: string, value: unknown): unknown {
-  // A member that is a function is a method, and no data.
-  const isMember = key !== "" && !Array.isArray(this);
-  if (typeof value === "function" && isMember) return value;
-  const loss = lossOf(value, value === null || typeof value === "object" ? this[key] : value);
-  if (!loss) return value;
-  throw new TypeError(`${key === "" ? "the data" : `${JSON.stringify(key)} in the data`} of the event is ${loss}`);
+/** Nobody means that. But a member that is lost may be one that no handler needs, such as the cache of an entity. */
+function isLostWhole(data: unknown): boolean {
+  if (typeof data === "function" || typeof data === "symbol" || isThenable(data)) return true;
+  return (isMap(data) || isSet(data)) && data.size > 0 && Object.keys(data).length === 0;
+}
+
+/** Only names of fields are shown. An index or an id would make a new warning each time. */
+function placeOf(key: string): string {
+  if (key === "") return "the data";
+  return /^[a-z_$]{1,64}$/i.test(key) ? `"${key}" in the data` : "a value in the data";
 }
 
 function lossOf(value: unknown, original: unknown): string | undefined {

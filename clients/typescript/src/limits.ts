@@ -1,4 +1,5 @@
 import { describe } from "./errors.js";
+import { warnOnce } from "./warnings.js";
 
 /** After so many milliseconds without a request, the dispatcher gives a worker up. */
 export const DEFAULT_MAX_SILENCE = 6000;
@@ -50,5 +51,7 @@ export function checkLimit(option: keyof typeof LIMITS, value: number): number {
 /** For a flag that plain JavaScript may give any value. A text comes from a variable, and "false" would mean true. */
 export function checkSwitch(option: string, value: unknown): void {
   if (typeof value !== "string" || /^(?:|1|true|yes|on)$/i.test(value)) return;
-  throw new TypeError(`option ${option} is ${describe(value)}, expected true or false`);
+  const complaint = `option ${option} is ${describe(value)}, expected true or false`;
+  if (/^(?:0|f|false|n|no|off)$/i.test(value.trim())) throw new TypeError(complaint);
+  warnOnce(`${complaint}; it counts as true`);
 }

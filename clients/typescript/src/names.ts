@@ -1,9 +1,10 @@
 /**
- * Refuses names of consumers and patterns of types that would silently mean something else.
+ * Finds names of consumers and patterns of types that would silently mean something else.
  * clients/conformance/options.json has the examples on which all libraries agree.
  */
 
 import { describe } from "./errors.js";
+import { warnOnce } from "./warnings.js";
 
 /** Half of a surrogate pair would reach the database as another character. */
 const CONTROL_CHARACTER = /[\p{Cc}\p{Cs}]/u;
@@ -15,24 +16,29 @@ const EMITTER_EVENTS = new Set("error failed completed ready close closed active
 
 const MISTAKES_OF_PATTERNS: [mistake: RegExp, expected: string][] = [
   [CONTROL_CHARACTER, "one without a line break or another control character"],
-  [SPACE_AT_AN_END, "one without white space at its beginning and its end"],
   [/(^|\.)[>#%](\.|$)/, '* as the wildcard, which stands for any characters, as in "order.*"'],
+  [/^\.|^[^.]*\.$/, 'a text on both sides of the dot, as in "order.*" or "*.created"'],
+];
+
+/** A real type can have these forms, as `Shop.Paid, Shop` has. */
+const UNUSUAL_PATTERNS: [form: RegExp, expected: string][] = [
+  [SPACE_AT_AN_END, "one without white space at its beginning and its end"],
   // The name of a generic class, such as Pair<A, B>, is no list.
   [
     /^[^<]*([,;|]|\.[^<]* [^<]*\.)/,
     'several types as an array, such as ["order.created", "order.paid"]; ' +
       "if this is one type, write * in place of the separator",
   ],
-  [/^\.|^[^.]*\.$/, 'a text on both sides of the dot, as in "order.*" or "*.created"'],
 ];
 
 export function checkConsumer(name: string): void {
   if (typeof name !== "string" || name === "") throw new TypeError('expected a name such as "billing" first');
   const found = `the name of the consumer is ${describe(name).slice(0, 80)}`;
   if (Buffer.byteLength(name) > 200) throw new RangeError(`${found}, expected 1 to 200 bytes`);
+  if (name.includes("\0")) throw new TypeError(`${found}, expected one without the control character NUL`);
   if (CONTROL_CHARACTER.test(name) || SPACE_AT_AN_END.test(name)) {
-    throw new TypeError(
-      `${found}, expected one without control characters, and without white space at its beginning and its end. ` +
+    warnOnce(
+      `${found}, which has a control character, or white space at an end. ` +
         "Each other spelling is another consumer, which gets all events again",
     );
   }
@@ -53,6 +59,9 @@ export function checkPatterns(types: readonly string[]): void {
     if (Buffer.byteLength(type) > 255) throw new RangeError(`${found}, expected 1 to 255 bytes`);
     for (const [mistake, expected] of MISTAKES_OF_PATTERNS) {
       if (mistake.test(type)) throw new TypeError(`${found}, expected ${expected}`);
+    }
+    for (const [form, expected] of UNUSUAL_PATTERNS) {
+      if (form.test(type)) warnOnce(`${found}, expected ${expected}`);
     }
   }
 }

@@ -3,6 +3,7 @@
 import { randomUUID } from "node:crypto";
 import { isThenable, payloadOf } from "./json.js";
 import { SPACE_AT_AN_END } from "./names.js";
+import { warnOnce } from "./warnings.js";
 
 export type Id = string | number | bigint;
 
@@ -21,7 +22,7 @@ export interface NewEvent extends EventDetails {
   type: string;
   /** Which one it is. The events of one aggregate keep their order. */
   aggregateId: Id;
-  /** The content, as `JSON.stringify` takes it. What that would lose, such as a Map or a Promise, is refused. */
+  /** The content, as `JSON.stringify` takes it. A member that this loses, such as a Map, gets a warning. */
   data?: unknown;
 }
 
@@ -35,13 +36,13 @@ export function toRow(event: NewEvent, traceHeaders: Record<string, string>): Ou
   const { aggregateType, eventType, aggregateId } = checkAddress(type, event.aggregateId);
   // Only here, since `cancel` has to reach every timer that waits.
   if (SPACE_AT_AN_END.test(type)) {
-    throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected one without white space at its ends`);
+    warnOnce(`the event's type is ${JSON.stringify(type)}, expected one without white space at its ends`);
   }
   if (/^ +$/.test(aggregateId)) throw new TypeError("aggregateId is only blanks, expected a string or a number");
   const tenant = tenantId === null ? null : checkTenant(tenantId);
   const allHeaders = { ...traceHeaders, ...checkHeaders(headers ?? {}) };
   checkSize([type, aggregateId, tenant, ...Object.entries(allHeaders).flat()]);
-  const [payload, version] = [payloadOf(data), String(schemaVersion ?? 1)];
+  const [payload, version] = [payloadOf(type, data), String(schemaVersion ?? 1)];
   return [randomUUID(), aggregateType, eventType, aggregateId, payload, JSON.stringify(allHeaders), tenant, version];
 }
 
@@ -61,14 +62,14 @@ export function checkTenant(tenantId: Id): string {
 
 function checkText(name: string, text: string): string {
   if (/\p{Cc}/u.test(text)) throw new TypeError(`${name} has a control character such as a line break`);
-  if (/\p{Cs}/u.test(text)) throw new TypeError(`${name} has half of a character, expected valid Unicode`);
+  if (/\p{Cs}/u.test(text)) warnOnce(`${name} has half of a character, expected valid Unicode`);
   return text;
 }
 
 /** Refuses what would put all events under one id, such as "undefined" or "[object Object]". */
 function idText(name: string, id: unknown): string {
   if (typeof id === "number" && Number.isFinite(id) && Math.abs(id) > Number.MAX_SAFE_INTEGER) {
-    throw new RangeError(`${name} is ${id}, which has lost digits as a number, expected a string or a bigint`);
+    warnOnce(`${name} is a number beyond 2^53 - 1, which may have lost digits, expected a string or a bigint`);
   }
   if ((typeof id === "string" && id !== "") || typeof id === "bigint" || Number.isFinite(id)) return String(id);
   if (typeof id === "object" && id !== null) {
@@ -100,7 +101,9 @@ function headerProblem(name: string, value: unknown): string | undefined {
   }
   // A Date is an object, but a string in JSON.
   const sent: unknown = JSON.parse(JSON.stringify(value) ?? "null");
-  if (sent === null && value !== null && value !== undefined) return "has no value in JSON, expected a string";
+  if (sent === null && value !== null && value !== undefined) {
+    warnOnce(`header ${name} has no value in JSON, and is left out, expected a string`);
+  }
   if (typeof sent === "object" && sent !== null) return "is an object or an array, expected a string";
   if (typeof sent === "string" && /\p{Cc}/u.test(sent)) {
     return "has a control character such as a line break: put that text into the data";

@@ -9,6 +9,7 @@ import { unknownMember, warnOfUnknownOption } from "./options.js";
 import { type Queryable, query, senderOf } from "./sql.js";
 import { newTimer, schedule } from "./timers.js";
 import { traceHeaders } from "./tracing.js";
+import { warnOnce } from "./warnings.js";
 
 export interface PublishManyOptions {
   /** Says that the events are the only write, so that they need no transaction. */
@@ -49,7 +50,7 @@ const MANY_ROWS = `
  * @param tx The transaction that changes the data: a client of pg, or a transaction of another library.
  * @param type The kind of aggregate and what has happened to it, such as `order.created`.
  * @param aggregateId Which one it is. The events of one aggregate keep their order.
- * @param data The content, as `JSON.stringify` takes it. What that would lose, such as a Map or a Promise, is refused.
+ * @param data The content, as `JSON.stringify` takes it. A member that this loses, such as a Map, gets a warning.
  *   For a timer without data, pass `null`.
  */
 export async function publish(
@@ -59,7 +60,13 @@ export async function publish(
   data?: unknown,
   given?: PublishOptions,
 ): Promise<string> {
-  const options = optionsOf(given, data);
+  const options = optionsOf(given);
+  if (given === undefined && isOptionsOfTimer(data)) {
+    warnOnce(
+      `the data of ${type} looks like the options of a timer, but the event is published at once. For a timer, write ` +
+        "publish(tx, type, id, null, { delay }); if it is the data, {} as the last argument ends this warning",
+    );
+  }
   // Nothing is awaited before the insert. If the caller forgets `await`, its COMMIT would otherwise come first.
   const [sender, table] = [senderOf(tx), quoteTable(options.table)];
   warnOfUnknownOption("publish", options, OPTIONS);
@@ -104,15 +111,10 @@ function explainColumns(cause: unknown): never {
 }
 
 /** Refuses the calls whose author has meant a timer, and whose event would be published at once. */
-function optionsOf(given: PublishOptions | undefined, data: unknown): PublishOptions {
-  if (given === undefined && isOptionsOfTimer(data)) {
-    throw new TypeError(
-      "the data of the event looks like the options of a timer, expected them after the data, as in " +
-        "publish(tx, type, id, null, { delay }); if it is the data, add {} as the last argument",
-    );
-  }
-  if (given === undefined) return {};
-  if (typeof given === "object" && given && !isDate(given) && !isThenable(given) && !(Symbol.iterator in given)) {
+function optionsOf(given: PublishOptions | undefined): PublishOptions {
+  // Plain JavaScript may pass `isLater && { delay }`.
+  if (!given) return {};
+  if (typeof given === "object" && !isDate(given) && !isThenable(given) && !(Symbol.iterator in given)) {
     return given;
   }
   throw new TypeError(

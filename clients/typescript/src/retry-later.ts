@@ -1,6 +1,7 @@
 import { isDate } from "node:util/types";
 import { isTimestamp } from "./due-time.js";
 import { describe, findCause, mark } from "./errors.js";
+import { warnOnce } from "./warnings.js";
 
 export interface RetryLaterOptions {
   /** The handler gets no other event until then, in any worker. With `per: "tenant"`, none of this event's tenant. */
@@ -25,13 +26,11 @@ export class RetryLater extends Error {
    * date. A time in the past means now, and more than 30 days mean 30 days.
    */
   constructor(after: number | string | Date, { pause = false }: RetryLaterOptions = {}) {
-    const wanted = milliseconds(after);
-    // Some providers name the end of a limit in this way. The event would wait for 30 days.
+    let wanted = milliseconds(after);
+    // Some providers name the end of a limit in this way. A number far ahead still means the longest delay.
     if (isTimestamp(wanted) && !isDate(after) && !HTTP_DATE.test(String(after))) {
-      throw new RangeError(
-        `the time of RetryLater is ${describe(after)}, which looks like a timestamp, expected the time from now: ` +
-          "for a point in time, pass a Date",
-      );
+      warnOnce("the time of RetryLater looks like a timestamp, and is taken as one: for a point in time, pass a Date");
+      wanted -= Date.now();
     }
     const delay = Math.min(Math.max(Math.ceil(wanted), 0), LONGEST_DELAY);
     if (Number.isNaN(delay)) {

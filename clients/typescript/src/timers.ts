@@ -6,6 +6,7 @@ import { describe, reason, SQLSTATE, sqlstate } from "./errors.js";
 import { checkAddress, checkTenant, type EventDetails, type Id, type OutboxRow } from "./new-event.js";
 import { warnOfUnknownOption } from "./options.js";
 import { type Queryable, query, type Sender, senderOf } from "./sql.js";
+import { warnOnce } from "./warnings.js";
 
 /** Without `tenantId`, a call means the timer without a tenant, or else the only one that matches. */
 export type CancelOptions = Pick<TimerOptions, "key"> & Pick<EventDetails, "tenantId">;
@@ -82,7 +83,9 @@ export async function schedule(sender: Sender, timer: NewTimer): Promise<string>
 }
 
 function checkKey(key: unknown = ""): string {
-  if (typeof key === "string" && !/[\p{Cc}\p{Cs}]/u.test(key)) return key;
+  if (typeof key === "string" && /\p{Cs}/u.test(key))
+    warnOnce("option key has half of a character, expected valid Unicode");
+  if (typeof key === "string" && !/\p{Cc}/u.test(key)) return key;
   throw new TypeError(`option key is ${describe(key)}, expected a string without control characters`);
 }
 

@@ -7,6 +7,7 @@ import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { Worker } from "waljet";
 import { PACKAGE } from "./servers.js";
+import { watchWarnings } from "./warnings.js";
 
 type Option = { name: string; of: "worker" | "handler"; revision: number; beside?: object } & (
   | { kind: "count" | "milliseconds"; least: number; most: number }
@@ -16,6 +17,7 @@ type Option = { name: string; of: "worker" | "handler"; revision: number; beside
 
 interface Examples<Accepted = string> {
   accepted: Accepted[];
+  warned?: { text: string; rule: string }[];
   refused: { text: string; rule: string }[];
 }
 
@@ -109,13 +111,19 @@ test("a rate for a day needs a newer dispatcher than other rates", async () => {
   assert.match(String(refusal), /option rate needs a dispatcher of waljet 0\.4\.0/);
 });
 
-test("patterns and names are taken and refused as in options.json", () => {
+test("patterns and names are taken and refused as in options.json", (t) => {
+const warning = watchWarnings(t);
   const uses = new Map<Examples, (text: string) => unknown>([
     [SHARED.patterns, (text) => new Worker("billing", database).on(text, () => {})],
     [SHARED.names, (text) => new Worker(text, database)],
   ]);
-  for (const [{ accepted, refused }, use] of uses) {
+  for (const [{ accepted, warned, refused }, use] of uses) {
     for (const text of accepted) use(text);
+    assert.equal(warning(), "");
+    for (const { text, rule } of warned ?? assert.fail("examples are missing")) {
+      use(text);
+      assert.match(warning(), WORDS[rule] ?? assert.fail(rule));
+    }
     for (const { text, rule } of refused) assert.throws(() => use(text), WORDS[rule] ?? assert.fail(rule), text);
   }
 });
@@ -127,4 +135,10 @@ test("a rate of options.json keeps its meaning", async () => {
     const [count, unit] = checkRate(text).split("/");
     assert.deepEqual([Number(count), units[unit]], [calls, seconds]);
   }
+});
+
+test("a text that does not say false turns a switch on", (t) => {
+  const warning = watchWarnings(t);
+  workerWith("worker", { inbox: "enabled" });
+  assert.match(warning(), /counts as true/);
 });

@@ -1,4 +1,4 @@
-/** A value arrives as it was meant, or the call fails. The conformance suite does the same with generated values. */
+/** A value arrives as it was meant, or the caller is told. The conformance suite does that with generated values. */
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -8,27 +8,42 @@ import { z } from "zod";
 import { Dispatcher } from "./dispatcher.js";
 import { pgLibrary } from "./libraries.js";
 import { newDatabase } from "./servers.js";
+import { watchWarnings } from "./warnings.js";
 
 const YEAR = 365 * 24 * 3600 * 1000;
 const SENT = /a statement was sent/;
 
 const tx = { query: () => assert.fail("a statement was sent") };
 
-test("options in the place of the data, and a time in the place of the options, are refused", async () => {
-  const later = new Date(Date.now() + 60_000);
-  for (const data of [{ delay: 1000 }, { at: later }, { at: later.toJSON(), key: "a", tenantId: 7 }]) {
-    await assert.rejects(publish(tx, "cart.abandoned", 1, data), /looks like the options of a timer/);
-    await assert.rejects(publish(tx, "cart.abandoned", 1, data, {}), SENT);
+const later = new Date(Date.now() + 3_600_000);
+
+test("data that looks like the options of a timer is published, with one warning", async (t) => {
+  const warning = watchWarnings(t);
+  const payloads = [{ delay: 15 }, { at: later }, { at: later.toJSON(), table: "12" }, { every: "month" }];
+  for (const [n, data] of payloads.entries()) {
+    const query = t.mock.fn(async (_sql: string, _values?: unknown[]) => ({ rows: [] }));
+    await publish({ query }, `booking.made${n}`, 1, data, {});
+    assert.equal(warning(), "");
+    for (const id of [1, 2]) await publish({ query }, `booking.made${n}`, id, data);
+    assert.match(warning(), /looks like the options of a timer/);
+    const [sql, values] = query.mock.calls[2]?.arguments ?? [];
+    assert.ok(sql?.startsWith('INSERT INTO "public"."outbox"') && values?.includes(JSON.stringify(data)));
   }
   for (const data of [{ at: new Date() }, { at: "home" }, { delay: 5, flight: "A1" }, { key: "a" }, { tenantId: 7 }]) {
     await assert.rejects(publish(tx, "flight.landed", 1, data), SENT);
   }
+  assert.equal(warning(), "");
+});
+
+test("a time in the place of the options is refused", async () => {
+  await assert.rejects(publish(tx, "cart.abandoned", 1, {}, false as never), SENT);
   for (const options of [later, 1000, "1h", Promise.resolve({}), new Map()]) {
     await assert.rejects(publish(tx, "cart.abandoned", 1, {}, options as never), /expected options such as/);
   }
 });
 
-test("data that JSON would lose is refused", async () => {
+test("a member that JSON loses gets a warning, and data that it loses whole is refused", async (t) => {
+const warning = watchWarnings(t);
   class Money {
     readonly #cents = 5;
     get cents() {
@@ -51,13 +66,13 @@ test("data that JSON would lose is refused", async () => {
       /would become \{\}/,
     ]),
   ];
-  for (const [value, problem] of lost) {
-    await assert.rejects(publish(tx, "a.b", 1, value), problem);
-    await assert.rejects(publish(tx, "a.b", 1, { lines: [{ value }] }, { delay: 1 }), problem);
-    await assert.rejects(
-      publishMany(tx, [{ type: "a.b", aggregateId: 1, data: { value } }]),
-      /"(value|0)" in the data/,
-    );
+  for (const [n, [value, problem]] of lost.entries()) {
+    await assert.rejects(publish(tx, `a.b${n}`, 1, { lines: [{ value }] }, { delay: 1 }), SENT);
+    await assert.rejects(publishMany(tx, [{ type: `a.b${n}`, aggregateId: 1, data: { value } }]), SENT);
+    assert.match(warning(), problem);
+  }
+  for (const data of [Promise.resolve(1), new Map([["a", 1]]), new Set([1]), () => 1]) {
+    await assert.rejects(publish(tx, "a.b", 1, data), /TypeError: the data of a.b is/);
   }
   class Paid {}
   class Tags extends Set {
@@ -67,31 +82,41 @@ test("data that JSON would lose is refused", async () => {
   }
   const kept = [new Paid(), new Tags(), new Date(), Buffer.from("a"), Object.create(null), runInNewContext("({})")];
   await assert.rejects(publish(tx, "a.b", 1, { kept, missing: undefined, method() {} }), SENT);
+assert.equal(warning(), "");
 });
 
-test("an id, a type or a header that would arrive changed is refused", async () => {
-  await assert.rejects(publish(tx, "a.b", 2 ** 53), /has lost digits/);
-  await assert.rejects(publish(tx, "a.b", 1, null, { tenantId: 1e21 }), /has lost digits/);
-  await assert.rejects(publish(tx, "a.b", "\ud83d"), /valid Unicode/);
-  await assert.rejects(cancel(tx, "a.b", 1, { key: "\ud83d" }), /option key/);
+test("an unusual id, type, header or time gets a warning", async (t) => {
+  const warning = watchWarnings(t);
+  const withOptions = (options: object) => () => publish(tx, "a.b", 1, null, options);
+  const calls: [() => Promise<unknown>, RegExp][] = [
+    [() => publish(tx, "a.b", Number.MAX_SAFE_INTEGER, null, { tenantId: "😀" }), /^$/],
+    [withOptions({ delay: 50 * YEAR }), /^$/],
+    [withOptions({ delay: 100 * YEAR }), /^$/],
+    [withOptions({ at: new Date(0) }), /^$/],
+    [withOptions({ at: "1970-01-05T00:00:00Z", every: "1 week" }), /^$/],
+    [() => publish(tx, "a.b", 2 ** 53), /lost digits/],
+    [withOptions({ tenantId: 1e21 }), /lost digits/],
+    [() => publish(tx, "a.b", "\ud83d"), /valid Unicode/],
+    [() => cancel(tx, "a.b", 1, { key: "\ud83d" }), /option key/],
+    [() => publish(tx, "a.b ", 1), /white space/],
+    [withOptions({ headers: { Ratio: Number.NaN } }), /left out/],
+    [withOptions({ delay: later.getTime() }), /looks like a timestamp/],
+    [withOptions({ at: new Date(later.getTime() / 1000) }), /wrong unit/],
+  ];
+  for (const [call, expected] of calls) {
+    await assert.rejects(call, SENT);
+    assert.match(warning(), expected);
+  }
   await assert.rejects(publish(tx, "a.b", " "), /only blanks/);
-  await assert.rejects(publish(tx, "a.b ", 1), /white space/);
-  for (const headers of [{ Ratio: Number.NaN }, { Name: () => "a" }, Promise.resolve({})]) {
-    await assert.rejects(publish(tx, "a.b", 1, null, { headers: headers as never }), /expected (a string|one such)/);
-  }
-  await assert.rejects(publish(tx, "a.b", Number.MAX_SAFE_INTEGER, null, { tenantId: "😀" }), SENT);
+  await assert.rejects(withOptions({ headers: Promise.resolve({}) }), /expected one such/);
 });
 
-test("a time in the wrong unit is refused", async () => {
-  const soon = Date.now() + 3_600_000;
-  await assert.rejects(publish(tx, "a.b", 1, null, { delay: soon }), /looks like a timestamp/);
-  await assert.rejects(publish(tx, "a.b", 1, null, { at: new Date(soon / 1000) }), /wrong unit/);
-  for (const after of [soon, String(Math.round(soon / 1000))]) {
-    assert.throws(() => new RetryLater(after), /looks like a timestamp/);
-  }
-  for (const options of [{ delay: 50 * YEAR }, { delay: 100 * YEAR }, { at: new Date(0) }]) {
-    await assert.rejects(publish(tx, "a.b", 1, null, options), SENT);
-  }
+test("RetryLater takes a timestamp as a point in time", (t) => {
+  const warning = watchWarnings(t);
+  t.mock.method(Date, "now", () => 1.8e12);
+  const delays = [1.8e12 + 5000, "1800000005", String(2 ** 31 - 1)].map((after) => new RetryLater(after).delay);
+  assert.deepEqual(delays, [5000, 5000, 30 * 24 * 3600 * 1000]);
+  assert.match(warning(), /looks like a timestamp/);
 });
 
 test("a reason has the field but no value that a schema has refused", async (t) => {

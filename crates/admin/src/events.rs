@@ -76,7 +76,10 @@ async fn waiting_timers(State(process): State<Arc<Process>>, head: Parts) -> Res
 
 fn check_type(pattern: Option<&str>) -> Result<(), Refused> {
     let Some(pattern) = pattern else { return Ok(()) };
-    check_pattern(pattern).map_err(|why| bad_request(format!("the type {pattern:?} {why}")).hint(why.hint()))
+    match check_pattern(pattern) {
+        Err(why) if why.is_refused() => Err(bad_request(format!("the type {pattern:?} {why}")).hint(why.hint())),
+        _ => Ok(()),
+    }
 }
 
 fn sequence(uri: &Uri, name: &str) -> Result<Option<u64>, Refused> {

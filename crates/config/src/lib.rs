@@ -11,6 +11,7 @@ mod deliver;
 mod dispatch;
 mod environment;
 pub mod error;
+mod event_values;
 mod faults;
 mod file;
 mod key;
@@ -92,6 +93,8 @@ pub struct Config {
     pub admin_is_open: bool,
     /// Whether a relay that stands by counts as ready. No key sets this, only `waljet serve`.
     pub standby_is_ready: bool,
+    /// What is valid, but looks like a mistake. A process logs it at its start.
+    pub warnings: Vec<String>,
     /// `serve.name`.
     pub serve_name: Option<String>,
     /// `[log]`.

@@ -243,7 +243,7 @@ fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) ->
 
 /// Reads a value of the key's kind, or says what was expected and what was found where.
 fn parse(key: &Key, path: &str, raw: &Raw, origin: &ValueOrigin) -> Result<Value, Fault> {
-    if let Some(value) = Value::parse(key.kind, raw) {
+    if let Some(value) = Value::parse(key.kind, raw).or_else(|| super::event_values::parse(path, raw)) {
         return Ok(value);
     }
     if key.kind.is_secret() && raw.is_blank() {

@@ -75,7 +75,7 @@ impl Raw {
     }
 
     /// Returns the text of a string.
-    fn text(&self) -> Option<&str> {
+    pub(super) fn text(&self) -> Option<&str> {
         match self {
             Self::Untyped(text) | Self::Text(text) => Some(text),
             _ => None,

@@ -29,7 +29,7 @@ pub fn patterns_overlap(one: &str, other: &str) -> bool {
     }
 }
 
-/// Why a pattern is refused. The text continues a sentence that begins with the pattern.
+/// Why a pattern looks like a mistake. The text continues a sentence that begins with the pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidPattern {
@@ -54,6 +54,13 @@ pub enum InvalidPattern {
 }
 
 impl InvalidPattern {
+    /// Returns whether the pattern is refused. The others only get a warning, because a real type can have a space at an
+    /// end, or a comma as in `Shop.Paid, Shop`.
+    #[must_use]
+    pub fn is_refused(self) -> bool {
+        !matches!(self, Self::Space | Self::List)
+    }
+
     /// Says what to write instead.
     #[must_use]
     pub fn hint(self) -> &'static str {
@@ -66,7 +73,7 @@ impl InvalidPattern {
     }
 }
 
-/// Refuses the ways to write a pattern that are usual elsewhere, and that would match no event here.
+/// Finds the ways to write a pattern that are usual elsewhere, and that mean something else here.
 ///
 /// It accepts what real types have, as in `Order Line.created` and `Pair<A, B>.changed`. It sets no longest length,
 /// because consumers and targets have different limits. The SQL functions `waljet.add_consumer` and
@@ -74,7 +81,7 @@ impl InvalidPattern {
 ///
 /// # Errors
 ///
-/// The first rule that the pattern breaks.
+/// The first rule that the pattern breaks. Those for which it [is refused](InvalidPattern::is_refused) come first.
 pub fn check_pattern(pattern: &str) -> Result<(), InvalidPattern> {
     // The arguments of a generic class may have commas and blanks.
     let outer = pattern.split_once('<').map_or(pattern, |(outer, _)| outer);
@@ -83,14 +90,14 @@ pub fn check_pattern(pattern: &str) -> Result<(), InvalidPattern> {
         Err(InvalidPattern::Empty)
     } else if pattern.contains(char::is_control) {
         Err(InvalidPattern::Control)
-    } else if pattern.starts_with(is_space) || pattern.ends_with(is_space) {
-        Err(InvalidPattern::Space)
     } else if pattern.split('.').any(|part| matches!(part, ">" | "#" | "%")) {
         Err(InvalidPattern::Wildcard)
-    } else if outer.contains([',', ';', '|']) || between_dots.is_some_and(|(between, _)| between.contains(' ')) {
-        Err(InvalidPattern::List)
     } else if pattern.split_once('.').is_some_and(|(first, rest)| first.is_empty() || rest.is_empty()) {
         Err(InvalidPattern::Part)
+    } else if pattern.starts_with(is_space) || pattern.ends_with(is_space) {
+        Err(InvalidPattern::Space)
+    } else if outer.contains([',', ';', '|']) || between_dots.is_some_and(|(between, _)| between.contains(' ')) {
+        Err(InvalidPattern::List)
     } else {
         Ok(())
     }
@@ -107,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_patterns_in_the_style_of_other_systems_are_refused() {
+    fn only_patterns_in_the_style_of_other_systems_are_found() {
         for real in
             ["*", "*.v2", "OrderPaid", "Order Line.paid", "a.was paid", "a.b.", "Pair<A, B>.c", "a.b->c", "a.#7"]
         {

@@ -112,15 +112,17 @@ impl<'a> DeadLetters<'a> {
             };
             let complete = if filter == Filter::default() { limit } else { usize::MAX };
             let warning = self.read(&scope, |state| states.contains(&state), complete, each).await?;
-            if letters.is_empty() && more == 0 {
-                check_type(filter.event_type.as_deref())?;
-            }
+            let of_type = check_type(filter.event_type.as_deref().filter(|_| letters.is_empty() && more == 0))?;
             let remark = match more {
                 0 => letters.is_empty().then(|| self.store.none()),
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
             };
             let how_to_ask = (letters.is_empty() && more == 0 && filter.names_events()).then_some(HOW_TO_ASK);
-            Ok(Outcome::of(Listing { letters, more }).remarks(warning).remarks(remark).remarks(how_to_ask))
+            Ok(Outcome::of(Listing { letters, more })
+                .remarks(warning)
+                .remarks(of_type)
+                .remarks(remark)
+                .remarks(how_to_ask))
         })
     }
 }

@@ -74,7 +74,9 @@ pub fn tail<'a>(
     each: &'a mut dyn FnMut(&Event) -> Result<(), Failure>,
 ) -> Job<'a, ()> {
     Box::pin(async move {
-        check_type(request.event_type.as_deref())?;
+        if let Some(warning) = check_type(request.event_type.as_deref())? {
+            reporter.remark(&warning);
+        }
         let (templates, stream) = (Templates::new(relay), relay.stream.stream.as_str());
         let client = waljet_jetstream::connect(&relay.nats).await?;
         let (space, filter) = (&relay.stream.subject_space, request.subject.as_deref());

@@ -8,13 +8,17 @@ use waljet_job::{Failure, halt};
 pub const HOW_TO_ASK: &str =
     "name an event by its id, an aggregate as order/42 or as 42, and a type as order.created or as 'order.*'";
 
-/// Refuses a type that is written in the style of another system, and so would select nothing without a word.
+/// Refuses a type that is written in the style of another system, and so would select nothing without a word. If a real
+/// type can have that form, it returns a warning instead.
 ///
 /// A command about stored things calls this only if it has found none, since a dead letter can have any type.
-pub(crate) fn check_type(wanted: Option<&str>) -> Result<(), Failure> {
-    let Some(wanted) = wanted else { return Ok(()) };
-    check_pattern(wanted)
-        .map_err(|why| Failure::usage([halt(CONFIG_VALUE, format!("the type {wanted:?} {why}")).hint(why.hint())]))
+pub(crate) fn check_type(wanted: Option<&str>) -> Result<Option<String>, Failure> {
+    let Some(wanted) = wanted else { return Ok(None) };
+    let Err(why) = check_pattern(wanted) else { return Ok(None) };
+    if why.is_refused() {
+        return Err(Failure::usage([halt(CONFIG_VALUE, format!("the type {wanted:?} {why}")).hint(why.hint())]));
+    }
+    Ok(Some(format!("warning: the type {wanted:?} {why}; {}", why.hint())))
 }
 
 /// Returns whether `wanted` names the type of an event: as the outbox has it, such as `created`, or as workers and

@@ -44,6 +44,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0025_fence_without_row_lock",
     "0028_declared_values",
     "0031_fingerprints",
+    "0034_unusual_declarations",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -68,6 +69,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0028_declared_values.up.sql"),
     "\n",
     include_str!("../migrations/0031_fingerprints.up.sql"),
+    "\n",
+    include_str!("../migrations/0034_unusual_declarations.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.
@@ -79,6 +82,7 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0026_target_repeats",
     "0027_target_patterns",
     "0032_delivery_fingerprint",
+    "0035_unusual_target_types",
 ]};
 
 /// The table and the functions of timers.
@@ -86,6 +90,7 @@ pub const TIMERS: Part = part! { "timers", "timer", 1, [
     "0023_timers",
     "0029_timer_values",
     "0033_timer_schedules",
+    "0036_unusual_timers",
 ]};
 
 /// All parts.

@@ -9,3 +9,4 @@ mod answers;
 mod configuration;
 mod shop;
 mod stored;
+mod unusual_values;

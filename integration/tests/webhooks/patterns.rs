@@ -46,15 +46,19 @@ async fn sql_refuses_what_the_program_refuses_unless_it_is_stored_already() -> R
     ] {
         for (pattern, said) in patterns.iter().zip(refusals(&client, statement, &patterns).await?) {
             let is_right = match check_pattern(pattern) {
-                Ok(()) => said.is_empty(),
-                Err(why) => said.contains(&why.to_string()) && (pattern.is_empty() || said.ends_with(why.hint())),
+                Err(why) if why.is_refused() => {
+                    said.contains(&why.to_string()) && (pattern.is_empty() || said.ends_with(why.hint()))
+                }
+                _ => said.is_empty(),
             };
             ensure!(is_right, "{statement} with {pattern:?}: {said:?}");
         }
     }
-    let names = ["order mails", "geb\u{fc}hr", "a ", "\u{a0}a", "a\n"].map(str::to_owned);
+    // A name is refused only if it is that of another consumer, with invisible characters.
+    client.batch_execute("SELECT waljet.add_consumer('a', '{a.b}')").await?;
+    let names = ["order mails", "geb\u{fc}hr", "b\n", "a ", "\u{a0}a", "a\n"].map(str::to_owned);
     let said = refusals(&client, "SELECT waljet.add_consumer($1, '{a.b}')", &names).await?;
-    ensure!(said.iter().map(String::is_empty).eq([true, true, false, false, false]), "{said:?}");
+    ensure!(said.iter().map(String::is_empty).eq([true, true, true, false, false, false]), "{said:?}");
 
     // A worker that an older schema has accepted starts again, and an operator can pause and remove its type.
     let declare = "SELECT waljet.add_consumer('old ', '{a.>,a.*}')";
@@ -99,10 +103,9 @@ async fn a_stored_target_keeps_its_good_types_and_is_reported_until_the_printed_
     for command in
         ["tail --count 1 --type", "dead-letters list --type", "dead-letters retry --yes --type", "timers resume"]
     {
-        for (pattern, why) in [("order.>", "has a wildcard"), ("order.created,order.paid", "has several types")] {
-            ensure!(world.ends_with(2, &format!("{command} {pattern}")).await?.1.contains(why), "{command} {pattern}");
-        }
+        ensure!(world.ends_with(2, &format!("{command} order.>")).await?.1.contains("has a wildcard"), "{command}");
     }
+    ensure!(world.ends_with(0, "dead-letters list --type a.b,a.c").await?.1.contains("has several types"));
     ensure!(world.waljet("tail --count 1 --type order.*").await?.contains("order"));
 
     // A dead letter can have any type, and is found by it.

@@ -18,9 +18,8 @@ var (
 
 // The reasons for which a worker cannot run with a database.
 var (
-	ErrNoPool           = errors.New("the pool of the database is nil")
-	ErrWrongAdapter     = errors.New("the adapter's Begin or Unwrap has returned nil without an error")
-	ErrUnreadableDriver = errors.New("the errors of the database have no method SQLState")
+	ErrNoPool       = errors.New("the pool of the database is nil")
+	ErrWrongAdapter = errors.New("the adapter's Begin or Unwrap has returned nil without an error")
 )
 
 // A LostError says that the server or the network has ended a connection. That costs the event no attempt.

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"reflect"
 	"unicode/utf8"
+
+	"example.com/waljet/internal/values"
 )
 
 // encoding/json has refused a cycle in what it writes. This ends the walk through one in a field that it hides.
@@ -20,8 +22,8 @@ var (
 	errNoUTF8 = errors.New("it has a string that is no valid UTF-8; use a []byte for binary data")
 )
 
-// encode returns the payload as JSON, unless encoding/json would lose a part of it without an error.
-func encode(data any) (json.RawMessage, error) {
+// encode returns the payload as JSON. It warns if encoding/json loses a part, which may be one that no handler needs.
+func encode(eventType string, data any) (json.RawMessage, error) {
 	payload, err := json.Marshal(data)
 	if err != nil {
 		return nil, err
@@ -29,7 +31,10 @@ func encode(data any) (json.RawMessage, error) {
 	if !utf8.Valid(payload) {
 		return nil, errNoUTF8
 	}
-	return payload, checkKept(reflect.ValueOf(data), 0)
+	if loss := checkKept(reflect.ValueOf(data), 0); loss != nil {
+		values.WarnOnce("a part of the data of %s is lost: %v", eventType, loss)
+	}
+	return payload, nil
 }
 
 func checkKept(value reflect.Value, depth int) error {

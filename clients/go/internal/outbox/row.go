@@ -43,10 +43,8 @@ func newRow(ctx context.Context, message waljet.Message) (row, error) {
 	if err := checkAggregate(message.Type, message.AggregateID); err != nil {
 		return row{}, err
 	}
-	// Cancel lacks these two checks, so that it can remove every timer that exists.
-	if err := values.CheckEnds("the type of the event", message.Type); err != nil {
-		return row{}, err
-	}
+	values.WarnOfEnds("the type of the event", message.Type)
+	// Cancel lacks this check, so that it can remove every timer that exists.
 	if values.IsBlank(message.AggregateID) {
 		return row{}, fmt.Errorf("the aggregate id of %s is %.80q; expected more than white space", message.Type, message.AggregateID)
 	}
@@ -66,7 +64,7 @@ func newRow(ctx context.Context, message waljet.Message) (row, error) {
 	if _, isBytes := message.Data.([]byte); isBytes {
 		return row{}, fmt.Errorf("the data of %s is a []byte; if it is JSON, pass it as json.RawMessage", message.Type)
 	}
-	payload, err := encode(message.Data)
+	payload, err := encode(message.Type, message.Data)
 	if err != nil {
 		return row{}, fmt.Errorf("the data of %s cannot be written as JSON: %w", message.Type, err)
 	}

@@ -124,8 +124,6 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 	if err := checkText(timing.Key); err != nil {
 		return fmt.Errorf("the key of %s %w", message.Type, err)
 	}
-	if err := values.CheckDelay("the Delay of "+message.Type, timing.Delay); err != nil {
-		return err
-	}
-	return values.CheckTime("the time At of "+message.Type, timing.At)
+	values.WarnOfDelay("the Delay of "+message.Type, timing.Delay)
+	return values.CheckTime("the time At of "+message.Type, timing.At, timing.Every != "")
 }

@@ -1,4 +1,4 @@
-// Package values refuses texts and times that would be accepted by the database, and then mean something else. All
+// Package values finds texts and times that would be accepted by the database, and then mean something else. All
 // libraries have the same rules, with the examples of clients/conformance/options.json.
 package values
 
@@ -20,40 +20,54 @@ var (
 	missingPart = regexp.MustCompile(`^\.|^[^.]*\.$`)
 )
 
-// CheckName refuses a text that differs from the intended one only in characters that nobody sees.
-func CheckName(what, text string, mostBytes int) error {
-	switch {
-	case text == "" || len(text) > mostBytes || !utf8.ValidString(text):
-		return fmt.Errorf("%s is %.80q; expected a text of 1 to %d bytes", what, text, mostBytes)
-	case strings.ContainsFunc(text, unicode.IsControl):
-		return fmt.Errorf("%s is %.80q; expected a text without a line break or another control character", what, text)
+// CheckConsumer refuses a name that cannot be stored, and warns of characters in it that nobody sees.
+func CheckConsumer(name string) error {
+	if err := checkLength("the name of the consumer", name, 200); err != nil {
+		return err
 	}
-	return CheckEnds(what, text)
-}
-
-// CheckEnds refuses white space at the ends of a text.
-func CheckEnds(what, text string) error {
-	if strings.TrimFunc(text, isSpace) != text {
-		return fmt.Errorf("%s is %.80q; expected a text without white space at its ends", what, text)
+	if strings.ContainsRune(name, 0) {
+		return fmt.Errorf("the name of the consumer is %.80q; expected one without the control character NUL", name)
+	}
+	if strings.ContainsFunc(name, unicode.IsControl) || strings.TrimFunc(name, isSpace) != name {
+		WarnOnce("the name of the consumer, %.80q, has a control character, or white space at its ends. Each other "+
+			"spelling is another consumer, which gets all events again", name)
 	}
 	return nil
 }
 
-// CheckPattern refuses the type of a handler if it would match none of the events that it is meant for.
+// CheckPattern refuses the type of a handler if it can match no event. It only warns of a form that a real type can
+// have, as "Shop.Paid, Shop" has.
 func CheckPattern(pattern string) error {
-	if err := CheckName("the type", pattern, 255); err != nil {
+	if err := checkLength("the type", pattern, 255); err != nil {
 		return err
 	}
 	switch {
+	case strings.ContainsFunc(pattern, unicode.IsControl):
+		return fmt.Errorf("the type is %.80q; expected a text without a line break or another control character", pattern)
 	case foreignWildcard.MatchString(pattern):
 		return fmt.Errorf("the type is %.80q; the only wildcard is *, as in order.*", pattern)
-	case list.MatchString(pattern):
-		return fmt.Errorf("the type is %.80q, which looks like a list; pass further types to waljet.AlsoOn. If one type "+
-			"has such a character, write * in its place", pattern)
 	case missingPart.MatchString(pattern):
 		return fmt.Errorf("the type is %.80q; expected a part on each side of the dot, as in order.*", pattern)
+	case list.MatchString(pattern):
+		WarnOnce("the type is %.80q, which looks like a list; pass further types to waljet.AlsoOn. If one type "+
+			"has such a character, write * in its place", pattern)
+	}
+	WarnOfEnds("the type", pattern)
+	return nil
+}
+
+func checkLength(what, text string, mostBytes int) error {
+	if text == "" || len(text) > mostBytes || !utf8.ValidString(text) {
+		return fmt.Errorf("%s is %.80q; expected a text of 1 to %d bytes", what, text, mostBytes)
 	}
 	return nil
+}
+
+// WarnOfEnds warns of white space at the ends of a text.
+func WarnOfEnds(what, text string) {
+	if strings.TrimFunc(text, isSpace) != text {
+		WarnOnce("%s is %.80q; expected a text without white space at its ends", what, text)
+	}
 }
 
 // IsBlank reports whether a text has nothing but white space.
@@ -66,17 +80,14 @@ func isSpace(r rune) bool {
 	return unicode.IsSpace(r) || r == byteOrderMark || r == zeroWidthSpace
 }
 
-// CheckDelay refuses a number without a unit, and a point in time that was given as a length of time.
-func CheckDelay(what string, delay time.Duration) error {
+// WarnOfDelay warns of a number without a unit, and of a point in time that was given as a length of time.
+func WarnOfDelay(what string, delay time.Duration) {
 	if delay > 0 && delay < time.Millisecond {
-		return fmt.Errorf("%s is %v, because a bare number counts nanoseconds; write its unit, as in %d * time.Second",
-			what, delay, int64(delay))
+		WarnOnce("%s is below a millisecond; a bare number counts nanoseconds, so write its unit, as in 3600 * time.Second", what)
 	}
 	if IsTimestamp(delay) {
-		return fmt.Errorf("%s is %d years, which looks like the time since 1970; expected a length of time, as from time.Until",
-			what, int64(delay/year))
+		WarnOnce("%s looks like the time since 1970; expected a length of time, as from time.Until", what)
 	}
-	return nil
 }
 
 // IsTimestamp reports whether this length of time, counted from 1970, ends near the present.
@@ -85,12 +96,15 @@ func IsTimestamp(delay time.Duration) bool {
 	return fromNow >= -year && fromNow <= 20*year
 }
 
-// CheckTime refuses a time that was made from a number in the wrong unit.
-func CheckTime(what string, at time.Time) error {
+// CheckTime refuses a time that JSON cannot hold. One in 1970 only gets a warning, since it can mean "at once".
+func CheckTime(what string, at time.Time, repeats bool) error {
+	const units = "time.Unix takes seconds, and time.UnixMilli takes milliseconds"
 	at = at.UTC()
-	if (at.Year() == 1970 && at.After(time.Unix(0, 0))) || at.Year() >= 10_000 {
-		return fmt.Errorf("%s is in the year %d, which is out of range; time.Unix takes seconds, and time.UnixMilli "+
-			"takes milliseconds", what, at.Year())
+	if at.Year() >= 10_000 {
+		return fmt.Errorf("%s is in the year %d, which is out of range; %s", what, at.Year(), units)
+	}
+	if !repeats && at.Year() == 1970 && at.After(time.Unix(0, 0)) {
+		WarnOnce("%s is in the year 1970, and is due at once; %s", what, units)
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import re
 import uuid
 from collections.abc import Collection
 
+from ._log import warn_once
 from ._names import CONTROL_CHARACTER
 
 Identifier = str | int | uuid.UUID
@@ -21,21 +22,22 @@ MARKS_OF_OTHER_THINGS = (
     "_meta",
     "_sa_instance_state",
     "__clause_element__",
-    "compile",
+    "_compiler_dispatch",
     "resolve_expression",
     "get_secret_value",
     "__await__",
 )
 ADDRESS_IN_MEMORY = re.compile(" at 0x[0-9a-fA-F]+>")
 
+EXPECTED = 'expected a string, a number or a UUID, as in publish(tx, "order.created", order.id, data)'
+
 
 def identifier(value: object, what: str) -> str:
     """Takes any object with a text of its own, such as an ObjectId, but not one that is clearly something else."""
     if problem := _problem(value):
-        raise TypeError(
-            f"{what} is {problem}; expected a string, a number or a UUID, "
-            'as in publish(tx, "order.created", order.id, data)'
-        )
+        raise TypeError(f"{what} is {problem}; {EXPECTED}")
+    if oddity := _oddity(value):
+        warn_once(f"{what} is {oddity}; {EXPECTED}")
     text = _text(value)
     check_header_value(text, what)
     return text
@@ -51,31 +53,34 @@ def _text(value: object) -> str:
     if isinstance(value, enum.Enum) and isinstance(value, str | int):
         return str(value.value)
     # Otherwise 42.0 and 42 would be two aggregates.
-    if isinstance(value, float) and value.is_integer():
+    if isinstance(value, float) and value.is_integer() and abs(value) <= LARGEST_EXACT_FLOAT:
         return str(int(value))
     return str(value)
 
 
 def _problem(value: object) -> str | None:
-    kind = f"a {type(value).__name__}"
-    if isinstance(value, bool):
-        return kind
-    if isinstance(value, str | int | uuid.UUID):
+    """Describes a value whose text identifies nothing."""
+    if isinstance(value, str | int | uuid.UUID | enum.Enum):
         return None
     if isinstance(value, float):
-        return None if math.isfinite(value) and abs(value) <= LARGEST_EXACT_FLOAT else f"the float {value}"
+        return None if math.isfinite(value) else f"the float {value}"
     if isinstance(value, decimal.Decimal):
         return None if value.is_finite() else f"the Decimal {value}"
+    has_text = isinstance(value, tuple) or value.__class__.__str__ is not object.__str__
+    is_other = not has_text or any(hasattr(value, mark) for mark in MARKS_OF_OTHER_THINGS)
+    return f"a {type(value).__name__}" if is_other or ADDRESS_IN_MEMORY.search(str(value)) else None
+
+
+def _oddity(value: object) -> str | None:
+    """Describes a value whose text can serve as an id, but is probably not the one that was meant."""
+    kind = f"a {type(value).__name__}"
+    if isinstance(value, float) and abs(value) > LARGEST_EXACT_FLOAT:
+        return "a float that may have lost digits"
     if isinstance(value, enum.Enum):
-        return f"{kind}, whose name and value differ (pass its .value)"
+        return None if isinstance(value, str | int) else f"{kind}, whose name and value differ (pass its .value)"
     if isinstance(value, tuple):
         # Several values are a composite key. One is the result of `fetchone()`.
-        if len(value) < 2:
-            return f"a row or a tuple with {len(value)} values (pass the value itself)"
-        return f"{kind} of objects without a text" if ADDRESS_IN_MEMORY.search(str(value)) else None
+        return f"a row or a tuple with {len(value)} values (pass the value itself)" if len(value) < 2 else None
     # The lazy texts of Django have the methods of a string.
-    is_data = isinstance(value, bytes | bytearray) or (isinstance(value, Collection) and not hasattr(value, "casefold"))
-    has_text = value.__class__.__str__ is not object.__str__ and not isinstance(value, type | BaseException)
-    if is_data or not has_text or any(hasattr(value, mark) for mark in MARKS_OF_OTHER_THINGS):
-        return kind
-    return kind if ADDRESS_IN_MEMORY.search(str(value)) else None
+    is_data = isinstance(value, Collection) and not hasattr(value, "casefold")
+    return kind if is_data or isinstance(value, bool | type | BaseException) else None

@@ -1,4 +1,4 @@
-"""Refuses names of consumers and patterns of types that would silently mean something else.
+"""Finds names of consumers and patterns of types that would silently mean something else.
 
 clients/conformance/options.json has the examples on which all libraries agree.
 """
@@ -6,6 +6,7 @@ clients/conformance/options.json has the examples on which all libraries agree.
 import re
 
 from ._checks import check_text
+from ._log import warn_once
 
 CONTROL_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f]")
 # The two characters without a width come from a file's first bytes, or from a copied text.
@@ -16,23 +17,28 @@ LISTENER_NAMES = {"error", "failed", "completed", "ready", "close", "closed", "a
 
 MISTAKES_OF_PATTERNS = {
     CONTROL_CHARACTER: "expected one without a line break or another control character",
-    SPACE_AT_AN_END: "expected one without white space at its beginning and its end",
     re.compile(r"(^|\.)[>#%](\.|$)"): "expected * as the wildcard, which stands for any characters, as in 'order.*'",
+    re.compile(r"^\.|^[^.]*\.$"): "expected a text on both sides of the dot, as in 'order.*' or '*.created'",
+}
+# A real type can have these forms, as 'Shop.Paid, Shop' has.
+UNUSUAL_PATTERNS = {
+    SPACE_AT_AN_END: "expected one without white space at its beginning and its end",
     # The name of a generic class, such as Pair<A, B>, is no list.
     re.compile(r"^[^<]*([,;|]|\.[^<]* [^<]*\.)"): (
         "expected each type as an argument of its own, as in on('order.created', 'order.paid'); "
         "if this is one type, write * in place of the separator"
     ),
-    re.compile(r"^\.|^[^.]*\.$"): "expected a text on both sides of the dot, as in 'order.*' or '*.created'",
 }
 
 
 def check_consumer(name: str) -> None:
     check_text("the name of the consumer", name, 200)
+    if "\0" in name:
+        raise ValueError(f"the name of the consumer is {name!r:.80}; expected one without the control character NUL")
     if CONTROL_CHARACTER.search(name) or SPACE_AT_AN_END.search(name):
-        raise ValueError(
-            f"the name of the consumer is {name!r:.80}; expected one without control characters, and without white "
-            "space at its beginning and its end. Each other spelling is another consumer, which gets all events again"
+        warn_once(
+            f"the name of the consumer, {name!r:.80}, has a control character, or white space at an end. Each other "
+            "spelling is another consumer, which gets all events again"
         )
 
 
@@ -46,3 +52,6 @@ def check_pattern(pattern: str) -> None:
     for mistake, expected in MISTAKES_OF_PATTERNS.items():
         if mistake.search(pattern):
             raise ValueError(f"the type is {pattern!r:.80}; {expected}")
+    for form, expected in UNUSUAL_PATTERNS.items():
+        if form.search(pattern):
+            warn_once(f"the type is {pattern!r:.80}; {expected}")

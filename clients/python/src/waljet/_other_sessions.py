@@ -29,10 +29,12 @@ LOST_WRITES = (
     "these writes were not committed; use the session that the handler gets, or give the scoped_session to Database()"
 )
 
-# A transaction gets an id with its first write, also with one inside a function. But so it does by locking a row, or
-# at times by `nextval`. Those lose nothing, and its locks tell them apart. `waljet.emit` takes no lock at all.
+# A transaction gets an id with its first write, also with one inside a function. But so it does by locking a row, with
+# a temporary table, or at times by `nextval`. Those lose nothing, and its locks tell them apart.
+# `waljet.emit` takes no lock at all.
 HAS_WRITTEN = """SELECT CASE WHEN pg_catalog.txid_current_if_assigned() IS NULL THEN false ELSE (
-    SELECT coalesce(bool_or(l.mode <> 'RowShareLock' AND c.relkind IS DISTINCT FROM 'S'), true)
+    SELECT coalesce(bool_or(l.mode <> 'RowShareLock' AND c.relkind IS DISTINCT FROM 'S'
+        AND c.relpersistence IS DISTINCT FROM 't'), true)
     FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation
     WHERE l.pid = pg_catalog.pg_backend_pid() AND l.locktype = 'relation' AND l.mode <> 'AccessShareLock'
 ) END"""

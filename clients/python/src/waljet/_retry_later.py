@@ -3,10 +3,12 @@
 import email.utils
 import math
 import re
+import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from ._checks import DAY, check_flag, is_timestamp
+from ._log import warn_once
 
 LONGEST_DELAY = 30 * DAY
 
@@ -55,12 +57,10 @@ def _seconds_of(value: object) -> float:
     if isinstance(value, str) and (date := _http_date(value)):
         return _seconds_of(date)
     if type(value) is int or (isinstance(value, float) and not math.isnan(value)):
-        # Some providers name the end of a limit in this way. The event would wait for 30 days.
+        # Some providers name the end of a limit in this way. A number such as 2**31 - 1 still means the longest delay.
         if abs(value) < 2**63 and is_timestamp(value):
-            raise ValueError(
-                f"RetryLater got {value!r}, which looks like a timestamp; expected the seconds from now. "
-                "For a point in time, pass datetime.fromtimestamp(…, UTC)"
-            )
+            warn_once("RetryLater got a number that looks like a timestamp, and takes it as one; pass a datetime")
+            return value - time.time()
         return value
     error = ValueError if isinstance(value, str | float | datetime) else TypeError
     hint = "; if the provider names no time, choose one, as in RetryLater(header or 60)" if value in (None, "") else ""

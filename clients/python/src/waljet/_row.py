@@ -9,6 +9,7 @@ from typing import NotRequired, TypedDict
 from . import _tracing
 from ._identifier import Identifier, check_header_value, identifier
 from ._json import payload_of
+from ._log import warn_once
 from ._names import SPACE_AT_AN_END
 
 # The relay's rules, which docs/advanced/outbox.md and docs/reference/limits.md describe.
@@ -44,7 +45,7 @@ def row(
     aggregate = checked_aggregate(type, aggregate_id)
     # Only here, since `cancel` has to reach every timer that waits.
     if SPACE_AT_AN_END.search(type):
-        raise ValueError(f"the type of the event is {type!r}; expected one without white space at its ends")
+        warn_once(f"the type of the event is {type!r}; expected one without white space at its ends")
     if not aggregate.strip(" "):
         raise ValueError(f"the aggregate id of {type} is {aggregate!r}; expected more than blanks")
     aggregate_type, _, event_type = type.partition(".")

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 from ._checks import DAY, check_flag, duration, is_timestamp
 from ._errors import sqlstate
 from ._identifier import Identifier, identifier
+from ._log import warn_once
 
 LONGEST_DELAY = 36_525 * DAY
 
@@ -93,7 +94,7 @@ def timing(
     else:
         values = {"every": _interval(type, every), "zone": _zone(type, zone)}
     return values | {
-        "at": None if at is None else _moment(type, at),
+        "at": None if at is None else _moment(type, at, repeats=every is not None),
         "key": checked_key(type, key),
         "replace": "false" if replace is False else "true",
     }
@@ -120,8 +121,8 @@ def with_hints() -> Iterator[None]:
 def _delay(type: str, delay: object) -> float:
     seconds = duration(f"the delay of {type}", delay, 0, LONGEST_DELAY)
     if not isinstance(delay, timedelta) and is_timestamp(seconds):
-        raise ValueError(
-            f"the delay of {type} is {delay!r}, which looks like a timestamp; expected the seconds from now. For a "
+        warn_once(
+            f"the delay of {type} looks like a timestamp; expected the seconds from now. For a "
             "point in time, pass at=datetime.fromtimestamp(…, UTC). If you mean so many years, pass a timedelta"
         )
     return seconds
@@ -142,12 +143,12 @@ def _zone(type: str, zone: object) -> str:
     return "UTC" if zone is None else str(zone)
 
 
-def _moment(type: str, at: object) -> str:
+def _moment(type: str, at: object, *, repeats: bool) -> str:
     expected = "expected a datetime with a time zone, such as datetime.now(UTC) + timedelta(days=1)"
     if not isinstance(at, datetime):
         raise TypeError(f"the time of {type} is {at!r:.80}; {expected}")
     if at.utcoffset() is None:
         raise ValueError(f"the time of {type}, {at}, has no time zone; {expected}")
-    if datetime(1970, 1, 1, tzinfo=UTC) < at < datetime(1971, 1, 1, tzinfo=UTC) < datetime.now(UTC):
-        raise ValueError(f"the time of {type}, {at}, is in 1970, so its timestamp had the wrong unit; {expected}")
+    if not repeats and datetime(1970, 1, 1, tzinfo=UTC) < at < datetime(1971, 1, 1, tzinfo=UTC) < datetime.now(UTC):
+        warn_once(f"the time of {type} is in 1970, like a timestamp in the wrong unit, and is due at once; {expected}")
     return at.isoformat()

@@ -447,7 +447,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 10 THEN RETURN; END IF;
+IF installed >= 11 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -1068,7 +1068,10 @@ DECLARE
     -- lack these characters.
     control constant text := '^(..)*([01].|7f|c2[89])';
     space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
-    refused record;
+    invisible constant text := '([01].|7f|c2[89].|' || space || ')+';
+    ends constant text := '^' || invisible || '|' || invisible || '$';
+    twin text;
+    judged record;
 BEGIN
     IF wrong IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
@@ -1077,34 +1080,47 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING
             MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
     END IF;
-    -- Workers declare again at each start. So only what is new is refused, and no running service stops.
+    -- Workers declare again at each start. So only what is new is checked, and no running service stops.
     IF encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C" ~ (control || '|^' || space || '|' || space || '$')
         AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)
         AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = $1)
     THEN
-        RAISE invalid_parameter_value USING MESSAGE = format('waljet.add_consumer: the name %s has a control '
-            'character, or begins or ends with a space; remove that character', to_json($1));
+        -- A stray blank in the name of a running service would repeat all its effects.
+        SELECT name INTO twin FROM (SELECT name FROM waljet.consumer_declaration UNION SELECT name FROM waljet.consumer) known
+        WHERE name <> $1 AND regexp_replace(encode(convert_to(name, 'UTF8'), 'hex') COLLATE "C", ends, '', 'g')
+            = regexp_replace(encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C", ends, '', 'g');
+        IF FOUND THEN
+            RAISE invalid_parameter_value USING MESSAGE = format('waljet.add_consumer: the name %s differs from that of '
+                'consumer %s only in invisible characters, and would get all its events again; use that name',
+                to_json($1), to_json(twin));
+        END IF;
+        RAISE WARNING 'waljet.add_consumer: the name % has a control character, or begins or ends with a space; each '
+            'other spelling is another consumer', to_json($1);
     END IF;
-    -- Patterns in the style of other systems would match no event.
-    SELECT * INTO refused FROM (
+    -- Patterns in the style of other systems would match no event. But a real type can have a space or a comma.
+    FOR judged IN
         SELECT given, CASE
             WHEN hex COLLATE "C" ~ control THEN 'has a control character; remove that character'
-            WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-                'begins or ends with a space; remove that character'
             WHEN given ~ '(^|[.])[>#%]([.]|$)' THEN
                 'has a wildcard that waljet does not know; write * for any characters, as in order.*'
-            WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
-                'itself; if one type really has the separator, write * in its place'
             WHEN given ~ '^[.]|^[^.]*[.]$' THEN
                 'has nothing on one side of its dot; write * for any characters, as in order.*'
-        END AS why
+        END AS refusal, CASE
+            WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+                'begins or ends with a space; remove that character'
+            WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
+                'itself; if one type really has the separator, write * in its place'
+        END AS warning
         FROM unnest($2 COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
-    ) judged
-    WHERE why IS NOT NULL AND given NOT IN (SELECT pattern FROM waljet.consumer_type WHERE name = $1) LIMIT 1;
-    IF FOUND THEN
-        RAISE invalid_parameter_value USING
-            MESSAGE = format('waljet.add_consumer: the type %s %s', to_json(refused.given), refused.why);
-    END IF;
+        WHERE given NOT IN (SELECT pattern FROM waljet.consumer_type WHERE name = $1)
+    LOOP
+        IF judged.refusal IS NOT NULL THEN
+            RAISE invalid_parameter_value USING
+                MESSAGE = format('waljet.add_consumer: the type %s %s', to_json(judged.given), judged.refusal);
+        ELSIF judged.warning IS NOT NULL THEN
+            RAISE WARNING 'waljet.add_consumer: the type % %', to_json(judged.given), judged.warning;
+        END IF;
+    END LOOP;
     -- If a crash lost the declaration, events of its types would be skipped.
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
@@ -1217,7 +1233,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 11, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1570,7 +1586,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 7 THEN RETURN; END IF;
+IF installed >= 8 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part webhooks of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -1958,7 +1974,7 @@ DECLARE
     -- The same for the rules of patterns: a control character, and a space of any width.
     control constant text := '^(..)*([01].|7f|c2[89])';
     space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
-    refused record;
+    judged record;
     digits text COLLATE "C";
     parts text[];
     host text COLLATE "C";
@@ -1976,27 +1992,32 @@ BEGIN
     -- Patterns in the style of other systems would match no event. One that the target has already may stay. The
     -- constraint of the table refuses a list that is too long.
     IF NEW.events IS DISTINCT FROM OLD.events AND length(NEW.events::text) <= 10000 THEN
-        SELECT * INTO refused FROM (
+        FOR judged IN
             SELECT given, CASE
                 WHEN given = '' THEN 'is empty; write a type such as order.created, or * for all types'
                 WHEN hex COLLATE "C" ~ control THEN 'has a control character; remove that character'
-                WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-                    'begins or ends with a space; remove that character'
                 WHEN given ~ '(^|[.])[>#%]([.]|$)' THEN
                     'has a wildcard that waljet does not know; write * for any characters, as in order.*'
-                WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
-                    'itself; if one type really has the separator, write * in its place'
                 WHEN given ~ '^[.]|^[^.]*[.]$' THEN
                     'has nothing on one side of its dot; write * for any characters, as in order.*'
-            END AS why
+            END AS refusal, CASE
+                WHEN hex COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
+                    'begins or ends with a space; remove that character'
+                WHEN given ~ '^[^<]*([,;|]|[.][^<]* [^<]*[.])' THEN 'has several types in one text; name each type by '
+                    'itself; if one type really has the separator, write * in its place'
+            END AS warning
             FROM unnest(NEW.events COLLATE "C") given, encode(convert_to(given, 'UTF8'), 'hex') hex
             WHERE (given = ANY (OLD.events)) IS NOT TRUE
-        ) judged WHERE why IS NOT NULL LIMIT 1;
-        IF FOUND THEN
-            RAISE check_violation USING COLUMN = 'events', CONSTRAINT = 'events_can_match_a_type',
-                MESSAGE = format('events of target "%s": the type %s %s',
-                    left(NEW.name, 200), to_json(left(refused.given, 300)), refused.why);
-        END IF;
+        LOOP
+            IF judged.refusal IS NOT NULL THEN
+                RAISE check_violation USING COLUMN = 'events', CONSTRAINT = 'events_can_match_a_type',
+                    MESSAGE = format('events of target "%s": the type %s %s',
+                        left(NEW.name, 200), to_json(left(judged.given, 300)), judged.refusal);
+            ELSIF judged.warning IS NOT NULL THEN
+                RAISE WARNING 'events of target "%": the type % %',
+                    left(NEW.name, 200), to_json(left(judged.given, 300)), judged.warning;
+            END IF;
+        END LOOP;
     END IF;
     IF length(NEW.tenant_id) > 1000 AND NEW.tenant_id IS DISTINCT FROM OLD.tenant_id THEN
         RAISE check_violation USING COLUMN = 'tenant_id', CONSTRAINT = 'tenant_id_has_at_most_1000_characters',
@@ -2049,7 +2070,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2335,7 +2356,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 3 THEN RETURN; END IF;
+IF installed >= 4 THEN RETURN; END IF;
 IF installed = 0 AND NOT coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE')) THEN RAISE WARNING 'part timers of schema waljet is left out; to add it, run waljet init as the owner of the schema'; RETURN; END IF;
 IF installed >= 1 AND NOT is_owner THEN RAISE WARNING 'part timers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
@@ -2699,9 +2720,9 @@ END
 $$;
 
 -- Returns why a timer is refused at the call that sets it, or NULL. An operator can lower the limit in the constraint
--- of the outbox, and that limit holds for timers, too.
+-- of the outbox, and that limit holds for timers, too. What only looks like a mistake gets one warning in a session.
 CREATE OR REPLACE FUNCTION waljet.new_timer_fault(timer waljet.timer) RETURNS text
-    LANGUAGE plpgsql STABLE
+    LANGUAGE plpgsql VOLATILE
     SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -2709,19 +2730,25 @@ DECLARE
     space constant text := '(20|c2a0|e19a80|e2808[0-9ab]|e280a[89f]|e2819f|e38080|efbbbf)';
     type constant text := concat_ws('.', timer.aggregate_type, timer.event_type);
     fault constant text := waljet.timer_fault(timer);
+    warned constant text := coalesce(current_setting('waljet.timer_warnings', true), '');
+    warning text;
     bytes bigint;
     most numeric;
 BEGIN
     IF fault IS NOT NULL THEN
         RETURN fault;
     ELSIF encode(convert_to(type, 'UTF8'), 'hex') COLLATE "C" ~ ('^' || space || '|' || space || '$') THEN
-        RETURN 'its type begins or ends with a space';
-    ELSIF timer.due_at > '1970-01-01 00:00+00' AND timer.due_at < '1971-01-01 00:00+00' THEN
-        RETURN format('due_at is %L, which is a delay or a number in the wrong unit; expected a time such as now() + '
-            'interval ''1 day''', timer.due_at);
+        warning := 'its type begins or ends with a space';
+    -- The start of a repeating timer only fixes its rhythm.
+    ELSIF timer.every IS NULL AND timer.due_at > '1970-01-01 00:00+00' AND timer.due_at < '1971-01-01 00:00+00' THEN
+        warning := 'due_at is in 1970, like a delay or a number in the wrong unit, so it is due at once; expected a time '
+            'such as now() + interval ''1 day''';
     ELSIF timer.due_at >= '10000-01-01 00:00+00' THEN
-        RETURN format('due_at is %L, expected a time before the year 10000; to_timestamp takes seconds, not milliseconds',
-            timer.due_at);
+        warning := 'due_at is after the year 9999; to_timestamp takes seconds, not milliseconds';
+    END IF;
+    IF strpos(warned, warning) = 0 THEN
+        PERFORM set_config('waljet.timer_warnings', warned || warning, false);
+        RAISE WARNING 'timer %: %', to_json(left(type, 100)), warning;
     END IF;
     bytes := octet_length(concat(timer.aggregate_type, timer.aggregate_id, timer.event_type, timer.tenant_id))::bigint
         + octet_length(coalesce(timer.headers::text, '{}')) + coalesce(octet_length(timer.payload::text), 0);
@@ -2914,7 +2941,7 @@ END
 $$;
 
 CREATE OR REPLACE FUNCTION waljet.timers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$

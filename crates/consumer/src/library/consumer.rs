@@ -378,6 +378,7 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Like [`Self::events`], for a caller that knows what to do with a group.
     pub(crate) async fn begin(self) -> Result<Events, Error> {
         self.check()?;
+        self.warnings().for_each(|warning| tracing::warn!("{warning}"));
         // A further handler does not know the worker's lanes. Room in a queue takes no memory until it is used.
         let lanes = if self.team.is_first() { self.limits.lanes } else { MOST_LANES };
         if let Some(pool) = self.pool.capacity().filter(|pool| self.team.is_first() && *pool < lanes) {

@@ -68,9 +68,9 @@ pub struct TargetRow {
 }
 
 impl TargetRow {
-    /// Returns its first pattern that a new target could not have. An older schema or a backup lets such a row in.
+    /// Returns its first pattern that looks like a mistake. An older schema or a backup also lets a refused one in.
     #[must_use]
-    pub fn refused_pattern(&self) -> Option<(&str, InvalidPattern)> {
+    pub fn suspect_pattern(&self) -> Option<(&str, InvalidPattern)> {
         self.options.events.iter().find_map(|pattern| Some((pattern.as_str(), check_pattern(pattern).err()?)))
     }
 

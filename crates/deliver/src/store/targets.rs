@@ -112,14 +112,14 @@ impl Targets {
         })
     }
 
-    /// Reads at most `count` targets that have a [refused pattern](TargetRow::refused_pattern).
-    pub async fn with_refused_patterns(&self, count: usize) -> Result<Vec<TargetRow>, Fault> {
+    /// Reads at most `count` targets that have a [suspect pattern](TargetRow::suspect_pattern).
+    pub async fn with_suspect_patterns(&self, count: usize) -> Result<Vec<TargetRow>, Fault> {
         // The database only leaves out the patterns that are certainly good, which are nearly all.
         let sql = r#"SELECT to_json(pattern) FROM (SELECT DISTINCT unnest(events) FROM waljet.target) used (pattern)
             WHERE pattern COLLATE "C" !~ '^[[:alnum:]_*:-]+([.][[:alnum:]_*:-]+)*$'"#;
         let unusual: Vec<String> = self.0.rows("read the types of the targets", sql).await?;
-        let refused = unusual.iter().filter(|pattern| check_pattern(pattern).is_err()).take(count);
-        let list = refused.map(|pattern| quote_literal(pattern)).collect::<Vec<_>>().join(", ");
+        let suspect = unusual.iter().filter(|pattern| check_pattern(pattern).is_err()).take(count);
+        let list = suspect.map(|pattern| quote_literal(pattern)).collect::<Vec<_>>().join(", ");
         if list.is_empty() {
             return Ok(Vec::new());
         }

@@ -107,7 +107,7 @@ impl Consumers {
         // A pause can outlive its type, and has to be ended then, too.
         let is_paused = pauses.types.iter().any(|pause| pause == pattern);
         let is_known = is_paused || types.iter().any(|declared| declared == pattern);
-        if let Some(why) = check_pattern(pattern).err().filter(|_| !is_known) {
+        if let Some(why) = check_pattern(pattern).err().filter(|why| why.is_refused() && !is_known) {
             return Err(halt(CONSUMER, format!("the type {pattern:?} {why}")).hint(why.hint()));
         }
         if pattern != ALL_TYPES && !is_paused && !types.iter().any(|declared| patterns_overlap(declared, pattern)) {

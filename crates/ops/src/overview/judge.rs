@@ -84,7 +84,7 @@ pub(super) fn of_webhooks(webhooks: &Webhooks, unread_since: Option<Timestamp>) 
             .hint("read the log of the deliverer, or ask its /readyz")
     });
     let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
-    let of_types = webhooks.with_refused_patterns.iter().filter_map(of_patterns);
+    let of_types = webhooks.with_suspect_patterns.iter().filter_map(of_patterns);
     stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).collect()
 }
 
@@ -160,7 +160,7 @@ mod tests {
             });
             let (owner, targets, totals) = (Some("host:1".to_owned()), Vec::new(), waljet_deliver::Totals::default());
             let mut problems = of_webhooks(
-                &Webhooks { owner, target_count: 1, targets, totals, head: None, with_refused_patterns: Vec::new() },
+                &Webhooks { owner, target_count: 1, targets, totals, head: None, with_suspect_patterns: Vec::new() },
                 Some(since),
             );
             problems.extend(serde_json::from_value(target).ok().as_ref().and_then(of_target));

@@ -52,7 +52,7 @@ pub(crate) struct Webhooks {
     pub(crate) head: Option<u64>,
     /// These seem healthy, so they need not be among `targets`.
     #[serde(skip)]
-    pub(crate) with_refused_patterns: Vec<TargetRow>,
+    pub(crate) with_suspect_patterns: Vec<TargetRow>,
 }
 
 /// Has the last reading of the targets.
@@ -171,8 +171,8 @@ impl TargetReader {
         let in_use = overview.filter(|overview| overview.owner.is_some() || overview.target_count > 0);
         let Some(Overview { owner, target_count, head, .. }) = in_use else { return Ok(None) };
         let (targets, totals) = (self.list("").await?, self.store.totals().await?);
-        let with_refused_patterns = self.store.with_refused_patterns(IN_OVERVIEW).await?;
-        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_refused_patterns }))
+        let with_suspect_patterns = self.store.with_suspect_patterns(IN_OVERVIEW).await?;
+        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns }))
     }
 
     async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {

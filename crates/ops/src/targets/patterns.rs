@@ -6,7 +6,7 @@ use crate::problem::{Condition, Part, Problem};
 
 /// Returns the problem of a target's types, if it has one.
 pub(crate) fn of_patterns(row: &TargetRow) -> Option<Problem> {
-    let (pattern, why) = row.refused_pattern()?;
+    let (pattern, why) = row.suspect_pattern()?;
     let what = format!("its type {pattern:?} {why}, so it probably misses events");
     // The id needs no quotes, whatever the name is.
     let hint = format!("{}: UPDATE waljet.target SET events = '{{TYPE,TYPE}}' WHERE id = {}", why.hint(), row.id);

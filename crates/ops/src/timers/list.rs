@@ -41,16 +41,14 @@ pub fn list<'a>(config: &'a Config, filter: Filter<'a>, limit: usize) -> Operati
         let timers = Timers::connect(&options).await?;
         let found = if timers.are_used().await? { timers.list(filter, limit).await? } else { Vec::new() };
         let total = if found.len() < limit { found.len() as u64 } else { timers.count(filter).await? };
-        if total == 0 {
-            check_type(filter.pattern)?;
-        }
+        let warning = check_type(filter.pattern.filter(|_| total == 0))?;
         let redaction = Redaction::of(config);
         let timers: Vec<_> = found.into_iter().map(|timer| Listed::new(timer, &redaction)).collect();
         let cut = (total > timers.len() as u64)
             .then(|| format!("these are the first {} of {total} timers; --limit shows more", timers.len()));
         let is_by_name = filter.pattern.is_some() || filter.aggregate.is_some();
         let how_to_ask = (total == 0 && is_by_name).then_some(HOW_TO_ASK);
-        Ok(Outcome::of(Listing { timers, total }).remarks(cut).remarks(how_to_ask))
+        Ok(Outcome::of(Listing { timers, total }).remarks(warning).remarks(cut).remarks(how_to_ask))
     })
 }
 

@@ -25,10 +25,8 @@ pub fn resume<'a>(relay: &'a RelayOptions, pattern: Option<&'a str>) -> Operatio
         let options = TimerOptions { connect: relay.source.connect.clone(), outbox: None, yields: false };
         let timers = Timers::connect(&options).await?;
         let resumed = if timers.are_used().await? { timers.resume(pattern).await? } else { 0 };
-        if resumed == 0 {
-            check_type(Some(pattern))?;
-        }
+        let warning = check_type((resumed == 0).then_some(pattern))?;
         let none = (resumed == 0).then(|| format!("no paused timer matches {pattern:?}"));
-        Ok(Outcome::of(Resumed { pattern: pattern.to_owned(), resumed }).remarks(none))
+        Ok(Outcome::of(Resumed { pattern: pattern.to_owned(), resumed }).remarks(warning).remarks(none))
     })
 }

@@ -107,6 +107,7 @@ pub(super) fn process<T>(
 ) -> Result<T, Failure> {
     telemetry::start(&config.log).map_err(|fault| Failure::usage([fault]))?;
     let mut result = until_stopped(async |mut shutdown| {
+        config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let traces = Traces::of(&config.relay);
         let ended = part(config, traces.as_ref(), shutdown.clone()).await;
         if let Some(traces) = traces {

@@ -17,6 +17,22 @@ const LONGEST_NAME: usize = 200;
 const LONGEST_PATTERN: usize = 255;
 
 impl<P> Consumer<P> {
+    /// Returns what looks like a mistake in valid settings.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        let name = &self.name;
+        let is_unusual = name.contains(char::is_control) || name.starts_with(is_space) || name.ends_with(is_space);
+        let of_name = is_unusual.then(|| {
+            format!(
+                "the consumer's name {name:?} has a control character, or a space at an end; each other spelling is \
+                 another consumer, which gets all events again"
+            )
+        });
+        let of_type = |pattern: &String| {
+            check_pattern(pattern).err().map(|why| format!("the type {pattern:?} {why}; {}", why.hint()))
+        };
+        of_name.into_iter().chain(self.types.iter().filter_map(of_type))
+    }
+
     pub(super) fn check(&self) -> Result<(), Fault> {
         let has_limits = self.handler_limits.is_any_set() || self.is_fair;
         let retry_for = self.limits.retries.retry_for;
@@ -75,19 +91,15 @@ impl<P> Consumer<P> {
     }
 }
 
-/// Says what is wrong with the name of a consumer. With a line end or a space, it would be another consumer, which
-/// processes the whole stream again.
+/// Says what is wrong with the name of a consumer.
 fn wrong_name(name: &str) -> Option<String> {
     let bytes = name.len();
     if !(1..=LONGEST_NAME).contains(&bytes) {
         Some(format!(
             "the consumer's name has {bytes} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`"
         ))
-    } else if name.contains(char::is_control) || name.starts_with(is_space) || name.ends_with(is_space) {
-        Some(format!(
-            "the consumer's name is {name:?}, expected no control character, and no space at either end; each other \
-             spelling is another consumer, which gets all events again"
-        ))
+    } else if name.contains('\0') {
+        Some(format!("the consumer's name is {name:?}, expected one without a zero byte"))
     } else {
         None
     }
@@ -98,5 +110,6 @@ fn wrong_pattern(pattern: &str) -> Option<String> {
     if pattern.len() > LONGEST_PATTERN {
         return Some(format!("a type has {} bytes, expected at most {LONGEST_PATTERN}", pattern.len()));
     }
-    check_pattern(pattern).err().map(|wrong| format!("the type {pattern:?} {wrong}; {}", wrong.hint()))
+    let wrong = check_pattern(pattern).err().filter(|wrong| wrong.is_refused())?;
+    Some(format!("the type {pattern:?} {wrong}; {}", wrong.hint()))
 }

@@ -110,6 +110,18 @@ async fn patterns_names_and_rates_are_accepted_and_refused_as_in_the_other_libra
 }
 
 #[tokio::test]
+async fn unusual_patterns_and_names_only_get_a_warning() {
+    assert_eq!(worker().await.warnings().count(), 0);
+    for section in ["patterns", "names"] {
+        for example in shared(section)["warned"].as_array().unwrap() {
+            let (worker, text) = (worker().await, example["text"].as_str().unwrap());
+            let worker = if section == "names" { worker.named(text) } else { worker.worker_for(text) };
+            assert!(worker.check().is_ok() && worker.warnings().count() == 1, "{section}: {text:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_rate_for_a_day_needs_a_newer_dispatcher_than_other_rates() {
     let daily = worker().await.rate("500/d");
     assert!(works_with(&daily, 5) && !works_with(&daily, 4));
