@@ -8,6 +8,7 @@ import { ConnectionLost, findCause, isPoolTimeout, NotClaimed, SQLSTATE, sqlstat
 import { type ActiveEvent, activate, type Event, type EventWithoutTransaction } from "./event.js";
 import { Guard } from "./guard.js";
 import type { Handler } from "./handlers.js";
+import { withBigints } from "./large-integers.js";
 import type { Claim } from "./protocol.js";
 import { checkPayloads } from "./schema.js";
 import { query, type Row, senderOf } from "./sql.js";
@@ -179,8 +180,10 @@ export class Attempt<Tx> {
   }
 
   /** Runs the user's code: the wrapper, the schema and the handler. */
-  async #call(input: ActiveEvent | ActiveEvent[], tx: Tx | undefined): Promise<void> {
-    const { run, schema } = this.#handler;
+  async #call(events: ActiveEvent | ActiveEvent[], tx: Tx | undefined): Promise<void> {
+    const { run, schema, bigints } = this.#handler;
+    const exact = (event: ActiveEvent) => (bigints ? withBigints(event) : event);
+    const input = Array.isArray(events) ? events.map(exact) : exact(events);
     const { wrapper } = this.#surroundings;
     const handle = async () => await run(schema ? await checkPayloads(schema, input) : input, tx);
     // `enterWith` of an AsyncLocalStorage changes the current resource, which other events may share.

@@ -58,6 +58,12 @@ export function activate(event: Event, source: { readonly signal: AbortSignal })
   return Object.defineProperty(copy, "signal", SIGNAL) as ActiveEvent;
 }
 
+export function withData(event: ActiveEvent, data: unknown): ActiveEvent {
+  // A spread would lose the signal.
+  const members = { ...Object.getOwnPropertyDescriptors(event), data: { value: data, enumerable: true } };
+  return Object.defineProperties({}, members) as ActiveEvent;
+}
+
 export function parsePayload(payload: Buffer): unknown {
   if (payload.length === 0) return null;
   try {

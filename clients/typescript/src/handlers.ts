@@ -18,6 +18,11 @@ export interface HandlerOptions<Data = unknown, RateText extends string = string
   group?: number | undefined;
   /** A schema of zod, valibot or the like. `event.data` is its output. A payload that does not fit is a dead letter. */
   schema?: Schema<Data> | undefined;
+  /**
+   * With true, an integer of the payload beyond 2^53 - 1 is a bigint in `event.data`. Otherwise it is a rounded number,
+   * and the worker warns of that unless the option is false.
+   */
+  bigints?: boolean | undefined;
   /** The handler starts at most so often, in all workers together, such as `"10/s"`, `"600/min"` or `"500/d"`. */
   rate?: Rate<RateText> | undefined;
   /** At most so many calls of the handler run at once, in all workers together. */
@@ -44,6 +49,7 @@ export interface Handler {
   batch: number | undefined;
   group: number | undefined;
   schema: Schema | undefined;
+  bigints: boolean | undefined;
   rate: string | undefined;
   maxRunning: number | undefined;
   per: "tenant" | undefined;
@@ -65,6 +71,7 @@ export class Handlers {
     const { group = null, burst = null, limit = null, retryFor = null, attempts = null } = options;
     checkPatterns(types);
     checkSwitch("transaction", transaction);
+    checkSwitch("bigints", options.bigints);
     if (typeof run !== "function") throw new TypeError(`the handler of ${types} is no function: options come last`);
     if (batch !== undefined && !transaction) throw new TypeError(`a batch of ${types} needs a transaction`);
     if (per !== null && per !== "tenant") throw new TypeError(`option per is ${describe(per)}, expected "tenant"`);
@@ -85,6 +92,7 @@ export class Handlers {
       batch: batch === undefined ? undefined : checkLimit("batch", batch),
       group: group === null ? undefined : checkLimit("group", group),
       schema: schema === undefined ? undefined : checkSchema(schema),
+      bigints: options.bigints,
       rate: rate === null ? undefined : checkRate(rate),
       maxRunning: maxRunning === null ? undefined : checkLimit("maxRunning", maxRunning),
       per: per ?? undefined,

@@ -1,7 +1,7 @@
 /** Typed payloads, with any library that implements Standard Schema (standardschema.dev). */
 
 import { Rejected } from "./errors.js";
-import { type ActiveEvent, parsePayload } from "./event.js";
+import { type ActiveEvent, parsePayload, withData } from "./event.js";
 import { describeIssues, type Issue } from "./misfits.js";
 
 /** What a worker uses of a schema of zod, valibot, ArkType or a similar library. */
@@ -33,7 +33,5 @@ async function check(schema: Schema, event: ActiveEvent): Promise<ActiveEvent> {
     const problem = event.data === undefined ? "it is not JSON" : describeIssues(verdict.issues, forms);
     throw new Rejected(`the payload does not fit the handler's schema: ${problem}`);
   }
-  // A spread would lose the signal.
-  const members = { ...Object.getOwnPropertyDescriptors(event), data: { value: verdict.value, enumerable: true } };
-  return Object.defineProperties({}, members) as ActiveEvent;
+  return withData(event, verdict.value);
 }

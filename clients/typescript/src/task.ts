@@ -5,6 +5,7 @@ import type { ClaimLog } from "./claim-log.js";
 import { findCause, isConnectionLost, reason, SQLSTATE, sqlstate, stackLines, stackTrace } from "./errors.js";
 import type { Event } from "./event.js";
 import type { Handler } from "./handlers.js";
+import { hasLargeIntegers } from "./large-integers.js";
 import type { Log } from "./log.js";
 import { type Answer, claimOf, type Task } from "./protocol.js";
 import { findRetryLater } from "./retry-later.js";
@@ -37,6 +38,7 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
   const attempt = new Attempt(surroundings, handler, task.events, claimOf(task, consumer));
   let answer: Answer = { task: task.id, outcome: "done" };
   try {
+    if (handler.bigints === undefined) warnOfRounding(log, handler, task);
     await attempt.run();
   } catch (error) {
     if (attempt.isCommitted) {
@@ -49,6 +51,16 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
     }
   }
   return { answer, unfinished: attempt.unfinished };
+}
+
+function warnOfRounding(log: Log, { types }: Handler, { events }: Task): void {
+  const event = events.find(hasLargeIntegers);
+  if (!event) return;
+  log.warnRarely(
+    `the handler of ${types.join(", ")} gets a rounded number in event.data`,
+    `event ${event.id} has an integer beyond 2^53 - 1. Give the handler the option bigints: true to get it as a ` +
+      "bigint, or bigints: false if its last digits do not matter",
+  );
 }
 
 function answerFor(task: Task, error: unknown): Answer {

@@ -52,7 +52,7 @@ const OPTIONS = "stream concurrency nats retryFor attempts fair timeout maxSilen
   " ",
 );
 const HANDLER_OPTIONS =
-  "timeout schema batch group transaction rate burst maxRunning per limit retryFor attempts".split(" ");
+  "timeout schema bigints batch group transaction rate burst maxRunning per limit retryFor attempts".split(" ");
 
 type Types = string | readonly string[];
 

@@ -26,7 +26,7 @@ const SHARED: Record<"patterns" | "names" | "streams", Examples> & {
   rates: Examples<{ text: string; calls: number; seconds: number }>;
 } = JSON.parse(readFileSync(join(PACKAGE, "../conformance/options.json"), "utf8"));
 
-const ONLY_IN_TYPESCRIPT = { worker: ["nats", "logger", "signals"], handler: ["schema"] };
+const ONLY_IN_TYPESCRIPT = { worker: ["nats", "logger", "signals"], handler: ["schema", "bigints"] };
 /** What the message says for each rule of the file. */
 const WORDS: Record<string, RegExp> = {
   length: /bytes|such as/,
@@ -112,7 +112,7 @@ test("a rate for a day needs a newer dispatcher than other rates", async () => {
 });
 
 test("patterns and names are taken and refused as in options.json", (t) => {
-const warning = watchWarnings(t);
+  const warning = watchWarnings(t);
   const uses = new Map<Examples, (text: string) => unknown>([
     [SHARED.patterns, (text) => new Worker("billing", database).on(text, () => {})],
     [SHARED.names, (text) => new Worker(text, database)],

@@ -119,6 +119,30 @@ test("RetryLater takes a timestamp as a point in time", (t) => {
   assert.match(warning(), /looks like a timestamp/);
 });
 
+test("an integer of 64 bits is exact with the option bigints, and gets a warning without it", async (t) => {
+  const library = pgLibrary(await newDatabase());
+  t.after(() => library.close());
+  const id = 712345678901234567n;
+  const others = [Number.MAX_SAFE_INTEGER, 0.1 + 0.2, 1e23, `"${id}\\`, { [`${id}`]: `${id}` }];
+  const payload = `[${JSON.stringify(others)}, ${id}, {"a":-${id}}]`;
+  await Dispatcher.with(library, {}, async (dispatcher) => {
+    const seen: unknown[] = [];
+    const schema = z.tuple([z.unknown(), z.bigint(), z.unknown()]);
+    dispatcher.worker
+      .on("exact", ({ data }) => seen.push(data), { bigints: true, schema })
+      .on("batch", ([event]) => seen.push(event?.data), { bigints: true, batch: 2 })
+      .on("call", (event) => event.transaction(() => seen.push(event.data)), { bigints: true, transaction: false })
+      .on("rounded", ({ data }) => seen.push(data), { bigints: false })
+      .on("unaware", ({ data }) => seen.push(data));
+    await dispatcher.start();
+    await dispatcher.run("small", "unaware", [{ payload: JSON.stringify(others) }]);
+    for (const type of ["exact", "batch", "call", "rounded", "unaware"]) await dispatcher.run(type, type, [{ payload }]);
+    const [exact, rounded] = [[others, id, { a: -id }], JSON.parse(payload)];
+    assert.deepEqual(seen, [others, exact, exact, exact, rounded, rounded]);
+    assert.deepEqual(dispatcher.log.join().match(/event \w+ has an integer/g), ["event unaware has an integer"]);
+  });
+});
+
 test("a reason has the field but no value that a schema has refused", async (t) => {
   const library = pgLibrary(await newDatabase());
   t.after(() => library.close());
