@@ -2,6 +2,7 @@
 
 The orders `query`, `within` and `then` exist only in the worker for Go: it runs that statement with a time limit of its
 own. With the error, it does what `then` says: `return` it, run another `query`, or by default go on to follow `do`.
+With `in_loop`, the statement gets one parameter, and is sent while the rows of another one are being read.
 """
 
 from collections.abc import Iterator
@@ -52,6 +53,17 @@ def test_a_connection_that_the_handler_breaks_is_no_outage(shared: Consumer) -> 
     assert [calls[event.id] for event in (rejects, waits, *failures)] == [1, 1] + [ATTEMPTS] * len(failures)
     assert shared.effects(rejects, waits, *failures) == []
     assert "outcome=interrupted" not in shared.workers[0].log.read_text()
+
+
+def test_a_statement_inside_a_loop_over_rows_uses_up_the_attempts(shared: Consumer, driver: Program) -> None:
+    if not driver.name.startswith("go-sql") or driver.name == "go-sqlx":
+        pytest.skip("the order needs a *sql.Tx")
+    in_loop = {"query": "SELECT $1::boolean", "in_loop": True}
+    endings = {"then": "return"}, {"then": "query"}, {"do": "fail"}
+    shared.publish(*(events := [Event(f"loop {n}", in_loop | ending) for n, ending in enumerate(endings)]))
+    for event in events:
+        shared.wait_for_dead_letter(event)
+        assert shared.calls()[event.id] == ATTEMPTS
 
 
 def test_a_connection_that_the_server_ends_during_a_statement_is_no_attempt(shared: Consumer, service: Service) -> None:

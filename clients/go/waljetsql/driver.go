@@ -3,6 +3,7 @@ package waljetsql
 // This file has what differs between drivers, and what database/sql does not show of them.
 
 import (
+	"bufio"
 	"context"
 	"database/sql"
 	"database/sql/driver"
@@ -60,7 +61,7 @@ func discard(ctx context.Context, conn *sql.Conn) {
 	})
 }
 
-// A socketState says whether the driver has closed the socket of a connection.
+// A socketState says whether the driver has closed the socket of a connection, or has given it up by itself.
 type socketState int
 
 const (
@@ -83,17 +84,20 @@ func socketOf(conn *sql.Conn) (state socketState) {
 func socketOfDriver(conn driver.Conn) socketState {
 	var isClosed bool
 	validator, canValidate := conn.(driver.Validator)
-	switch inner := innerConn(conn).(type) {
+	switch inner := resultOf(conn, "Conn").(type) {
 	case interface{ IsClosed() bool }: // pgx
-		isClosed = inner.IsClosed()
+		// Without prepared statements, a statement inside a loop over rows leaves the connection busy for good.
+		wire, isKnown := resultOf(inner, "PgConn").(interface{ IsBusy() bool })
+		isClosed = inner.IsClosed() || (isKnown && wire.IsBusy())
 	case net.Conn: // bun
 		isClosed = canValidate && !validator.IsValid()
 	default:
 		if !canValidate {
 			return socketUnknown
 		}
-		// lib/pq gives the same error for each broken connection, but closes the socket only for a context.
-		isClosed = !validator.IsValid() && errors.Is(conn.Close(), net.ErrClosed)
+		if !validator.IsValid() {
+			return socketOfPq(conn)
+		}
 	}
 	if isClosed {
 		return socketClosed
@@ -101,9 +105,39 @@ func socketOfDriver(conn driver.Conn) socketState {
 	return socketOpen
 }
 
-// innerConn returns the result of the method Conn, or nil. An interface for that method would have to import pgx.
-func innerConn(conn driver.Conn) any {
-	method := reflect.ValueOf(conn).MethodByName("Conn")
+// socketOfPq examines an invalid connection of lib/pq, which gives the same error whatever has broken it.
+func socketOfPq(conn driver.Conn) socketState {
+	input := inputOfPq(conn)
+	switch {
+	case errors.Is(conn.Close(), net.ErrClosed):
+		// It closes the socket only for a context.
+		return socketClosed
+	case input == nil:
+		return socketUnknown
+	case input.Buffered() > 0:
+		// It has stopped in the middle of an answer, as it does for a statement inside a loop over rows. If the server
+		// ends the connection, it reads up to that end.
+		return socketClosed
+	}
+	return socketOpen
+}
+
+// inputOfPq returns the buffer with the server's messages, for which lib/pq has no method. It is nil behind a wrapper.
+func inputOfPq(conn driver.Conn) *bufio.Reader {
+	inner := reflect.Indirect(reflect.ValueOf(conn))
+	if inner.Kind() != reflect.Struct || inner.Type().PkgPath() != "github.com/lib/pq" {
+		return nil
+	}
+	field := inner.FieldByName("buf")
+	if !field.IsValid() || field.Type() != reflect.TypeFor[*bufio.Reader]() {
+		return nil
+	}
+	return (*bufio.Reader)(field.UnsafePointer())
+}
+
+// resultOf calls a method without parameters, or returns nil. An interface for that method would have to import pgx.
+func resultOf(conn any, name string) any {
+	method := reflect.ValueOf(conn).MethodByName(name)
 	if !method.IsValid() || method.Type().NumIn() != 0 || method.Type().NumOut() != 1 {
 		return nil
 	}

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"database/sql"
 	"database/sql/driver"
 	"encoding/json"
 	"errors"
@@ -29,6 +30,7 @@ type orders struct {
 	// Only test_go_drivers.py gives these orders. See query.
 	Query, Then string
 	Within      seconds
+	InLoop      bool `json:"in_loop"`
 }
 
 type event = waljet.Event[orders]
@@ -207,7 +209,16 @@ func follow(ctx context.Context, orders orders) error {
 func (h handler[Tx]) query(ctx context.Context, tx Tx, orders orders) error {
 	limited, cancel := context.WithTimeout(ctx, cmp.Or(orders.Within.duration(), time.Hour))
 	defer cancel()
-	err := h.Exec(limited, tx, orders.Query)
+	var args []any
+	if orders.InLoop {
+		rows, err := any(tx).(*sql.Tx).QueryContext(ctx, "SELECT generate_series(1, 2)")
+		if err != nil {
+			return err
+		}
+		defer rows.Close()
+		args = append(args, rows.Next())
+	}
+	err := h.Exec(limited, tx, orders.Query, args...)
 	switch orders.Then {
 	case "return":
 		return err
