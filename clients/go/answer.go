@@ -32,7 +32,7 @@ func (a *attempt[Tx]) answer(ctx context.Context, err error) protocol.Answer {
 			stack = panicked.Stack
 		}
 		if answer.Outcome == protocol.Failed || answer.Outcome == protocol.Rejected {
-			answer.Stack = fmt.Sprintf("%.*s", longestStack, stackOf(err))
+			answer.Stack = fitted(stackOf(err))
 		}
 		return nil
 	})
@@ -92,22 +92,6 @@ func (a *attempt[Tx]) classify(err error) protocol.Answer {
 		reason, code = fmt.Sprintf("%.*s; a handler cannot write in Read()", longestReason/2, reason), ""
 	}
 	return protocol.Answer{Outcome: protocol.Failed, Reason: reason, SQLState: code}
-}
-
-// stackOf returns the stack trace of a panic, or what an error adds to its text for the verb %+v. Errors of the standard
-// library know no stack, and packages such as github.com/pkg/errors print theirs in that way.
-func stackOf(err error) string {
-	if panicked := (*PanicError)(nil); errors.As(err, &panicked) {
-		return string(panicked.Stack)
-	}
-	var detailed interface {
-		error
-		fmt.Formatter
-	}
-	if !errors.As(err, &detailed) {
-		return ""
-	}
-	return strings.TrimSpace(strings.TrimPrefix(fmt.Sprintf("%+v", detailed), detailed.Error()))
 }
 
 func levelOf(answer protocol.Answer) slog.Level {

@@ -1,6 +1,7 @@
 package waljet
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -30,6 +31,24 @@ func TestAStackTraceComesFromAPanicOrFromAnErrorThatHasOne(t *testing.T) {
 	}
 	if stack := stackOf(errors.New("no stock")); stack != "" {
 		t.Errorf("the stack trace of a plain error is %q", stack)
+	}
+}
+
+// A nested value encodes another one, and the innermost one panics.
+type nested struct{ levels int }
+
+func (n nested) MarshalJSON() ([]byte, error) {
+	if n.levels == 0 {
+		panic("no stock")
+	}
+	return json.Marshal([][][][][][][]nested{{{{{{{{n.levels - 1}}}}}}}})
+}
+
+func TestALongStackTraceKeepsTheFramesOfTheService(t *testing.T) {
+	whole := stackOf(recovering(func() error { _, err := json.Marshal(nested{3}); return err }))
+	stack, own := fitted(whole), "answer_test.go"
+	if len(whole) < 2*longestStack || len(stack) > longestStack || strings.Count(stack, own) != strings.Count(whole, own) {
+		t.Errorf("%d bytes have become:\n%s", len(whole), stack)
 	}
 }
 

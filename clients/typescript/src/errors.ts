@@ -208,15 +208,8 @@ export function stackLines(error: unknown): string {
   return lines?.join("") ?? "";
 }
 
-const STACK_LENGTH = 4000;
-
-/** Returns where an error and its causes were thrown. It has none of their messages, which can quote the payload. */
-export function stackTrace(error: unknown): string | undefined {
-  const stacks = chain(error).flatMap(({ stack }) => stack.match(/\n +at .*/g)?.join("") ?? []);
-  // Each gets its share, because the innermost one mostly names the place of the mistake.
-  const between = "\ncaused by an error";
-  const share = Math.floor(STACK_LENGTH / Math.max(stacks.length, 1)) - between.length;
-  const text = stacks.map((stack) => stack.slice(0, share)).join(between);
-  // The cut can leave half of a character, which is not valid in JSON.
-  return Buffer.from(text.slice(1)).toString() || undefined;
+/** Returns such lines for the error and for each of its causes that has any. */
+export function framesOfCauses(error: unknown): string[][] {
+  const stacks = chain(error).map(({ stack }) => stack.match(/\n +at .*/g));
+  return stacks.filter((frames) => frames !== null);
 }

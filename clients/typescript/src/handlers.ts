@@ -57,6 +57,8 @@ export interface Handler {
   limit: string | undefined;
   retryFor: number | undefined;
   attempts: number | undefined;
+  /** The frame that has called `Worker.on`. */
+  origin: string;
   /** The overloads of `Worker.on` have checked its parameters against the options. */
   run(input: unknown, tx?: unknown): unknown;
 }
@@ -66,7 +68,11 @@ export class Handlers {
   readonly #exact: Handler[] = [];
   readonly #patterns: Handler[] = [];
 
-  add(types: readonly string[], run: Handler["run"], options: HandlerOptions & { timeout: number }): void {
+  add(
+    types: readonly string[],
+    run: Handler["run"],
+    options: HandlerOptions & { timeout: number; origin: string },
+  ): void {
     const { timeout, transaction = true, batch, schema, rate = null, maxRunning = null, per = null } = options;
     const { group = null, burst = null, limit = null, retryFor = null, attempts = null } = options;
     checkPatterns(types);
@@ -87,6 +93,7 @@ export class Handlers {
     const handler = {
       name: types.length > 1 ? types.toSorted().join(", ") : undefined,
       run,
+      origin: options.origin,
       transaction,
       timeout: checkLimit("timeout", timeout),
       batch: batch === undefined ? undefined : checkLimit("batch", batch),

@@ -2,13 +2,14 @@
 
 import { Attempt, type Surroundings } from "./attempt.js";
 import type { ClaimLog } from "./claim-log.js";
-import { findCause, isConnectionLost, reason, SQLSTATE, sqlstate, stackLines, stackTrace } from "./errors.js";
+import { findCause, isConnectionLost, reason, SQLSTATE, sqlstate, stackLines } from "./errors.js";
 import type { Event } from "./event.js";
 import type { Handler } from "./handlers.js";
 import { hasLargeIntegers } from "./large-integers.js";
 import type { Log } from "./log.js";
 import { type Answer, claimOf, type Task } from "./protocol.js";
 import { findRetryLater } from "./retry-later.js";
+import { stackTrace } from "./stack-trace.js";
 import { traced } from "./tracing.js";
 
 export interface Consumer<Tx> extends Pick<Surroundings<Tx>, "database" | "wrapper"> {
@@ -45,7 +46,9 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
       logErrorAfterCommit(log, task, error);
     } else {
       answer = { ...answerFor(task, error), event: attempt.current && task.events.indexOf(attempt.current) };
-      if (answer.outcome === "failed" || answer.outcome === "rejected") answer.stack = stackTrace(error);
+      if (answer.outcome === "failed" || answer.outcome === "rejected") {
+        answer.stack = stackTrace(error, handler.origin);
+      }
       if (answer.outcome === "returned") claims.failed(error);
       else if (answer.outcome !== "retry_later") logFailure(log, task, answer, error);
     }

@@ -15,6 +15,7 @@ import { warnOfUnknownOption } from "./options.js";
 import { joinPool } from "./pools.js";
 import { Session } from "./session.js";
 import { listenForSignals } from "./signals.js";
+import { callerOf, recordMoreFrames } from "./stack-trace.js";
 import { type Declared, Start } from "./start.js";
 import { runTask } from "./task.js";
 
@@ -125,7 +126,7 @@ export class Worker<Tx> {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running: add all handlers before run()`);
     warnOfUnknownOption("on", options, HANDLER_OPTIONS);
     const timeout = options.timeout ?? this.#options.timeout ?? 30_000;
-    this.handlers.add([types].flat(), handler, { ...options, timeout });
+    this.handlers.add([types].flat(), handler, { ...options, timeout, origin: callerOf(Worker.prototype.on) });
     return this;
   }
 
@@ -162,6 +163,7 @@ export class Worker<Tx> {
   async run(): Promise<void> {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running already`);
     this.#requireHandler();
+    recordMoreFrames();
     const stop = new AbortController();
     const { signals = ["SIGTERM", "SIGINT"] } = this.#options;
     const afterStop = listenForSignals(signals, stop);

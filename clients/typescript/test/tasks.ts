@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
+import { runInThisContext } from "node:vm";
 import { type Event, Rejected } from "waljet";
 import { Dispatcher } from "./dispatcher.js";
 import { pgLibrary, testEach } from "./libraries.js";
@@ -199,5 +200,22 @@ test("each event of a batch has its own payload and members", async (t) => {
     };
     const expected = [{ name: "Zoë" }, null, undefined].map((data, n) => ({ ...common, data, payload: payloads[n] }));
     assert.deepEqual(seen, expected);
+  });
+});
+
+test("a stack trace has a frame of the service, however deep in a library the error is", async (t) => {
+  const library = pgLibrary(await newDatabase());
+  t.after(() => library.close());
+  const filename = `/app/node_modules/${"orm/".repeat(30)}index.js`;
+  const descend = runInThisContext("(function f(n) { if (n) f(n - 1); else throw new Error(); })", { filename });
+  const later = runInThisContext("() => new Promise((_, fail) => setImmediate(() => fail(new Error())))", { filename });
+  await Dispatcher.with(library, {}, async (dispatcher) => {
+    const writeInvoice = () => descend(60);
+    dispatcher.worker.on("deep", writeInvoice).on("callback", later);
+    await dispatcher.start();
+    const { stack = "" } = await dispatcher.run("deep");
+    assert.match(stack, /^ +at f .*\n {4}\.\.\.\n.*at writeInvoice /s);
+    assert.ok(stack.length <= 4000);
+    assert.match((await dispatcher.run("callback")).stack ?? "", /was added\n +at .*tasks\.js/);
   });
 });

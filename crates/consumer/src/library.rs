@@ -9,6 +9,7 @@
 //! Only this folder may name methods of the crate in its [`hints`]. The engine also runs for workers in other
 //! languages.
 
+mod backtrace;
 mod body;
 mod claim;
 pub(crate) mod consumer;

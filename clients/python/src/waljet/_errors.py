@@ -4,7 +4,6 @@ A handler can raise anything, also an object whose `__str__` or attributes raise
 """
 
 import re
-import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -20,13 +19,9 @@ UNFINISHED = (
 
 # The most characters of a reason, as the protocol says.
 LONGEST_REASON = 1000
-# The same for a stack trace.
-LONGEST_STACK = 4000
 
 # The causes of an error can form a circle, and a group can be large.
 MOST_CAUSES = 32
-# More frames never fit into a stack trace, and a recursion has a thousand.
-MOST_FRAMES = 100
 
 
 class Rejected(Exception):
@@ -48,7 +43,7 @@ class PublishedAloneWarning(UserWarning):
 def sqlstate(error: BaseException) -> str | None:
     """Returns PostgreSQL's code of the error, or of one that it wraps."""
     with suppress(BaseException):
-        for cause in _causes(error):
+        for cause in causes(error):
             code = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
             if isinstance(code, str) and re.fullmatch("[0-9A-Z]{5}", code):
                 return code
@@ -84,20 +79,6 @@ def describe(error: BaseException) -> str:
     return text[:LONGEST_REASON].encode(errors="replace").decode()
 
 
-def stack_trace(error: BaseException) -> str:
-    """Returns where the error and its causes were raised, in the order of Python's own traceback.
-
-    It has the texts of `describe`, because those of Pydantic quote the payload. If it is too long, its end stays.
-    """
-    parts: list[str] = []
-    with suppress(BaseException):
-        for cause in _causes(error):
-            frames = "".join(traceback.format_tb(cause.__traceback__, limit=-MOST_FRAMES))
-            parts.insert(0, frames + describe(cause))
-    text = "\n\nwhich has caused:\n".join(parts)
-    return text[-LONGEST_STACK:].encode(errors="replace").decode()
-
-
 def _members(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
@@ -106,7 +87,7 @@ def _members(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def causes(error: BaseException) -> Iterator[BaseException]:
     cause: BaseException | None = error
     for _ in range(MOST_CAUSES):
         if cause is None:

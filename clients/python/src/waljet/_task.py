@@ -24,12 +24,12 @@ from ._errors import (
     postponement,
     rejection,
     sqlstate,
-    stack_trace,
 )
 from ._event import Event
 from ._handler import Handler
 from ._log import log
 from ._retry_later import RetryLater
+from ._stack_trace import stack_trace
 
 Answer = dict[str, object]
 

@@ -7,8 +7,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use waljet_engine::protocol::LONGEST_RETRY_AFTER;
-use waljet_engine::rules::{Failure, LONGEST_STACK};
+use waljet_engine::rules::Failure;
 use waljet_engine::sql::{causes, error_text, first_state, is_conflict_state, is_temporary};
+
+use super::backtrace::backtrace;
 
 /// Says that an event can never be processed: it becomes a dead letter at once.
 ///
@@ -168,14 +170,6 @@ impl Failed {
     pub(super) fn has_state(&self, state: &str) -> bool {
         self.state.as_deref() == Some(state)
     }
-}
-
-/// Returns the backtrace of an error of `anyhow`, which captures one with `RUST_BACKTRACE=1` or `RUST_LIB_BACKTRACE=1`.
-/// Stable Rust has no way to ask an error for it, but it is the end of the error's debug form.
-fn backtrace(error: &(dyn Error + 'static)) -> Option<String> {
-    let printed = format!("{error:?}");
-    let (_, frames) = printed.rsplit_once("\n\nStack backtrace:\n")?;
-    Some(frames.chars().take(LONGEST_STACK).collect())
 }
 
 /// Returns whose fault a handler's error is.

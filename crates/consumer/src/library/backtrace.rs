@@ -1,0 +1,55 @@
+//! The backtrace of a failed attempt.
+
+use std::error::Error;
+
+use waljet_engine::rules::LONGEST_STACK;
+
+/// Stands for frames that are left out.
+const GAP: &str = "      ...\n";
+
+/// Parts of the paths of the standard library and of dependencies.
+const LIBRARIES: [&str; 4] = ["/rustc/", "/rustlib/", "/registry/src/", "/git/checkouts/"];
+
+/// Returns the backtrace of an error of `anyhow`, which captures one with `RUST_BACKTRACE=1` or `RUST_LIB_BACKTRACE=1`.
+/// Stable Rust has no way to ask an error for it, but it is the end of the error's debug form.
+pub(super) fn backtrace(error: &(dyn Error + 'static)) -> Option<String> {
+    let printed = format!("{error:?}");
+    let (_, frames) = printed.rsplit_once("\n\nStack backtrace:\n")?;
+    Some(fitted(frames))
+}
+
+/// Shortens a backtrace for the protocol. The frames of libraries go first, and the outer ones before the inner ones.
+fn fitted(backtrace: &str) -> String {
+    let mut frames: Vec<String> = Vec::new();
+    for line in backtrace.split_inclusive('\n') {
+        match frames.last_mut() {
+            Some(frame) if line.trim_start().starts_with("at ") => frame.push_str(line),
+            _ => frames.push(line.to_owned()),
+        }
+    }
+    let mut by_rank: Vec<&mut String> = frames.iter_mut().collect();
+    by_rank.sort_by_key(|frame| LIBRARIES.iter().any(|path| frame.contains(path)));
+    let mut room = LONGEST_STACK - GAP.len();
+    for frame in by_rank {
+        match room.checked_sub(frame.len() + GAP.len()) {
+            Some(rest) => room = rest,
+            None => GAP.clone_into(frame),
+        }
+    }
+    frames.dedup_by(|next, frame| next == GAP && frame == GAP);
+    frames.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_backtrace_keeps_the_frames_of_the_service() {
+        let library = "   1: orm::query\n             at /cargo/registry/src/orm/lib.rs:7:1\n".repeat(100);
+        let own = "   2: shop::bill\n             at ./src/main.rs:7:1\n";
+        let stack = fitted(&[&library, own, &library].concat());
+        assert!(stack.len() <= LONGEST_STACK && stack.starts_with("   1: orm::query"), "{stack}");
+        assert!(stack.ends_with(&[GAP, own, GAP].concat()), "{stack}");
+    }
+}
