@@ -157,6 +157,19 @@ func TestAnUnusualTimeIsTakenWithAWarning(t *testing.T) {
 	wantEqual(t, pause.After > 0 && pause.After <= time.Hour, true)
 }
 
+func TestAScheduleWhoseZoneIsOnlyInAtGetsAWarning(t *testing.T) {
+	s, warnings := pgxShop(t), watchWarnings(t)
+	at := time.Date(2026, 3, 1, 0, 0, 0, 0, time.FixedZone("CET", 3600))
+	for _, timing := range []waljet.Timing{
+		{At: at}, {At: at, Every: "5 minutes"}, {At: at.UTC(), Every: "1 month"}, {At: at, Every: "1 month", Zone: "UTC"},
+	} {
+		must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "invoice.due", AggregateID: "1"}, timing))
+	}
+	wantEqual(t, warnings.count("set Zone"), 0)
+	must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "invoice.due", AggregateID: "1"}, waljet.Timing{At: at, Every: "1 month"}))
+	wantEqual(t, warnings.count("set Zone"), 1)
+}
+
 func TestDataThatJSONKeepsGetsNoWarning(t *testing.T) {
 	warnings := watchWarnings(t)
 	type hidden struct{ Cause error }

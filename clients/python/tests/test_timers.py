@@ -5,6 +5,7 @@ import contextlib
 import inspect
 from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, date, datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
 
 import asyncpg
 import psycopg
@@ -215,3 +216,16 @@ def test_a_repeating_timer_fires_at_each_of_its_times_for_each_tenant(tx) -> Non
     }.items():
         with pytest.raises(ValueError, match=reason):
             waljet.publish(tx, "report.due", "daily", **timing)
+
+
+def test_a_schedule_whose_zone_is_only_in_at_gets_a_warning(tx, warned) -> None:
+    berlin, london = (datetime(2026, 3, 1, tzinfo=ZoneInfo(f"Europe/{city}")) for city in ("Berlin", "London"))
+    for every, at, zone, warns in [
+        ("1 month", berlin, None, True),
+        (timedelta(days=1), london, None, True),
+        ("1 month", berlin, "UTC", False),
+        ("1 month", berlin.astimezone(UTC), None, False),
+        ("5 minutes", berlin, None, False),
+    ]:
+        waljet.publish(tx, "invoice.due", "all", every=every, at=at, zone=zone)
+        assert ("pass zone" in warned()) == warns, (every, at, zone)

@@ -49,17 +49,42 @@ export function dueTime(options: TimerOptions): DueTime {
 }
 
 /** The arguments `starts_at`, `every` and `zone` of `waljet.schedule_every`. */
-export function rhythm({ delay, at, every, zone = "UTC" }: TimerOptions): [string | null, string, string] {
+export function rhythm({ delay, at, every, zone }: TimerOptions): [string | null, string, string] {
   if (every === undefined) throw new TypeError("option zone is only for a repeating timer, expected every beside it");
   if (delay !== undefined) {
     throw new TypeError(
       "options delay and every are both set, so each call would move the times: use at, or only every",
     );
   }
-  if (typeof zone !== "string") {
+  if (zone !== undefined && typeof zone !== "string") {
     throw new TypeError(`option zone is ${describe(zone)}, expected a name such as "Europe/Berlin"`);
   }
-  return [at === undefined ? null : timeText(at), intervalText(every), zone];
+  const [start, interval] = [at === undefined ? null : timeText(at), intervalText(every)];
+  if (zone === undefined && isLocal(at) && countsDays(interval)) {
+    warnOnce(
+      "a timer repeats by the calendar of UTC, and not by that of its option at, so its local hour and day can change; " +
+        'set zone, such as zone: "Europe/Berlin", or zone: "UTC" if you mean that',
+    );
+  }
+  return [start, interval, zone ?? "UTC"];
+}
+
+/** A Date does not tell how it was made, so it counts as a time in the zone of the process. */
+function isLocal(at: unknown): boolean {
+  return isDate(at) ? at.getTimezoneOffset() !== 0 : typeof at === "string" && !/(?:Z|[+-][0:]+)$/i.test(at);
+}
+
+const SECONDS: Record<string, number> = { s: 1, m: 60, h: 3600 };
+
+/** Whether the times depend on a zone. As in the database, 24 hours are a day. */
+function countsDays(interval: string): boolean {
+  let seconds = 0;
+  for (const [, count, unit = ""] of interval.toLowerCase().matchAll(/([\d.]+) *(mo|[a-z])/g)) {
+    const length = SECONDS[unit];
+    if (!length) return true;
+    seconds += Number(count) * length;
+  }
+  return seconds % (24 * 3600) === 0;
 }
 
 /** The database reads the text, since only it knows the months and the time zones that the relay goes by. */

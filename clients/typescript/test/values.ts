@@ -43,7 +43,7 @@ test("a time in the place of the options is refused", async () => {
 });
 
 test("a member that JSON loses gets a warning, and data that it loses whole is refused", async (t) => {
-const warning = watchWarnings(t);
+  const warning = watchWarnings(t);
   class Money {
     readonly #cents = 5;
     get cents() {
@@ -82,7 +82,7 @@ const warning = watchWarnings(t);
   }
   const kept = [new Paid(), new Tags(), new Date(), Buffer.from("a"), Object.create(null), runInNewContext("({})")];
   await assert.rejects(publish(tx, "a.b", 1, { kept, missing: undefined, method() {} }), SENT);
-assert.equal(warning(), "");
+  assert.equal(warning(), "");
 });
 
 test("an unusual id, type, header or time gets a warning", async (t) => {
@@ -94,6 +94,9 @@ test("an unusual id, type, header or time gets a warning", async (t) => {
     [withOptions({ delay: 100 * YEAR }), /^$/],
     [withOptions({ at: new Date(0) }), /^$/],
     [withOptions({ at: "1970-01-05T00:00:00Z", every: "1 week" }), /^$/],
+    [withOptions({ at: "2026-03-01T00:00:00+01:00", every: "5 minutes" }), /^$/],
+    [withOptions({ at: "2026-03-01T00:00:00+01:00", every: "1 month", zone: "UTC" }), /^$/],
+    [withOptions({ at: "2026-03-01T00:00:00+01:00", every: "1 month" }), /set zone/],
     [() => publish(tx, "a.b", 2 ** 53), /lost digits/],
     [withOptions({ tenantId: 1e21 }), /lost digits/],
     [() => publish(tx, "a.b", "\ud83d"), /valid Unicode/],
@@ -136,7 +139,8 @@ test("an integer of 64 bits is exact with the option bigints, and gets a warning
       .on("unaware", ({ data }) => seen.push(data));
     await dispatcher.start();
     await dispatcher.run("small", "unaware", [{ payload: JSON.stringify(others) }]);
-    for (const type of ["exact", "batch", "call", "rounded", "unaware"]) await dispatcher.run(type, type, [{ payload }]);
+    for (const type of ["exact", "batch", "call", "rounded", "unaware"])
+      await dispatcher.run(type, type, [{ payload }]);
     const [exact, rounded] = [[others, id, { a: -id }], JSON.parse(payload)];
     assert.deepEqual(seen, [others, exact, exact, exact, rounded, rounded]);
     assert.deepEqual(dispatcher.log.join().match(/event \w+ has an integer/g), ["event unaware has an integer"]);

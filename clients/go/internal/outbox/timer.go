@@ -4,7 +4,10 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"math"
 	"regexp"
+	"strconv"
+	"strings"
 	"time"
 
 	"example.com/waljet"
@@ -124,6 +127,28 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 	if err := checkText(timing.Key); err != nil {
 		return fmt.Errorf("the key of %s %w", message.Type, err)
 	}
+	// In winter, London has the offset of UTC, but another name for it.
+	if name, offset := timing.At.Zone(); timing.Zone == "" && (offset != 0 || (name != "UTC" && name != "")) && countsDays(timing.Every) {
+		values.WarnOnce("%s repeats by the calendar of UTC, and not by that of its time At, so its local hour and day can "+
+			"change; set Zone, such as Europe/Berlin, or UTC if you mean that", message.Type)
+	}
 	values.WarnOfDelay("the Delay of "+message.Type, timing.Delay)
 	return values.CheckTime("the time At of "+message.Type, timing.At, timing.Every != "")
+}
+
+var partOfInterval = regexp.MustCompile(`([\d.]+) *(mo|[a-z])`)
+
+// countsDays reports whether the times depend on a zone. As in the database, 24 hours are a day.
+func countsDays(every string) bool {
+	var seconds float64
+	for _, part := range partOfInterval.FindAllStringSubmatch(strings.ToLower(every), -1) {
+		length, isFixed := map[string]float64{"s": 1, "m": 60, "h": 3600}[part[2]]
+		if !isFixed {
+			return true
+		}
+		// The pattern of an interval has only valid numbers.
+		count, _ := strconv.ParseFloat(part[1], 64)
+		seconds += count * length
+	}
+	return seconds > 0 && math.Mod(seconds, 24*3600) == 0
 }

@@ -93,6 +93,11 @@ def timing(
         values = {"delay": None if delay is None else repr(_delay(type, delay))}
     else:
         values = {"every": _interval(type, every), "zone": _zone(type, zone)}
+        if zone is None and _is_local(at) and _counts_days(_interval(type, every)):
+            warn_once(
+                f"{type} repeats by the calendar of UTC, and not by that of its time `at`, so its local hour and day "
+                "can change; pass zone, such as zone='Europe/Berlin', or zone='UTC' if you mean that"
+            )
     return values | {
         "at": None if at is None else _moment(type, at, repeats=every is not None),
         "key": checked_key(type, key),
@@ -135,6 +140,18 @@ def _interval(type: str, every: object) -> str:
     if not re.fullmatch(r"( *\d+(\.\d+)? *[A-Za-z]+)+ *", every):
         raise ValueError(f"every of {type} is {every!r:.80}; expected a number with a unit, such as '1 day'")
     return every
+
+
+def _is_local(at: object) -> bool:
+    """In winter, London has the offset of UTC."""
+    return isinstance(at, datetime) and (bool(at.utcoffset()) or at.tzname() not in ("UTC", None))
+
+
+def _counts_days(interval: str) -> bool:
+    """Returns whether the times depend on a zone. As in the database, 24 hours are a day."""
+    parts = re.findall(r"([\d.]+) *(mo|[a-z])", interval.lower())
+    units = {"s": 1, "m": 60, "h": 3600}
+    return any(unit not in units for _, unit in parts) or sum(float(n) * units[unit] for n, unit in parts) % DAY == 0
 
 
 def _zone(type: str, zone: object) -> str:
