@@ -160,7 +160,14 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     let id: String = admin.query_one("SELECT id::text FROM outbox ORDER BY seq LIMIT 1", &[]).await?.try_get(0)?;
     succeeds(&rig, &["trace", &id]).await?;
     succeeds(&rig, &["route", "--sample", "1"]).await?;
-    // With an older nats-server, a replay next to a running relay needs an explicit setting.
+    if !in_nats {
+        rig.relay()?.terminate(LIMIT)?;
+        rig.set("publisher.mode", "auto")?;
+        rig.relay()?.start_again()?;
+        rig.ready().await?;
+        succeeds(&rig, &["replay", "--from-lsn", "0/0", "--id", &id, "--yes"]).await?;
+    }
+    // Some modes allow no replay next to a running relay.
     rig.relay()?.terminate(LIMIT)?;
     succeeds(&rig, &["replay", "--id", &id, "--yes"]).await?;
     all_needed(relay, &heard, in_nats).await?;

@@ -1,5 +1,7 @@
 //! Replay: what was published is published once more, as copies, beside the relay, and exactly what was asked for.
 
+mod journal;
+
 use std::collections::HashSet;
 use std::process::Output;
 
@@ -124,7 +126,9 @@ async fn a_replay_from_an_lsn_is_exactly_what_was_committed_since_on_the_oldest_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_needs_its_stream_for_itself_is_not_disturbed_by_a_replay() -> Result<()> {
-    let (mut rig, client) = with_window(oldest().await?).await?;
+    let mut rig = oldest().await?;
+    rig.set("publisher.mode", "chain")?;
+    let (mut rig, client) = with_window(rig).await?;
     let noted = now(&client).await?;
     commit_singly(&client, 50).await?;
     all_stored(&rig).await?;
@@ -136,6 +140,7 @@ async fn a_relay_that_needs_its_stream_for_itself_is_not_disturbed_by_a_replay()
     let replayed = rig.waljet(&args).await?;
     ensure!(replayed.status.success() && copied(&rig).await?.len() == 50, "{}", run_cli(&replayed));
     // The relay sees the copies after its last event, and takes the other publisher into account.
+    rig.set("publisher.mode", "auto")?;
     rig.start_relay()?;
     rig.ready().await?;
     commit_singly(&client, 50).await?;
@@ -224,7 +229,7 @@ async fn what_the_wal_no_longer_holds_comes_from_the_table() -> Result<()> {
     commit_singly(&client, 100).await?;
     rig.settle(LIMIT).await?;
 
-    let refused = rig.waljet(&["replay", "--from-lsn", &noted, "--yes"]).await?;
+    let refused = rig.waljet(&["replay", "--from", "wal", "--from-lsn", &noted, "--yes"]).await?;
     println!("{}", run_cli(&refused));
     ensure!(refused.status.code() == Some(1) && run_cli(&refused).contains("[replay-window]"), "{}", run_cli(&refused));
 

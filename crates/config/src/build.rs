@@ -198,14 +198,8 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         heartbeat: values.duration("postgres.heartbeat"),
         ..SourceOptions::new(connect, values.text("postgres.slot"), values.text("postgres.publication"), tables)
     };
-    let polled = |table: &OutboxTable| PolledTable {
-        name: TableName::new(&table.schema, &table.name),
-        xid: table.columns.xid.clone().unwrap_or_default(),
-        sequence: table.columns.sequence.clone().unwrap_or_default(),
-        columns: table.columns.clone(),
-    };
     if values.is("postgres.source", "poll") {
-        source.polling(outbox.tables.iter().map(polled).collect())
+        source.polling(outbox.tables.iter().map(PolledTable::of).collect())
     } else {
         source
     }

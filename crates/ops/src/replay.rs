@@ -4,14 +4,16 @@ use std::num::NonZeroU32;
 use std::time::Instant;
 
 use serde::Serialize;
-use waljet_event::{Lsn, Timestamp};
-use waljet_job::{Exit, Failure, Job, Reporter, Shutdown};
+use waljet_event::{Lsn, Timestamp, headers};
+use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::Survey;
+use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_relay::RelayOptions;
 use waljet_relay::assemble::Views;
 use waljet_relay::drive::Ended;
-use waljet_relay::replay::{self, Prepared, ReplayRequest};
+use waljet_relay::replay::{self, From, Omitted, Prepared, Published, ReplayRequest};
 
+use crate::problem::counted;
 use crate::{Effect, HOW_TO_ASK, Outcome};
 
 /// What a replay publishes, and where.
@@ -19,24 +21,28 @@ use crate::{Effect, HOW_TO_ASK, Outcome};
 pub struct Plan {
     /// The name of the run.
     pub run: String,
-    /// `wal` or `table`.
-    pub from: &'static str,
+    /// The source.
+    pub from: From,
     /// How many events the range has.
     pub events: u64,
-    /// Their size, which only the WAL tells.
+    /// Their size, if they were read to count them.
     pub bytes: Option<u64>,
     /// The first commit.
     pub first: Option<Commit>,
+    /// Whether the range begins before the first event that the stream has ever had.
+    pub precedes_stream: bool,
     /// The last commit.
     pub last: Option<Commit>,
     /// The arguments that continue this run.
     again: String,
     /// Rows that can never be published.
     pub refused: u64,
-    /// The estimated number of events in the range that only the stream has, because their rows were removed.
+    /// The number of events in the range whose rows were removed. For the table, it is an estimate.
     pub removed: Option<u64>,
     /// Whether there are such events, also if their number is not known.
     pub rows_removed: bool,
+    /// What else a replay from the journal does not include.
+    omitted: Omitted,
     /// Why the running relay prevents the replay.
     #[serde(rename = "hindrance")]
     conflict: Option<String>,
@@ -78,13 +84,8 @@ pub struct Replay {
 /// Finds the range, and counts what is in it.
 pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'a dyn Reporter) -> Job<'a, Replay> {
     Box::pin(async move {
-        let (mut progress, mut first) = (reporter.begin("counting"), None);
-        let mut on_progress = |at: Lsn, to: Lsn| {
-            let first = *first.get_or_insert(at);
-            progress.show(at.bytes_since(first).min(to.bytes_since(first)), to.bytes_since(first));
-        };
         let names_events = !request.ids.is_empty() || !request.aggregates.is_empty();
-        let prepared = replay::prepare(relay, request, &mut on_progress).await?;
+        let prepared = replay::prepare(relay, request, reporter).await?;
         Ok(Replay { plan: Plan::of(&prepared), prepared, names_events })
     })
 }
@@ -94,8 +95,13 @@ impl Replay {
     pub fn dry_run(self) -> Outcome<Plan> {
         let Plan { events, stream, .. } = &self.plan;
         if *events == 0 {
+            if self.plan.omitted.expired > 0 {
+                let fault = halt(REPLAY_WINDOW, "the journal no longer has any event of the range");
+                let hint = self.plan.for_expired();
+                return Outcome::of(self.plan).and(Err(fault.hint(hint)));
+            }
             let why =
-                if self.prepared.is_from_wal() { "" } else { ": the table has no such rows, or they were removed" };
+                if self.plan.from == From::Table { ": the table has no such rows, or they were removed" } else { "" };
             let how_to_ask = self.names_events.then_some(HOW_TO_ASK);
             return Outcome::of(self.plan).remark(format!("there is nothing to publish{why}")).remarks(how_to_ask);
         }
@@ -117,7 +123,15 @@ impl Replay {
                 progress.waits_for(views.reason());
             };
             let published = prepared.publish(shutdown, &mut show).await;
-            let (ended, views) = published.inspect_err(|_: &Failure| reporter.remark(&to_continue))?;
+            let Published { ended, views, gone } =
+                published.inspect_err(|_: &Failure| reporter.remark(&to_continue))?;
+            // The plan has counted these events, since it has not read their rows, or they were there at that time.
+            let newly_gone = gone.saturating_sub(plan.removed.unwrap_or(0));
+            if newly_gone > 0 {
+                (plan.events, plan.removed, plan.rows_removed) = (events.saturating_sub(newly_gone), Some(gone), true);
+            }
+            let omissions = if plan.from == From::Journal { plan.omissions() } else { Vec::new() };
+            let omissions = omissions.into_iter().map(|what| format!("not included: {what}"));
             let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
             let (published, there) = (counts.stored, counts.duplicate + counts.skipped);
             let done = format!(
@@ -125,33 +139,88 @@ impl Replay {
                 plan.run
             );
             plan.result = Some(Counts { published, already_published: there, seconds });
-            let unfinished = match (ended, events.saturating_sub(views.settled())) {
+            let unfinished = match (ended, plan.events.saturating_sub(views.settled())) {
                 (Ended::Done, 0) => None,
+                (Ended::Done, left) if plan.from == From::Journal => Some(format!(
+                    "{left} events could not be published: they have expired meanwhile, or the stream does not take them"
+                )),
                 (Ended::Done, left) => Some(format!("{left} events could not be published; the log says why")),
                 (Ended::Stopped, _) => Some(to_continue),
             };
             let exit = if unfinished.is_some() { Exit::Failed } else { Exit::Done };
-            Ok(Outcome { exit, ..Outcome::of(plan).remark(done).remarks(unfinished) })
+            Ok(Outcome { exit, ..Outcome::of(plan).remark(done).remarks(omissions).remarks(unfinished) })
         })
     }
 }
 
 impl Plan {
+    /// Says which events of the range are not included, and how to get them.
+    pub fn omissions(&self) -> Vec<String> {
+        let Omitted { expired, unknown, dead_letters, relay_at, .. } = self.omitted;
+        let mut all = Vec::from_iter(self.rows_removed.then(|| self.without_rows()));
+        all.extend((expired > 0).then(|| {
+            let (messages, hint) = (counted(expired, "message"), self.for_expired());
+            format!("any events among the first {messages}, which have expired from the stream and the journal; {hint}")
+        }));
+        all.extend((unknown > 0).then(|| {
+            let messages = counted(unknown, "message");
+            format!(
+                "{messages} that neither the journal nor the stream has; waljet replay --since TIME reads the table"
+            )
+        }));
+        all.extend((dead_letters > 0).then(|| {
+            format!("{} that the relay could not publish: waljet dead-letters list", counted(dead_letters, "event"))
+        }));
+        all.extend(relay_at.map(|lsn| {
+            format!(
+                "any events after {lsn} that the relay has not published yet, since it is stopped or behind: \
+                 waljet status"
+            )
+        }));
+        all
+    }
+
+    fn without_rows(&self) -> String {
+        match (self.from, self.removed) {
+            (From::Journal, Some(gone)) => {
+                let events = if gone == 1 { "event whose row is" } else { "events whose rows are" };
+                format!(
+                    "{gone} {events} gone; a consumer can read what the stream still has: \
+                     waljet seek --lsn LSN --consumer NAME"
+                )
+            }
+            (_, removed) => format!(
+                "{} events of that time: their rows were removed, and only the stream has them; a consumer can read \
+                 them again: waljet seek --time TIME --consumer NAME",
+                removed.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}"))
+            ),
+        }
+    }
+
+    fn for_expired(&self) -> String {
+        let until = self.omitted.expired_before.unwrap_or_else(waljet_job::now);
+        let until = headers::commit_time(until).unwrap_or_default();
+        format!("the table may still have their rows: waljet replay --until {until}")
+    }
+
     fn of(prepared: &Prepared) -> Self {
-        let Survey { events, bytes, first, last, refused } = prepared.survey;
+        let found = &prepared.found;
+        let Survey { events, bytes, first, last, refused } = found.survey;
         let (stream, subjects) = prepared.destination();
         let commit = |(lsn, commit_time): (Lsn, Timestamp)| Commit { commit_lsn: lsn.to_string(), commit_time };
         Self {
             run: prepared.run().to_owned(),
-            from: if prepared.is_from_wal() { "wal" } else { "table" },
+            from: found.source(),
             events,
-            bytes: prepared.is_from_wal().then_some(bytes),
+            bytes: found.has_size.then_some(bytes),
             first: first.map(commit),
+            precedes_stream: found.precedes_stream,
             last: last.map(commit),
             again: prepared.again(),
             refused,
-            removed: prepared.removed.and_then(|removed| removed.events),
-            rows_removed: prepared.removed.is_some(),
+            removed: found.removed.and_then(|removed| removed.events),
+            rows_removed: found.removed.is_some(),
+            omitted: found.omitted,
             conflict: prepared.conflict.as_ref().map(|fault| fault.message.clone()),
             stream: stream.to_owned(),
             subjects: subjects.to_owned(),

@@ -101,6 +101,8 @@ pub const CATCH_UP: Code = Code::retry("catch-up-unfinished");
 pub const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
 /// The checkpoint does not show where polling can begin.
 pub const POLL_START: Code = Code::gap("poll-start");
+/// An LSN or a position does not name one place in the stream.
+pub const POSITION_UNCLEAR: Code = Code::halt("position-unclear");
 /// A recorded round has other rows now.
 pub const POLL_ROWS: Code = Code::gap("poll-rows-changed");
 
@@ -304,6 +306,13 @@ pub const CODES: &[(Code, &str)] = &[
          or if rows of the lost events were deleted, `waljet run --catch-up` allows the refill. In the other cases, \
          the same command makes a catch-up, which gives the events new sequences. See [NATS has lost \
          messages](../run/recovery.md#nats-has-lost-messages).",
+    ),
+    (
+        POSITION_UNCLEAR,
+        "`waljet replay` or `waljet seek` cannot tell which event you mean, and has changed nothing. After a restore, \
+         a move or a failover, a database can use the same LSN a second time. Give the whole header `Waljet-Position` \
+         instead of its LSN. The hint lists the positions that the LSN can mean. A whole position is refused if no \
+         event of its history is kept.",
     ),
     (
         POLL_START,

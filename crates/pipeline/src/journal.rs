@@ -11,6 +11,7 @@
 //!   reached its sequence.
 //! - [`upkeep`] follows what the stream removes, and builds the pages that are missing from its messages.
 //! - [`Refill`] stores lost messages again.
+//! - [`Reader`] gives the message at any kept sequence.
 //!
 //! The servers are accessed through [`Journal`], [`JournaledStream`] and [`Originals`], which decide nothing. See
 //! `docs/contributing/decisions/0023`.
@@ -18,6 +19,7 @@
 mod comparison;
 mod page;
 mod publisher;
+mod reader;
 mod recorder;
 mod refill;
 mod repair;
@@ -25,6 +27,7 @@ mod servers;
 pub mod upkeep;
 
 pub use self::page::{Entry, Origin, Page, PageWriter, Source};
+pub use self::reader::Reader;
 pub use self::recorder::Recorder;
 pub(crate) use self::recorder::{Mismatch, Status};
 pub use self::refill::{Consent, Obstacle, Progress, Refill};

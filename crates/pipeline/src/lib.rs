@@ -45,6 +45,7 @@ mod gap_text;
 mod id_digest;
 pub mod identity;
 pub mod journal;
+pub mod locate;
 mod message;
 pub mod metrics;
 mod observer;

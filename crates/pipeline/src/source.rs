@@ -4,6 +4,7 @@
 //! tables again and again.
 
 use std::future::Future;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -11,7 +12,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Xid};
 
-use crate::{Confirmed, Identity, Resume};
+use crate::{Confirmed, Identity, OutboundMessage, Resume};
 
 /// A source of committed changes.
 ///
@@ -115,6 +116,8 @@ pub enum Frame {
     },
     /// A snapshot of the visible rows, taken independently of the stream.
     Horizon(Horizon),
+    /// An event whose message is made already. Only a replay has these, in the order of the stream.
+    Event(Arc<OutboundMessage>),
 }
 
 /// A part of a committed transaction, in the order of the transaction.

@@ -303,14 +303,16 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         REPLAY_WINDOW,
-        "The replay would start before the slot's position, and PostgreSQL no longer keeps that WAL for the slot. \
-         Choose a later position, or replay from the outbox table by time, with `waljet replay --since`. To keep WAL \
-         for longer in the future, set `replay.window`.",
+        "The replay would start before the oldest event that its source has: PostgreSQL no longer keeps that WAL for \
+         the slot, or the events have expired from the stream and the journal. Choose a later position, or replay from \
+         the outbox table by time, with `waljet replay --since`. To keep WAL for longer in the future, set \
+         `replay.window`.",
     ),
     (
         REPLAY_TABLE,
-        "A replay from the outbox table stopped because it lost its connection. Repeat `waljet replay` with `--run` \
-         and the name that the replay printed. Events that are already stored are not published again.",
+        "A replay from the outbox table or the journal stopped because it could not read on, for example after it lost \
+         its connection. Repeat `waljet replay` with `--run` and the name that the replay printed. Events that are \
+         already stored are not published again.",
     ),
     (
         WAL_BEHIND,

@@ -70,7 +70,8 @@ pub use setup::timers::{has_insert_policy, init_timers, producers_without_timers
 pub use setup::{provision, publication, slot};
 pub use source::catch_up_lock::CatchUpLock;
 pub use source::polling::PolledDatabase;
-pub use source::replay::{ReplaySource, end_of_wal, server_time};
+pub use source::replay::{ReplaySource, end_of_wal, provoke_checkpoint, publication_of, server_time, slots_of_stream};
+pub use source::replay_lock::{HeldReplayLock, ReplayLock};
 pub use source::replication::ReplicationSource;
 pub use source::replication::watch::{PublicationState, SourceState};
 pub use source::table::{ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_fault::Fault;
-use waljet_pipeline::Columns;
+use waljet_pipeline::{Columns, OutboxTable};
 
 use crate::connect::options::ConnectOptions;
 use crate::error::CONNECT_OPTIONS;
@@ -66,6 +66,17 @@ pub struct PolledTable {
 }
 
 impl PolledTable {
+    /// Describes how an outbox table is polled.
+    #[must_use]
+    pub fn of(table: &OutboxTable) -> Self {
+        Self {
+            name: TableName::new(&table.schema, &table.name),
+            xid: table.columns.xid.clone().unwrap_or_default(),
+            sequence: table.columns.sequence.clone().unwrap_or_default(),
+            columns: table.columns.clone(),
+        }
+    }
+
     /// Returns whether messages are made from this column.
     pub(crate) fn reads(&self, column: &str) -> bool {
         is_mapped(&self.columns, column) || self.columns.earlier.iter().any(|(_, earlier)| earlier == column)

@@ -3,6 +3,7 @@
 pub(crate) mod catch_up_lock;
 pub(crate) mod polling;
 pub(crate) mod replay;
+pub(crate) mod replay_lock;
 pub(crate) mod replication;
 pub(crate) mod table;
 pub(crate) mod unread;

@@ -54,7 +54,8 @@ pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Resu
     let (source, watch, store) = RelaySource::new(config);
     let source = if gap == Gap::Accept { source.accepting_gap() } else { source };
     let shared = Some(source.shared_connection());
-    assemble_with(config, RelayParts { source, watch, store, shared, run: Run::Endless }, gap, process)
+    let replays = source.replays().watch();
+    assemble_with(config, RelayParts { source, watch, store, shared, replays, run: Run::Endless }, gap, process)
 }
 
 /// Like [`assemble`], for a catch-up or a replay.
@@ -66,7 +67,8 @@ pub(crate) fn assemble_finite(
     process: &ProcessState,
 ) -> Result<Relay<FiniteSource>, Fault> {
     let watch = watch::channel(SourceState::default()).1;
-    assemble_with(config, RelayParts { source, watch, store, shared: None, run }, Gap::Refuse, process)
+    let replays = watch::channel(false).1;
+    assemble_with(config, RelayParts { source, watch, store, shared: None, replays, run }, Gap::Refuse, process)
 }
 
 /// What a relay is started for.
@@ -107,6 +109,8 @@ struct RelayParts<S> {
     store: Store,
     /// The connection that the journal shares with the checkpoint.
     shared: Option<SharedConnection>,
+    /// Whether a replay publishes to the same stream.
+    replays: watch::Receiver<bool>,
     /// The kind of run.
     run: Run,
 }
@@ -132,7 +136,7 @@ fn assemble_with<S: Source>(
     };
     let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
     let lane = LaneOptions { matching: parts.run.matching(), ..config.lane };
-    let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
+    let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).beside(parts.replays);
     let views = Views {
         monitor: Arc::clone(&monitor),
         source: parts.watch,
@@ -186,7 +190,7 @@ fn assemble_with<S: Source>(
 pub struct Views {
     monitor: Arc<Monitor>,
     source: watch::Receiver<SourceState>,
-    sink: watch::Receiver<SinkWatch>,
+    pub(crate) sink: watch::Receiver<SinkWatch>,
     /// Where the database is.
     database: String,
     polling: bool,

@@ -13,10 +13,11 @@ pub const CODES: &[(Code, &str)] = &[
     (
         REPLAY,
         "`waljet replay` was refused, and nothing was published. The message says which of these rules applies. A \
-         range of LSNs can be read only from the WAL, because the outbox table has no LSNs. The name in `--run` has at \
-         most 64 characters: letters, digits, `-`, `_` and `.`. The template in `--subject` must begin with fixed \
-         text. A relay whose publisher mode is `chain` or `atomic` must be the only publisher of its stream, so stop \
-         that relay first, or replay to another stream.",
+         range of LSNs can be read only from the journal or the WAL, because the outbox table has no LSNs. The name \
+         in `--run` has at most 64 characters: letters, digits, `-`, `_` and `.`. The template in `--subject` must \
+         begin with fixed text. A relay whose `publisher.mode` is `chain` or `atomic` must be the only publisher of \
+         its stream, and so must one before version 0.5.0 that has chosen `chain`. Stop that relay first, or replay \
+         to another stream.",
     ),
     (
         RETENTION,

@@ -12,6 +12,7 @@ use waljet_postgres::{JournalTable, SharedConnection};
 
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
+pub(crate) use self::originals::Outbox;
 pub use self::spare::{Filled, Spare};
 use crate::{Call, RelayOptions, checkpoint, gap};
 
@@ -22,7 +23,7 @@ pub(crate) fn table(config: &RelayOptions, shared: Option<SharedConnection>) -> 
 }
 
 /// Reads the head of the journal. `None` if there is none, or if this role cannot use it.
-async fn usable_head(journal: &JournalTable) -> Result<Option<Head>, Fault> {
+pub(crate) async fn usable_head(journal: &JournalTable) -> Result<Option<Head>, Fault> {
     journal.head().await.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
 }
 

@@ -9,7 +9,7 @@
 macro_rules! forward {
     ($value:expr, [$($variant:ident),+], $inner:ident => $call:expr) => {
         match $value {
-            $(Self::$variant($inner) => $call,)+
+            $(Self::$variant($inner, ..) => $call,)+
         }
     };
 }
@@ -23,6 +23,7 @@ pub mod drive;
 pub mod error;
 pub mod gap;
 pub mod journal;
+pub mod make_way;
 mod metrics;
 pub mod new_slot;
 mod options;

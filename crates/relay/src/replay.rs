@@ -1,33 +1,41 @@
 //! Replay: events are published again, as marked copies, while the relay runs.
 //!
 //! ```text
-//!  range ──► WAL as far as the slot holds it ──► count ──► once more, as copies ──► stream
-//!        └─► outbox table, otherwise         ──┘
+//!  range ──► WAL, as far as the slot holds it ──┬─► count ──► once more, as copies ──► stream
+//!        ├─► journal and outbox, for LSNs     ──┤
+//!        └─► outbox table, otherwise          ──┘
 //! ```
 //!
 //! See `docs/contributing/decisions/0008`.
 
+mod journal;
+mod relay;
 mod removed;
+mod wal;
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use waljet_event::{Lsn, Timestamp, headers, pasted};
+use serde::Serialize;
+use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::{Fault, shell_option};
-use waljet_jetstream::{ModeChoice, SeekTarget};
-use waljet_job::{Job, Shutdown, halt};
-use waljet_pipeline::{Columns, NoCheckpoints, OutboxTable, Places, Republish, Selection, Survey, survey};
+use waljet_jetstream::{ModeChoice, SeekResult, SeekTarget};
+use waljet_job::{Job, Reporter, Shutdown, halt};
+use waljet_pipeline::locate::Bound;
+use waljet_pipeline::{Columns, NoCheckpoints, OutboxTable, Places, Republish, Selection, Survey};
 use waljet_postgres::error::{COLUMN_MISSING, REPLAY_WINDOW};
-use waljet_postgres::{ReplayRows, ReplaySource, ReplayTable, TableName, TableSource, end_of_wal, server_time};
+use waljet_postgres::{HeldReplayLock, ReplayRows, ReplaySource, ReplayTable, TableName, TableSource, server_time};
 
+pub use self::journal::Omitted;
+use self::journal::{Kept, Range};
 pub use self::removed::Removed;
 use crate::assemble::{Run, Views, assemble_finite};
 use crate::checkpoint::Store;
 use crate::drive::{Ended, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;
-use crate::source::{FiniteSource, is_read};
+use crate::source::FiniteSource;
 use crate::{Call, RelayOptions};
 
 /// The longest name of a run: it is part of each copy's message id.
@@ -36,10 +44,13 @@ const MAX_RUN_LENGTH: usize = 64;
 const RUN_LETTERS: usize = 8;
 
 /// Where events are read from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum From {
-    /// The WAL if it has the whole range, otherwise the table
+    /// Whichever has the range
     Auto,
+    /// The journal, with the rows of the outbox table
+    Journal,
     /// The WAL that the slot holds
     Wal,
     /// The outbox table
@@ -51,6 +62,7 @@ impl From {
     pub fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",
+            Self::Journal => "journal",
             Self::Wal => "wal",
             Self::Table => "table",
         }
@@ -61,9 +73,9 @@ impl From {
 #[derive(Clone, Debug)]
 pub struct ReplayRequest {
     /// Commit LSNs from here on.
-    pub from_lsn: Option<Lsn>,
+    pub from_lsn: Option<Bound>,
     /// Commit LSNs before this.
-    pub to_lsn: Option<Lsn>,
+    pub to_lsn: Option<Bound>,
     /// Committed from here on.
     pub since: Option<Timestamp>,
     /// Committed before this.
@@ -87,6 +99,35 @@ pub struct ReplayRequest {
 }
 
 impl ReplayRequest {
+    fn has_lsns(&self) -> bool {
+        self.from_lsn.is_some() || self.to_lsn.is_some()
+    }
+
+    /// Returns what it selects beside its LSNs.
+    fn filters(&self) -> Selection {
+        Selection {
+            since: self.since,
+            until: self.until,
+            ids: self.ids.iter().flat_map(|id| pasted::spellings(id)).collect(),
+            aggregates: self.aggregates.clone(),
+            ..Selection::default()
+        }
+    }
+
+    /// Checks that its source can serve it.
+    fn check(&self) -> Result<(), Fault> {
+        if self.has_lsns() && self.from == From::Table {
+            let what =
+                "rows of the table have no LSN: --from table works only with --since, --until, --id and --aggregate";
+            return Err(halt(REPLAY, what).hint("omit --from"));
+        }
+        if self.to_lsn.is_some() && self.from_lsn.is_none() && self.since.is_none() {
+            let what = "--to-lsn alone does not say where to begin";
+            return Err(halt(REPLAY, what).hint("add --from-lsn LSN or --since TIME"));
+        }
+        Ok(())
+    }
+
     /// Returns the request as command-line arguments.
     fn arguments(&self) -> String {
         let mut all = Vec::new();
@@ -114,190 +155,222 @@ impl ReplayRequest {
 pub struct Prepared {
     /// With the replay's own route, stream and lane.
     config: RelayOptions,
-    /// The request, with all missing values filled in.
-    request: ReplayRequest,
-    origin: ReplayOrigin,
-    republish: Republish,
+    run: String,
     /// Whether the user named an earlier run.
     continued: bool,
-    /// What the range holds. Of the table only the number of events is known.
-    pub survey: Survey,
+    /// Keeps the relay in a mode that allows copies.
+    lock: Option<HeldReplayLock>,
+    /// What the range holds.
+    pub found: Found,
     /// Why the running relay prevents this replay.
     pub conflict: Option<Fault>,
-    /// The events of the range that are in the stream only, since their rows were removed from the table.
+}
+
+/// The events of a request in one source.
+pub struct Found {
+    /// The request, with all missing values filled in.
+    request: ReplayRequest,
+    events: Events,
+    /// Their number and extent. Of the table only the number is known.
+    pub survey: Survey,
+    /// Whether the survey has their size.
+    pub has_size: bool,
+    /// The events of the range whose rows were removed from the table.
     pub removed: Option<Removed>,
+    /// What else a replay from the journal does not include.
+    pub omitted: Omitted,
+    /// Whether the request begins before the first event that the stream has ever had.
+    pub precedes_stream: bool,
 }
 
 /// What the events are read from.
-struct ReplayOrigin {
-    source: FiniteSource,
-    /// Holds the WAL until the source has its own copy of the slot.
-    _kept: Option<Box<ReplaySource>>,
+enum Events {
+    Wal {
+        source: Box<ReplaySource>,
+        /// Holds the WAL until the source has its own copy of the slot.
+        kept: Box<ReplaySource>,
+        selection: Selection,
+    },
+    Journal(Box<Range>),
+    Table(Box<TableSource>),
 }
 
-/// Finds the range and counts what is in it; publishes nothing. `on_progress` gets the LSN that is reached, and the
-/// end.
+/// How a replay has ended.
+pub struct Published {
+    /// Whether it was stopped.
+    pub ended: Ended,
+    /// Its counts.
+    pub views: Arc<Views>,
+    /// The events of the journal whose rows were gone when it came to them.
+    pub gone: u64,
+}
+
+impl Found {
+    fn new(request: ReplayRequest, events: Events, survey: Survey) -> Self {
+        let (has_size, omitted) = (request.from == From::Wal, Omitted::default());
+        Self { request, events, survey, has_size, removed: None, omitted, precedes_stream: false }
+    }
+
+    /// Returns the source, which is never [`From::Auto`].
+    pub fn source(&self) -> From {
+        self.request.from
+    }
+}
+
+/// Finds the range and counts what is in it; publishes nothing.
 ///
 /// # Errors
 ///
 /// The range is not available, or the destination cannot accept the events.
 pub fn prepare<'a>(
-    relay: &'a RelayOptions,
+    given: &'a RelayOptions,
     request: ReplayRequest,
-    mut on_progress: &'a mut (dyn FnMut(Lsn, Lsn) + Send),
+    reporter: &'a dyn Reporter,
 ) -> Call<'a, Result<Prepared, Fault>> {
     Box::pin(async move {
         let continued = request.run.is_some();
         let run = request.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
-        let relay = &relay.fitted().await?;
-        let mut request = ReplayRequest { run: Some(run.clone()), ..request };
-        let (config, conflict) = destination(relay, &request).await?;
-        let rate = request.rate;
-        if let Some(begins) = reads_wal(relay, &request).await? {
-            let from_lsn = request.from_lsn.or(begins);
-            let from = ReplayRequest { from_lsn, ..request.clone() };
-            let selection = selection(&from, end_of_wal(&config.source.connect).await?);
-            match from_wal(&config, &from, &selection, &mut on_progress).await {
-                Ok((origin, survey)) => {
-                    let from_lsn = survey.first.map(|(lsn, _)| lsn).or(from_lsn);
-                    request = ReplayRequest { from: From::Wal, from_lsn, to_lsn: Some(selection.to), ..request };
-                    let republish = Republish { run, selection, places: Places::Known, rate };
-                    return Ok(Prepared {
-                        config,
-                        request,
-                        origin,
-                        republish,
-                        continued,
-                        survey,
-                        conflict,
-                        removed: None,
-                    });
-                }
-                // The slot has advanced since it was checked.
-                Err(fault)
-                    if fault.code == REPLAY_WINDOW && request.from == From::Auto && request.from_lsn.is_none() => {}
-                Err(fault) => return Err(fault),
+        let request = ReplayRequest { run: Some(run.clone()), ..request };
+        request.check()?;
+        let relay = &Box::pin(relay::find(given, request.has_lsns())).await?;
+        let mut config = destination(relay, &request).await?;
+        let found = Box::pin(Search { relay, config: &config, request: &request, reporter }.run()).await?;
+        // Without batches, copies would keep only the order of each aggregate. The table knows no more than that.
+        if found.source() != From::Table && relay.lane.mode != ModeChoice::Lanes && relay::chains(&config).await? {
+            config.lane.mode = ModeChoice::Serial;
+        }
+        let (mut lock, mut conflict) = (None, None);
+        if config.stream.stream == relay.stream.stream && found.survey.events > 0 {
+            if request.publish {
+                lock = relay::enter(relay).await?;
+            } else {
+                conflict = relay::conflict(relay).await?;
             }
         }
-        request.from = From::Table;
-        let (source, events) = from_table(&config, &request).await?;
+        Ok(Prepared { config, run, continued, lock, found, conflict })
+    })
+}
+
+/// Chooses the source of a request.
+#[derive(Clone, Copy)]
+struct Search<'a> {
+    relay: &'a RelayOptions,
+    /// With the replay's own route and stream.
+    config: &'a RelayOptions,
+    request: &'a ReplayRequest,
+    reporter: &'a dyn Reporter,
+}
+
+impl Search<'_> {
+    async fn run(self) -> Result<Found, Fault> {
+        let Self { relay, request, .. } = self;
+        match request.from {
+            From::Table => self.in_table().await,
+            From::Wal => wal::find(self).await,
+            From::Journal => self.in_journal(Kept::open(relay).await?.ok_or_else(|| no_journal(relay))?).await,
+            From::Auto if request.has_lsns() => match Kept::open(relay).await? {
+                None if relay.polls() => Err(no_journal(relay)),
+                None => wal::find(self).await,
+                Some(kept) if relay.replay_window.age.is_zero() => self.in_journal(kept).await,
+                Some(kept) => match self.in_wal().await? {
+                    Some(found) => Ok(found),
+                    None => self.in_journal(kept).await,
+                },
+            },
+            // Logical messages exist only in the WAL.
+            From::Auto if request.since.is_none() && !relay.outbox.tables.is_empty() => self.in_table().await,
+            From::Auto => match self.in_wal().await? {
+                Some(found) => Ok(found),
+                None => self.in_table().await,
+            },
+        }
+    }
+
+    /// Returns `None` unless the WAL has the whole range.
+    async fn in_wal(self) -> Result<Option<Found>, Fault> {
+        if self.relay.polls() {
+            return Ok(None);
+        }
+        match wal::find(self).await {
+            Err(fault) if fault.code == REPLAY_WINDOW => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    async fn in_journal(self, kept: Kept) -> Result<Found, Fault> {
+        let Self { relay, config, request, reporter } = self;
+        let range = Box::pin(kept.find(relay, request, reporter)).await?;
+        // Also without a window, the slot has the WAL that a stopped relay has not read.
+        let has_choice = request.from == From::Auto && wal::may_have(relay, request).await?;
+        // The replay itself finds the rows that are gone, so it need not read each row twice.
+        let count = if request.publish && request.aggregates.is_empty() && !has_choice {
+            Box::pin(range.count_entries(config, reporter)).await?
+        } else {
+            Box::pin(range.count_rows(config, reporter)).await?
+        };
+        if has_choice
+            && !count.is_complete()
+            && let Ok(found) = wal::find(self).await
+        {
+            return Ok(found);
+        }
+        let request = ReplayRequest {
+            from: From::Journal,
+            from_lsn: request.from_lsn.or_else(|| request.since.is_none().then_some(Bound::FIRST)),
+            to_lsn: count.end().or(request.to_lsn),
+            ..request.clone()
+        };
+        Ok(Found {
+            has_size: count.gone.is_some(),
+            removed: count.gone.filter(|gone| *gone > 0).map(|gone| Removed { events: Some(gone) }),
+            omitted: count.omitted,
+            precedes_stream: range.precedes_stream,
+            ..Found::new(request, Events::Journal(Box::new(range)), count.survey)
+        })
+    }
+
+    async fn in_table(self) -> Result<Found, Fault> {
+        let (config, mut request) = (self.config, ReplayRequest { from: From::Table, ..self.request.clone() });
+        let text = |time: Option<Timestamp>| time.and_then(headers::commit_time);
+        let rows = ReplayRows {
+            connect: config.source.connect.clone(),
+            tables: replay_tables(config, request.ids.len() == 1)?,
+            since: text(request.since),
+            until: text(request.until),
+            ids: request.ids.iter().flat_map(|id| pasted::spellings(id)).collect(),
+            aggregates: request.aggregates.clone(),
+            last: None,
+        };
+        let (source, events) = TableSource::replay(&rows).await?;
         // What is committed from now on is not included, also if this run is continued later; ids need no such limit.
         // There is none either if it would leave out a row, such as one with a time in the future.
         if request.until.is_none() && request.ids.is_empty() {
             let now = server_time(&config.source.connect).await?;
             if let Some(time) = headers::commit_time(now)
-                && source.is_before(&replay_tables(&config, false)?, &time).await?
+                && source.is_before(&rows.tables, &time).await?
             {
                 request.until = Some(now);
             }
         }
-        let removed = removed::count(relay, &request, events).await;
+        let removed = removed::count(self.relay, &request, events).await;
         let survey = Survey { events, ..Survey::default() };
-        let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
-        let origin = ReplayOrigin { source: FiniteSource::Table(Box::new(source)), _kept: None };
-        Ok(Prepared { config, request, origin, republish, continued, survey, conflict, removed })
+        Ok(Found { removed, ..Found::new(request, Events::Table(Box::new(source)), survey) })
+    }
+}
+
+fn no_journal(relay: &RelayOptions) -> Fault {
+    let why = relay.against_journal().unwrap_or("waljet check says why");
+    let (slot, stream) = (&relay.source.slot, &relay.stream.stream);
+    halt(REPLAY, format!("there is no journal of slot {slot:?} and stream {stream:?} to replay from: {why}"))
+        .hint("select the rows of the table instead: waljet replay --since TIME")
+}
+
+/// Finds a place in the relay's stream.
+fn seek(relay: &RelayOptions, target: SeekTarget) -> Call<'_, Result<SeekResult, Fault>> {
+    Box::pin(async move {
+        let client = waljet_jetstream::connect(&relay.nats).await?;
+        waljet_jetstream::seek(&client, &relay.nats, &relay.stream.stream, &relay.stream.subject_space, target).await
     })
-}
-
-/// Returns the LSN from which the WAL is read: `Some(None)` for all of it, `None` if the table is read instead.
-async fn reads_wal(relay: &RelayOptions, request: &ReplayRequest) -> Result<Option<Option<Lsn>>, Fault> {
-    match (wanted(request)?, request.since) {
-        (From::Wal, _) if relay.polls() => {
-            Err(halt(REPLAY, "postgres.source is \"poll\", so there is no WAL to replay from")
-                .hint("select the events with --since, --until, --id or --aggregate"))
-        }
-        _ if relay.polls() => Ok(None),
-        // Logical messages exist only in the WAL.
-        (From::Auto, None) if relay.outbox.tables.is_empty() => Ok(Some(None)),
-        (From::Table, _) | (From::Auto, None) => Ok(None),
-        (From::Auto, Some(since)) => Ok(wal_covers(relay, since).await?.map(Some)),
-        (From::Wal, Some(since)) if request.from_lsn.is_none() => {
-            let begins = wal_covers(relay, since).await?.ok_or_else(|| {
-                let what = format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot);
-                halt(REPLAY_WINDOW, what)
-                    .hint("waljet replay --since TIME --from table; replay.window keeps WAL for longer")
-            })?;
-            Ok(Some(Some(begins)))
-        }
-        (From::Wal, _) => Ok(Some(None)),
-    }
-}
-
-/// Returns which source can serve the request.
-fn wanted(request: &ReplayRequest) -> Result<From, Fault> {
-    if request.from_lsn.is_none() && request.to_lsn.is_none() {
-        return Ok(request.from);
-    }
-    if request.from == From::Table {
-        let what = "rows of the table have no LSN: --from table works only with --since, --until, --id and --aggregate";
-        return Err(halt(REPLAY, what).hint("waljet seek --lsn LSN shows when the events of a position were committed"));
-    }
-    if request.from_lsn.is_none() && request.since.is_none() {
-        return Err(
-            halt(REPLAY, "--to-lsn alone does not say where to begin").hint("add --from-lsn LSN or --since TIME")
-        );
-    }
-    Ok(From::Wal)
-}
-
-/// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or
-/// if that is not known.
-async fn wal_covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
-    let (nats, stream, space) = (&relay.nats, &relay.stream.stream, &relay.stream.subject_space);
-    let slot = waljet_postgres::slot::show(&relay.source.connect, &relay.source.slot).await?;
-    let Some(begins) = slot.and_then(|slot| slot.confirmed_flush) else { return Ok(None) };
-    let client = waljet_jetstream::connect(nats).await?;
-    let found = waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(since)).await?;
-    // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may
-    // be gone.
-    let tells = found.sequence > found.first_sequence && found.deleted == 0;
-    if !tells && !waljet_jetstream::is_whole(&client, nats, stream).await? {
-        return Ok(None);
-    }
-    // What the stream does not hold yet is still in the slot.
-    Ok(Some(begins).filter(|begins| found.first_commit.is_none_or(|first| first >= *begins)))
-}
-
-fn selection(request: &ReplayRequest, end: Lsn) -> Selection {
-    Selection {
-        from: request.from_lsn.unwrap_or(Lsn::ZERO),
-        to: request.to_lsn.map_or(end, |to| to.min(end)),
-        since: request.since,
-        until: request.until,
-        ids: request.ids.iter().flat_map(|id| pasted::spellings(id)).collect(),
-        aggregates: request.aggregates.clone(),
-    }
-}
-
-/// Takes the range from the WAL.
-async fn from_wal(
-    config: &RelayOptions,
-    request: &ReplayRequest,
-    selection: &Selection,
-    on_progress: &mut (impl FnMut(Lsn, Lsn) + Send),
-) -> Result<(ReplayOrigin, Survey), Fault> {
-    let mut kept = ReplaySource::new(config.source.clone(), request.from_lsn, selection.to);
-    let survey =
-        survey(&mut kept, config.message_options(), selection, |_| {}, |at| on_progress(at, selection.to)).await?;
-    let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
-    let options = waljet_postgres::SourceOptions { slot, ..config.source.clone() };
-    let source = ReplaySource::new(options, request.from_lsn, selection.to);
-    Ok((ReplayOrigin { source: FiniteSource::Wal(Box::new(source)), _kept: Some(Box::new(kept)) }, survey))
-}
-
-/// Begins to read the tables.
-async fn from_table(config: &RelayOptions, request: &ReplayRequest) -> Result<(TableSource, u64), Fault> {
-    let text = |time: Option<Timestamp>| time.and_then(headers::commit_time);
-    TableSource::replay(&ReplayRows {
-        connect: config.source.connect.clone(),
-        tables: replay_tables(config, request.ids.len() == 1)?,
-        since: text(request.since),
-        until: text(request.until),
-        ids: request.ids.iter().flat_map(|id| pasted::spellings(id)).collect(),
-        aggregates: request.aggregates.clone(),
-        last: None,
-    })
-    .await
 }
 
 /// Returns what is read of each table. For `one` event, the order of the rows does not matter.
@@ -329,9 +402,8 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
     config.tables().map(read).collect()
 }
 
-/// Returns the configuration with the replay's own route, stream and lane. If the running relay prevents the replay,
-/// that is an error when publishing, and is only returned when counting.
-async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<(RelayOptions, Option<Fault>), Fault> {
+/// Returns the configuration with the replay's own route, stream and lane.
+async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<RelayOptions, Fault> {
     let mut config = relay.clone();
     if let Some(template) = &request.subject {
         config = routed(config, template)?;
@@ -344,15 +416,8 @@ async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<(R
         }
         config.stream.stream = stream;
     }
-    let mut conflict = None;
-    if config.stream.stream == relay.stream.stream {
-        match disturbs_nobody(relay, if request.publish { RELEASE } else { Duration::ZERO }).await {
-            Err(fault) if fault.code == REPLAY && !request.publish => conflict = Some(fault),
-            disturbs => disturbs?,
-        }
-    }
     config.lane.mode = ModeChoice::Auto;
-    Ok((config, conflict))
+    Ok(config)
 }
 
 /// Returns the configuration with other subjects.
@@ -364,37 +429,6 @@ pub fn routed(mut config: RelayOptions, template: &str) -> Result<RelayOptions, 
     config.stream.subject_space = config.route.subject_space();
     config.outbox = config.outbox.reading(&config.route.columns_of(""));
     Ok(config)
-}
-
-/// How long PostgreSQL may take to notice that a relay has ended.
-const RELEASE: Duration = Duration::from_secs(3);
-
-/// Makes sure that a running relay keeps its order while copies go to its stream, too; waits for a relay that is just
-/// ending.
-async fn disturbs_nobody(relay: &RelayOptions, patience: Duration) -> Result<(), Fault> {
-    let client = waljet_jetstream::connect(&relay.nats).await?;
-    if waljet_jetstream::works_with_other_publishers(&client, &relay.nats, &relay.stream, relay.lane.mode).await? {
-        return Ok(());
-    }
-    let deadline = Instant::now() + patience;
-    loop {
-        if !is_read(relay).await? {
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            break;
-        }
-        tokio::time::sleep(RELEASE / 20).await;
-    }
-    let what = format!(
-        "the running relay has to be the only publisher of stream {:?}: otherwise the order of its events could be \
-         lost",
-        relay.stream.stream
-    );
-    Err(halt(REPLAY, what).hint(
-        "stop the relay, replay, and start it again; or publish to another stream with --subject; or run the relay \
-         with publisher.mode = \"lanes\", which keeps the order of each aggregate only",
-    ))
 }
 
 /// Generates a name for a run.
@@ -414,12 +448,12 @@ fn checked_run(run: String) -> Result<String, Fault> {
 impl Prepared {
     /// The name of the run.
     pub fn run(&self) -> &str {
-        &self.republish.run
+        &self.run
     }
 
     /// The arguments that continue this run at any time.
     pub fn again(&self) -> String {
-        self.request.arguments()
+        self.found.request.arguments()
     }
 
     /// The stream, and the subjects in it.
@@ -429,12 +463,7 @@ impl Prepared {
 
     /// Events per second at most.
     pub fn rate(&self) -> Option<NonZeroU32> {
-        self.republish.rate
-    }
-
-    /// Whether the events come from the WAL rather than from the table.
-    pub fn is_from_wal(&self) -> bool {
-        matches!(self.origin.source, FiniteSource::Wal(_))
+        self.found.request.rate
     }
 
     /// Publishes the range. `on_progress` is called now and then with its state.
@@ -442,16 +471,29 @@ impl Prepared {
     /// # Errors
     ///
     /// A fault that only a person can fix.
-    pub fn publish<'a>(
-        self,
-        shutdown: &'a mut Shutdown,
-        on_progress: &'a mut dyn FnMut(&Views),
-    ) -> Job<'a, (Ended, Arc<Views>)> {
+    pub fn publish<'a>(self, shutdown: &'a mut Shutdown, on_progress: &'a mut dyn FnMut(&Views)) -> Job<'a, Published> {
         Box::pin(async move {
-            let Self { config, origin: ReplayOrigin { source, _kept }, republish, continued, .. } = self;
-            let run = Run::Copy { republish: Box::new(republish), continued };
+            let Self { config, run, continued, lock, found: Found { request, events, .. }, .. } = self;
+            let gone = Arc::<AtomicU64>::default();
+            let (source, selection, places, _kept) = match events {
+                Events::Wal { source, kept, selection } => {
+                    (FiniteSource::Wal(source), selection, Places::Known, Some(kept))
+                }
+                Events::Journal(range) => {
+                    let source = Box::new(range.read(config.clone(), Arc::clone(&gone)));
+                    (FiniteSource::Journal(source), request.filters(), Places::Known, None)
+                }
+                Events::Table(source) => (FiniteSource::Table(source), Selection::default(), Places::Unknown, None),
+            };
+            let republish = Box::new(Republish { run, selection, places, rate: request.rate });
+            let run = Run::Copy { republish, continued };
             let relay = assemble_finite(&config, source, Store::None(NoCheckpoints), run, &ProcessState::default())?;
-            Box::pin(drive(relay, shutdown, on_progress)).await
+            let (ended, views) = tokio::select! {
+                biased;
+                driven = Box::pin(drive(relay, shutdown, on_progress)) => driven?,
+                fault = relay::lost(lock) => return Err(fault.into()),
+            };
+            Ok(Published { ended, views, gone: gone.load(Ordering::Relaxed) })
         })
     }
 }
@@ -459,7 +501,14 @@ impl Prepared {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
+    use waljet_event::Lsn;
+
+    use super::wal::selection;
     use super::*;
+
+    fn lsn(lsn: u64) -> Option<Bound> {
+        Some(Bound::Lsn(Lsn(lsn)))
+    }
 
     fn request() -> ReplayRequest {
         ReplayRequest {
@@ -479,16 +528,11 @@ mod tests {
     }
 
     #[test]
-    fn positions_are_looked_for_in_the_wal_and_need_a_beginning() {
-        assert_eq!(wanted(&ReplayRequest { from_lsn: Some(Lsn(1)), ..request() }).unwrap(), From::Wal);
-        assert_eq!(wanted(&ReplayRequest { ids: vec!["a".to_owned()], ..request() }).unwrap(), From::Auto);
-        let to = ReplayRequest { to_lsn: Some(Lsn(9)), ..request() };
-        assert_eq!(wanted(&to).unwrap_err().code, REPLAY);
-        assert_eq!(wanted(&ReplayRequest { since: Some(Timestamp(1)), ..to.clone() }).unwrap(), From::Wal);
-        assert_eq!(
-            wanted(&ReplayRequest { from_lsn: Some(Lsn(1)), from: From::Table, ..to }).unwrap_err().code,
-            REPLAY
-        );
+    fn a_range_of_lsns_needs_a_beginning_and_a_source_that_has_lsns() {
+        let to = ReplayRequest { to_lsn: lsn(9), ..request() };
+        assert_eq!(to.check().unwrap_err().code, REPLAY);
+        assert!(ReplayRequest { since: Some(Timestamp(1)), ..to.clone() }.check().is_ok());
+        assert_eq!(ReplayRequest { from_lsn: lsn(1), from: From::Table, ..to }.check().unwrap_err().code, REPLAY);
     }
 
     #[test]
@@ -503,15 +547,15 @@ mod tests {
         };
         let typed = "--run r --from table --since 1970-01-01T00:00:00.000000Z --aggregate 'order/it'\\''s 7' --rate 5";
         assert_eq!(table.arguments(), typed);
-        let wal = ReplayRequest { from: From::Wal, from_lsn: Some(Lsn(16)), to_lsn: Some(Lsn(32)), ..request() };
+        let wal = ReplayRequest { from: From::Wal, from_lsn: lsn(16), to_lsn: lsn(32), ..request() };
         assert_eq!(wal.arguments(), "--from wal --from-lsn 0/10 --to-lsn 0/20");
     }
 
     #[test]
     fn nothing_is_asked_for_that_is_committed_after_the_replay_began() {
         assert_eq!(selection(&request(), Lsn(9)).to, Lsn(9));
-        assert_eq!(selection(&ReplayRequest { to_lsn: Some(Lsn(20)), ..request() }, Lsn(9)).to, Lsn(9));
-        assert_eq!(selection(&ReplayRequest { to_lsn: Some(Lsn(5)), ..request() }, Lsn(9)).to, Lsn(5));
+        assert_eq!(selection(&ReplayRequest { to_lsn: lsn(20), ..request() }, Lsn(9)).to, Lsn(9));
+        assert_eq!(selection(&ReplayRequest { to_lsn: lsn(5), ..request() }, Lsn(9)).to, Lsn(5));
     }
 
     #[test]

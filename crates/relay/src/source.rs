@@ -1,5 +1,7 @@
 //! Which source a relay reads, as `postgres.source` says.
 
+pub(crate) mod events;
+
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -12,16 +14,18 @@ use waljet_postgres::{
     PolledDatabase, ReplaySource, ReplicationSource, SharedConnection, SharedControl, SourceState, TableSource, slot,
 };
 
+use self::events::EventSource;
 use crate::checkpoint::Store;
+use crate::make_way::Replays;
 use crate::{Call, RelayOptions};
 
 /// One of the endless sources.
 #[derive(Debug)]
 pub enum RelaySource {
     /// A replication slot.
-    Wal(Box<ReplicationSource>),
+    Wal(Box<ReplicationSource>, Replays),
     /// The outbox tables.
-    Poll(Box<PollSource<PolledDatabase, Stream>>),
+    Poll(Box<PollSource<PolledDatabase, Stream>>, Replays),
 }
 
 impl RelaySource {
@@ -30,36 +34,44 @@ impl RelaySource {
         if !config.polls() {
             let source = ReplicationSource::new(config.source.clone());
             let (watch, store) = (source.watch(), Store::new(config, source.control()));
-            return (Self::Wal(Box::new(source)), watch, store);
+            let replays = Replays::new(config, SharedConnection::Control(source.control()));
+            return (Self::Wal(Box::new(source), replays), watch, store);
         }
         let database = Arc::new(PolledDatabase::new(config.source.clone()));
         let watch = database.watch();
         let source = PollSource::new(database, Stream(config.nats.clone(), config.stream.clone()), config.poll);
         let store = Store::Poll(source.checkpoints());
-        (Self::Poll(Box::new(source)), watch, store)
+        let replays = Replays::new(config, SharedConnection::Lease(source.database()));
+        (Self::Poll(Box::new(source), replays), watch, store)
     }
 
     /// Lets the first connection continue despite a gap. For a slot, the pipeline does that.
     pub fn accepting_gap(self) -> Self {
         match self {
-            Self::Wal(_) => self,
-            Self::Poll(source) => Self::Poll(Box::new(source.accepting_gap())),
+            Self::Wal(..) => self,
+            Self::Poll(source, replays) => Self::Poll(Box::new(source.accepting_gap()), replays),
         }
     }
 
     /// Returns the connection over which the checkpoint is stored.
     pub(crate) fn shared_connection(&self) -> SharedConnection {
         match self {
-            Self::Wal(source) => SharedConnection::Control(source.control()),
-            Self::Poll(source) => SharedConnection::Lease(source.database()),
+            Self::Wal(source, _) => SharedConnection::Control(source.control()),
+            Self::Poll(source, _) => SharedConnection::Lease(source.database()),
         }
+    }
+
+    /// Returns what the relay knows about replays.
+    pub(crate) fn replays(&self) -> &Replays {
+        let (Self::Wal(_, replays) | Self::Poll(_, replays)) = self;
+        replays
     }
 
     /// Returns where the checks leave their connection.
     pub fn control(&self) -> SharedControl {
         match self {
-            Self::Wal(source) => source.control(),
-            Self::Poll(_) => SharedControl::default(),
+            Self::Wal(source, _) => source.control(),
+            Self::Poll(..) => SharedControl::default(),
         }
     }
 }
@@ -76,10 +88,13 @@ pub fn is_read(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
 
 impl Source for RelaySource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
-        match self {
-            Self::Wal(source) => source.connect(resume).await,
-            Self::Poll(source) => Box::pin(source.connect(resume)).await,
-        }
+        let identity = match self {
+            Self::Wal(source, _) => source.connect(resume).await,
+            Self::Poll(source, _) => Box::pin(source.connect(resume)).await,
+        }?;
+        // A replay that began while nobody read the source has waited for no answer.
+        self.replays().look().await;
+        Ok(identity)
     }
 
     async fn next(&mut self) -> Result<Frame, Fault> {
@@ -122,31 +137,37 @@ pub(crate) enum FiniteSource {
     Wal(Box<ReplaySource>),
     /// Rows of the outbox tables.
     Table(Box<TableSource>),
+    /// Events of the journal.
+    Journal(Box<EventSource>),
 }
 
 impl FiniteSource {
     /// Becomes true when everything is stored.
     pub(crate) fn done(&self) -> watch::Receiver<bool> {
-        forward!(self, [Wal, Table], source => source.done())
+        forward!(self, [Wal, Table, Journal], source => source.done())
     }
 }
 
-// Neither source overrides a method that has a default.
+// No source overrides another method that has a default.
 impl Source for FiniteSource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
-        forward!(self, [Wal, Table], source => source.connect(resume).await)
+        forward!(self, [Wal, Table, Journal], source => source.connect(resume).await)
     }
 
     async fn next(&mut self) -> Result<Frame, Fault> {
-        forward!(self, [Wal, Table], source => source.next().await)
+        forward!(self, [Wal, Table, Journal], source => source.next().await)
+    }
+
+    fn ready(&mut self) -> Option<Result<Frame, Fault>> {
+        forward!(self, [Wal, Table, Journal], source => source.ready())
     }
 
     fn report(&mut self, flushed: Lsn) {
-        forward!(self, [Wal, Table], source => source.report(flushed));
+        forward!(self, [Wal, Table, Journal], source => source.report(flushed));
     }
 
     async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
-        forward!(self, [Wal, Table], source => source.close(flushed).await)
+        forward!(self, [Wal, Table, Journal], source => source.close(flushed).await)
     }
 }
 

@@ -1,7 +1,7 @@
 //! All commands through PgBouncer in transaction mode.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, fails, load, progress, sql_on, stored};
+use waljet_integration::{LIMIT, fails, load, oldest, progress, sql_on, stored};
 use waljet_testbed::{Pooler, Program, ProgramOptions, connect, wait_for};
 
 use super::{all_stored, done, events, init_for_role, polled, url, wait_for_count};
@@ -48,7 +48,8 @@ async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() 
     wait_for("the dispatcher to refuse", LIMIT, async || anyhow::Ok(dispatcher.log().contains("dispatch-pooler")))
         .await?;
     dispatcher.terminate(LIMIT)?;
-    fails(&rig, &["replay", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no WAL"]);
+    fails(&rig, &["replay", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no journal", "lanes"]);
+    fails(&rig, &["replay", "--from", "wal", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no WAL"]);
     ensure!(done(&rig, &["status"]).await?.contains("polling"));
     rig.relay()?.terminate(LIMIT)?;
     ensure!(done(&rig, &["status"]).await?.contains("no relay has the lease"));
@@ -95,4 +96,19 @@ async fn crashes_behind_a_pooler_lose_and_duplicate_nothing() -> Result<()> {
     rig.relay()?.kill()?;
     workload.stop().await;
     all_stored(&rig).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PgBouncer"]
+async fn a_relay_makes_way_for_a_replay_through_a_pooler() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.set("postgres.source", "poll")?;
+    let pooler = Pooler::start(&rig.postgres, &["postgres", "relay"]).await?;
+    init_for_role(&mut rig, pooler.port()).await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    sql_on(&rig, &events("1", 1, 3)).await?;
+    done(&rig, &["replay", "--from-lsn", "0/0", "--yes"]).await?;
+    stored(&rig, 6).await?;
+    wait_for_count(&rig, "pg_locks WHERE locktype = 'advisory'", 0).await
 }

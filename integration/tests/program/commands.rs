@@ -20,6 +20,7 @@ async fn cleaning_up() -> Result<Rig> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replay_can_be_looked_at_while_the_relay_needs_its_stream_for_itself() -> Result<()> {
     let mut rig = oldest().await?;
+    rig.set("publisher.mode", "chain")?;
     rig.up().await?;
     insert(&rig, 1..=5).await?;
     rig.settle(LIMIT).await?;

@@ -92,6 +92,13 @@ impl JetStreamSink {
         }
     }
 
+    /// Lets the automatic mode avoid `chain` while `replays` says that a replay publishes to the stream.
+    #[must_use]
+    pub fn beside(mut self, replays: watch::Receiver<bool>) -> Self {
+        self.modes.replays = replays;
+        self
+    }
+
     /// Returns the snapshot for operators. Readers are notified only of a new generation, a lost connection and a new
     /// connection, not of each new sequence.
     #[must_use]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use waljet_fault::Code;
 use waljet_pipeline::PublisherMode;
@@ -22,8 +23,8 @@ const UNCLEAR_BEFORE_FALLBACK: u32 = 3;
 /// come between two of ours. Unusable batches are also tried again after this time.
 const QUIET: Duration = Duration::from_secs(600);
 
-/// After a replay, chain mode waits for this long. A replay publishes to the stream of a relay in chain mode only while
-/// that relay is stopped, so its copies at the end of the stream say little about other publishers.
+/// After a replay, chain mode waits for this long. A replay announces itself, so its copies say little about other
+/// publishers.
 const QUIET_AFTER_COPIES: Duration = Duration::from_secs(30);
 
 /// Failures of a batch generation that have no clear reason.
@@ -46,6 +47,8 @@ pub(crate) struct ModeChooser {
     /// When automatic mode stopped using batches.
     slow_since: Option<Instant>,
     stream: Traits,
+    /// Whether a replay publishes to the stream.
+    pub(crate) replays: watch::Receiver<bool>,
 }
 
 /// The properties of the stream that determine the modes.
@@ -68,6 +71,7 @@ impl ModeChooser {
             unclear: 0,
             slow_since: None,
             stream: Traits::default(),
+            replays: watch::channel(false).1,
         }
     }
 
@@ -86,6 +90,7 @@ impl ModeChooser {
             }
             ModeChoice::Auto if stream.shared => PublisherMode::Lanes,
             ModeChoice::Auto => {
+                self.follow_replays(now);
                 if self.is_clean(now) {
                     self.fallen_back = false;
                     self.clean = 0;
@@ -129,6 +134,23 @@ impl ModeChooser {
         self.wait_until(now + QUIET_AFTER_COPIES);
     }
 
+    /// Returns whether a replay has run since the last call, and notes its copies.
+    pub(crate) fn follow_replays(&mut self, now: Instant) -> bool {
+        let has_run = {
+            let runs = self.replays.borrow_and_update();
+            *runs || runs.has_changed()
+        };
+        if has_run {
+            self.copies(now);
+        }
+        has_run
+    }
+
+    /// Returns whether a generation in this mode has to end at once, because a replay waits for that.
+    pub(crate) fn hinders_replay(&self, mode: PublisherMode) -> bool {
+        mode == PublisherMode::Chain && self.choice == ModeChoice::Auto && *self.replays.borrow()
+    }
+
     fn wait_until(&mut self, time: Instant) {
         self.quiet_until = self.quiet_until.max(Some(time));
         self.fall_back();
@@ -158,7 +180,7 @@ impl ModeChooser {
 
     fn is_clean(&self, now: Instant) -> bool {
         let quiet = self.quiet_until.is_none_or(|until| now >= until);
-        quiet && self.clean >= CLEAN_BEFORE_CHAIN
+        quiet && self.clean >= CLEAN_BEFORE_CHAIN && !*self.replays.borrow()
     }
 
     fn fall_back(&mut self) {

@@ -35,6 +35,7 @@ impl Sink for JetStreamSink {
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
+        self.make_way();
         let Some(generation) = &mut self.generation else { return Err(no_generation()) };
         if generation.ending.is_some() {
             let fault = self.end_reason().await.fault;
@@ -77,6 +78,7 @@ impl Sink for JetStreamSink {
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {
+        self.make_way();
         loop {
             self.continue_sending();
             let (Some(generation), Some(link)) = (&mut self.generation, &mut self.link) else {
@@ -143,6 +145,14 @@ impl Sink for JetStreamSink {
 }
 
 impl JetStreamSink {
+    /// Ends a chain if a replay waits for that.
+    fn make_way(&mut self) {
+        if let Some(generation) = self.generation.as_mut().filter(|open| self.modes.hinders_replay(open.mode)) {
+            let fault = Fault::new(error::MODE_CHANGE, "a replay publishes to the stream: changing to mode serial");
+            generation.ending.get_or_insert(Ending::known(None, fault));
+        }
+    }
+
     /// Handles a refusal by the server. It comes before the answers to later messages.
     fn refused_by_server(&mut self, violation: &Violation) {
         let space = &self.stream.subject_space;
@@ -159,7 +169,9 @@ impl JetStreamSink {
         let Some(generation) = &mut self.generation else { return };
         let other_publisher = match (&mut generation.batches, generation.mode) {
             (Some(batches), _) => batches.take_other_publisher(),
-            (None, PublisherMode::Serial) if !ack.duplicate => ack.sequence != before + 1,
+            (None, PublisherMode::Serial) if !ack.duplicate => {
+                !self.modes.follow_replays(Instant::now()) && ack.sequence != before + 1
+            }
             (None, _) => false,
         };
         let stored = generation.units.as_mut().and_then(Units::take_stored);

@@ -1,14 +1,15 @@
 //! Finds the sequence for a position in the database's history or for an event id, and lets a consumer start there.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use waljet_event::{Lsn, Position, Timestamp, headers};
+use waljet_event::{History, Lsn, Position, Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::IdDigest;
+use waljet_pipeline::locate::{Bound, Locator, Sample};
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
@@ -31,8 +32,8 @@ const RESET_SINCE: Version = (2, 14, 0);
 /// The position to search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeekTarget {
-    /// Events that were committed at this LSN or later, in the cluster and on the timeline of the last event.
-    Lsn(Lsn),
+    /// Events that were committed at this LSN or position or later, and those of later histories.
+    Lsn(Bound),
     /// Events that were committed at this time or later.
     Time(Timestamp),
 }
@@ -72,6 +73,10 @@ impl SeekResult {
 
 /// Finds the first event at or past a position.
 ///
+/// # Errors
+///
+/// An LSN fits several histories, a position fits none, or any fault of a request.
+///
 /// # Cancel safety
 ///
 /// May be cancelled.
@@ -84,19 +89,87 @@ pub async fn seek(
 ) -> Result<SeekResult, Fault> {
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let (info, tail) = info_and_tail(&api, stream, space).await?;
-    let mut found = SeekResult::at_end(&info);
-    let Some(last) = tail.position else { return Ok(found) };
-    let before = |message: &StoredHeaders| match place {
-        // Events of an earlier cluster have unrelated LSNs.
-        SeekTarget::Lsn(lsn) => message
-            .position
-            .is_some_and(|found| found.history.system_id != last.history.system_id || found.commit_lsn < lsn),
-        SeekTarget::Time(time) => message.commit_time.is_some_and(|found| found < time),
-    };
+    let Some(last) = tail.position else { return Ok(SeekResult::at_end(&info)) };
     let mut scan = Scan::new(&api, stream, space, &info);
-    let first = info.state.first_seq.max(1);
-    let low = scan.in_front(first..=tail.sequence, before).await?.saturating_sub(DISORDER as u64).max(first);
-    scan.read(low..=tail.sequence, &mut |message| {
+    let all = info.state.first_seq.max(1)..=tail.sequence;
+    let bound = match place {
+        SeekTarget::Lsn(bound) => bound,
+        SeekTarget::Time(time) => {
+            let before = |message: &StoredHeaders| message.commit_time.is_some_and(|found| found < time);
+            return search(&mut scan, &info, all, &before, None).await;
+        }
+    };
+    // Of each history, the first event, the last one and those around the bound are enough to locate it.
+    let (mut locator, mut results, mut from) = (Locator::new(bound), Vec::new(), *all.start());
+    while let Some(first) = first_event(&mut scan, from..=tail.sequence).await? {
+        let history = first.position.history;
+        let start = if history == last.history { tail.sequence } else { first.sequence };
+        let end = last_of(&mut scan, start..=tail.sequence, first).await?;
+        let before = |message: &StoredHeaders| {
+            message.position.is_some_and(|found| found.history != history || bound.is_after(&found))
+        };
+        locator.add(first);
+        results.push(
+            search(&mut scan, &info, first.sequence..=end.sequence, &before, Some((&mut locator, history))).await?,
+        );
+        locator.add(end);
+        from = end.sequence.max(start) + 1;
+    }
+    let Some(next) = locator.locate()?.next else { return Ok(SeekResult::at_end(&info)) };
+    match results.into_iter().find(|found| found.sequence == next) {
+        Some(found) => Ok(found),
+        None => search(&mut scan, &info, next..=tail.sequence, &|_| false, None).await,
+    }
+}
+
+fn sample(sequence: u64, position: Position, commit_time: Option<Timestamp>) -> Sample {
+    Sample { sequence, position, commit_time: commit_time.unwrap_or_default() }
+}
+
+async fn first_event(scan: &mut Scan<'_>, range: RangeInclusive<u64>) -> Result<Option<Sample>, Fault> {
+    let mut first = None;
+    scan.read(range, &mut |message| {
+        first = message.position.map(|position| sample(message.sequence, position, message.commit_time));
+        if first.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })
+    .await?;
+    Ok(first)
+}
+
+/// Finds the last event that has the history of `first`, in a range that begins with such events.
+async fn last_of(scan: &mut Scan<'_>, range: RangeInclusive<u64>, first: Sample) -> Result<Sample, Fault> {
+    let is_own =
+        |message: &StoredHeaders| message.position.is_some_and(|found| found.history == first.position.history);
+    let (low, mut last) = (scan.in_front(range.clone(), is_own).await?, first);
+    scan.read(low..=*range.end(), &mut |message| {
+        match message.position {
+            Some(position) if is_own(message) => last = sample(message.sequence, position, message.commit_time),
+            Some(_) => return ControlFlow::Break(()),
+            None => {}
+        }
+        ControlFlow::Continue(())
+    })
+    .await?;
+    Ok(last)
+}
+
+/// Finds the first event of a range that is not `before` the searched position. The observer gets the events of its
+/// history that are read for that.
+async fn search(
+    scan: &mut Scan<'_>,
+    info: &StreamInfo,
+    range: RangeInclusive<u64>,
+    before: &(dyn Fn(&StoredHeaders) -> bool + Sync),
+    mut observer: Option<(&mut Locator, History)>,
+) -> Result<SeekResult, Fault> {
+    let mut found = SeekResult::at_end(info);
+    let low = scan.in_front(range.clone(), before).await?.saturating_sub(DISORDER as u64).max(*range.start());
+    scan.read(low..=*range.end(), &mut |message| {
+        if let (Some((locator, history)), Some(position)) = (&mut observer, message.position)
+            && position.history == *history
+        {
+            locator.add(sample(message.sequence, position, message.commit_time));
+        }
         let Some(position) = message.position.filter(|_| !before(message)) else { return ControlFlow::Continue(()) };
         let first_commit = found.first_commit.map_or(position.commit_lsn, |first| first.min(position.commit_lsn));
         found.first_commit = Some(first_commit);

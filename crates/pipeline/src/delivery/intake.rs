@@ -210,6 +210,7 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
                     self.keeper.take_horizon(horizon);
                     Ok(Step::Nothing)
                 }
+                Ok(Frame::Event(message)) => Ok(Step::Event(message)),
                 Err(fault) => Err(fault),
             };
             match step {
@@ -260,8 +261,9 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
             Step::Event(message) => {
                 let message = match &mut self.republisher {
                     Some(republisher) => {
-                        // The republisher may wait because of the rate.
-                        batch.hand_over().await;
+                        if republisher.may_wait() {
+                            batch.hand_over().await;
+                        }
                         republisher.take(message).await
                     }
                     None => Some(message),

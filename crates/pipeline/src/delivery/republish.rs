@@ -6,6 +6,7 @@
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ pub struct Selection {
     pub from: Lsn,
     /// Commit LSNs before this one.
     pub to: Lsn,
+    /// Only these commit LSNs and ordinals, for a range that begins or ends within a transaction.
+    pub places: Range<(Lsn, u64)>,
     /// Committed at or after this.
     pub since: Option<Timestamp>,
     /// Committed before this.
@@ -39,6 +42,7 @@ impl Default for Selection {
         Self {
             from: Lsn::ZERO,
             to: Lsn(u64::MAX),
+            places: (Lsn::ZERO, 0)..(Lsn(u64::MAX), 0),
             since: None,
             until: None,
             ids: HashSet::new(),
@@ -52,10 +56,17 @@ impl Selection {
     #[must_use]
     pub fn takes(&self, message: &OutboundMessage) -> bool {
         (self.from..self.to).contains(&message.position.commit_lsn)
-            && self.since.is_none_or(|since| message.commit_time >= since)
-            && self.until.is_none_or(|until| message.commit_time < until)
-            && (self.ids.is_empty() || self.ids.contains(&*message.id))
+            && self.places.contains(&(message.position.commit_lsn, message.position.ordinal))
+            && self.may_take(&message.id, message.commit_time)
             && (self.aggregates.is_empty() || self.aggregates.iter().any(|aggregate| is_of(message, aggregate)))
+    }
+
+    /// Returns whether the id and the time of an event are selected, which are known before its row is read.
+    #[must_use]
+    pub fn may_take(&self, id: &str, commit_time: Timestamp) -> bool {
+        self.since.is_none_or(|since| commit_time >= since)
+            && self.until.is_none_or(|until| commit_time < until)
+            && (self.ids.is_empty() || self.ids.contains(id))
     }
 }
 
@@ -73,7 +84,7 @@ fn is_of(message: &OutboundMessage, aggregate: &str) -> bool {
 /// Whether the positions of events are known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Places {
-    /// They come from the WAL.
+    /// They come from the WAL or the journal.
     Known,
     /// The events come from the table, which has neither position nor commit time.
     Unknown,
@@ -97,12 +108,12 @@ impl Republish {
     fn copy(&self, message: &mut OutboundMessage) {
         let id = replayed_id(&message.id, &self.run);
         let first = [(headers::MSG_ID, &*id), (headers::REPLAY, &self.run), (headers::REPLAY_ID, &message.id)];
-        let others = message.headers.iter().filter_map(|(name, value)| match (name, self.places) {
-            (headers::MSG_ID, _) | (headers::POSITION | headers::COMMIT_TIME, Places::Unknown) => None,
-            (headers::POSITION, Places::Known) => Some((headers::REPLAY_POSITION, value)),
-            _ => Some((name, value)),
+        message.headers = message.headers.rewritten(&first, |name| match (name, self.places) {
+            (headers::MSG_ID | headers::DEAD_LETTER, _) => None,
+            (headers::POSITION | headers::COMMIT_TIME, Places::Unknown) => None,
+            (headers::POSITION, Places::Known) => Some(headers::REPLAY_POSITION),
+            _ => Some(name),
         });
-        message.headers = first.into_iter().chain(others).collect();
         message.id = id.into();
     }
 }
@@ -129,6 +140,11 @@ impl Republisher {
         if (from..to).contains(&event.position.commit_lsn) {
             warn!(code = %event.fault.code, error = event.fault.summary(), "event omitted from the replay");
         }
+    }
+
+    /// Returns whether [`take`](Self::take) may wait, because of the rate.
+    pub(crate) fn may_wait(&self) -> bool {
+        self.republish.rate.is_some()
     }
 
     /// Takes an event, and returns its copy when the rate allows it; `None` if the event is not selected.
@@ -192,7 +208,7 @@ pub async fn survey<S: Source>(
     assembler.connected(source.connect(None).await?.history);
     let mut survey = Survey::default();
     loop {
-        let (change, size) = match source.next().await? {
+        let step = match source.next().await? {
             Frame::Keepalive { wal_end } if wal_end >= selection.to && !assembler.in_transaction() => {
                 return Ok(survey);
             }
@@ -201,9 +217,9 @@ pub async fn survey<S: Source>(
                 continue;
             }
             Frame::Horizon(_) => continue,
-            Frame::Change { change, size, .. } => (change, size),
+            Frame::Change { change, size, .. } => assembler.step(change, size)?,
+            Frame::Event(message) => Step::Event(message),
         };
-        let step = assembler.step(change, size)?;
         if assembler.begun().is_some_and(|commit_lsn| commit_lsn >= selection.to) {
             return Ok(survey);
         }

@@ -12,7 +12,6 @@
 //! | 6 | it has another history | system identifier, timeline |
 //! | 7 | it was stored at another time | that time |
 
-use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 
 use bytestring::ByteString;
@@ -317,11 +316,14 @@ impl Input<'_> {
     fn id(&mut self, form: u8) -> Option<ByteString> {
         match form {
             UUID => {
-                let (uuid, mut text) =
-                    (u128::from_be_bytes(self.bytes(16)?.try_into().ok()?), String::with_capacity(36));
-                write!(text, "{uuid:032x}").ok()?;
-                [20, 16, 12, 8].into_iter().for_each(|at| text.insert(at, '-'));
-                Some(text.into())
+                // Without `format!`, which would take most of the time of a search in the journal.
+                let (mut text, digits) = ([b'-'; 36], b"0123456789abcdef");
+                for (byte, at) in
+                    self.bytes(16)?.iter().zip([0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34])
+                {
+                    (text[at], text[at + 1]) = (digits[usize::from(byte >> 4)], digits[usize::from(byte & 0xf)]);
+                }
+                Some(std::str::from_utf8(&text).ok()?.into())
             }
             NUMBER => Some(self.number()?.to_string().into()),
             _ => {

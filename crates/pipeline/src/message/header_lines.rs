@@ -46,6 +46,24 @@ impl Headers {
         Self { lines: [&self.lines, name, ": ", value, "\r\n"].concat().into(), ..self }
     }
 
+    /// Returns the headers `first`, and then the own ones under the names that `rename` returns; `None` leaves one out.
+    /// The lines are copied as they are, which is much faster than writing them anew.
+    pub(crate) fn rewritten(&self, first: &[(&str, &str)], rename: impl Fn(&str) -> Option<&str>) -> Self {
+        let added: usize = first.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
+        let (mut text, mut values) = (String::with_capacity(self.lines.len() + added), Values::default());
+        first.iter().for_each(|(name, value)| values.line(&mut text, name, value));
+        let (mut count, mut decoded) = (first.len(), self.values.iter());
+        for (name, rest) in self.lines.split_inclusive('\n').filter_map(|line| line.split_once(':')) {
+            let value = if decoded.len() > 0 && is_word(rest.trim_ascii()) { decoded.next() } else { None };
+            if let Some(name) = rename(name) {
+                text.extend([name, ":", rest]);
+                values.0.extend(value.cloned());
+                count += 1;
+            }
+        }
+        Self::written(text.into(), count, values).unwrap_or_default()
+    }
+
     /// Creates headers from lines that were written with [`line`] and [`Values`]; `count` is their number.
     ///
     /// `None` if a value contains a line break, which could add a header that the broker obeys. Names and values were

@@ -1,4 +1,4 @@
-//! Reads the outbox rows of many events by their ids, in a given order, for a refill.
+//! Reads the outbox rows of many events by their ids, in a given order, for a refill or a replay.
 //!
 //! One query joins the list of ids with all outbox tables. So each row of its result has the columns of every table,
 //! and those of the tables that lack the event are NULL.
@@ -18,7 +18,7 @@ use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::sql::{quote_ident, quote_literal};
 
-const CONTEXT: &str = "read the rows of the lost events";
+const CONTEXT: &str = "read the rows of the events";
 
 /// The server waits while the stream is slow. An index is always the right way, whatever the statistics say.
 const SETTINGS: &[(&str, &str)] = &[("statement_timeout", "0"), ("enable_seqscan", "off"), ("jit", "off")];

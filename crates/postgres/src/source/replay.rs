@@ -19,7 +19,7 @@ use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, SourceChange};
 
 use crate::connect::commands;
 use crate::connect::commands::Values;
-use crate::connect::control::{Control, text};
+use crate::connect::control::{Control, parsed, text};
 use crate::connect::dial::Stream;
 use crate::connect::options::ConnectOptions;
 use crate::connect::wire::Wire;
@@ -148,6 +148,53 @@ pub fn end_of_wal(connect: &ConnectOptions) -> BoxFuture<'_, Result<Lsn, Fault>>
         };
         let row = control.row("find the end of the WAL", sql).await?;
         text(&row, "lsn").parse().map_err(error::protocol)
+    })
+}
+
+/// Like [`end_of_wal`], for a position that a running relay soon stores as its checkpoint. It is zero if that relay
+/// has confirmed the whole WAL already.
+///
+/// An idle relay may take minutes to store its position, but does so at once when that has moved by 64 KiB. So this
+/// writes as much, as a logical message that no relay publishes.
+pub fn provoke_checkpoint(options: &SourceOptions) -> BoxFuture<'_, Result<Lsn, Fault>> {
+    Box::pin(async move {
+        let sql = format!(
+            "SELECT CASE WHEN EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {} AND active \
+               AND confirmed_flush_lsn >= pg_current_wal_insert_lsn()) THEN '0/0' \
+             ELSE pg_logical_emit_message(true, 'waljet-wait'::text, repeat(' ', 65536)::text) - 65536 END AS lsn",
+            quote_literal(&options.slot)
+        );
+        parsed(&Control::connect(&options.connect).await?.row("note what is committed now", &sql).await?, "lsn")
+    })
+}
+
+/// Returns the slots whose relays publish to a stream, according to their checkpoints.
+pub fn slots_of_stream<'a>(connect: &'a ConnectOptions, stream: &'a str) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
+    Box::pin(async move {
+        // A relay's first checkpoint has no stream yet. A name with a slash belongs to the count of dead letters.
+        let sql = format!(
+            "SELECT slot FROM waljet.checkpoint WHERE slot NOT LIKE '%/%' AND coalesce(stream = {}, true) ORDER BY 1",
+            quote_literal(stream)
+        );
+        let rows = Control::connect(connect).await?.rows("look for the relay of the stream", &sql).await?;
+        rows.iter().map(|row| parsed(row, "slot")).collect()
+    })
+}
+
+/// Returns the name of the publication whose fingerprint a checkpoint has.
+pub fn publication_of<'a>(
+    options: &'a SourceOptions,
+    fingerprint: &'a str,
+) -> BoxFuture<'a, Result<Option<String>, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(&options.connect).await?;
+        for row in control.rows("list the publications", "SELECT pubname FROM pg_publication").await? {
+            let named = SourceOptions { publication: parsed(&row, "pubname")?, ..options.clone() };
+            if publication::Published::read(&control, &named).await?.fingerprint() == fingerprint {
+                return Ok(Some(named.publication));
+            }
+        }
+        Ok(None)
     })
 }
 

@@ -12,7 +12,7 @@ use crate::RelayOptions;
 use crate::dead_letters::RelayDeadLetters;
 
 /// The outbox tables and the store of dead letters.
-pub(super) struct Outbox<'a> {
+pub(crate) struct Outbox<'a> {
     config: &'a RelayOptions,
     /// Opened for the first lost event. Many refills have nothing to do, and need no access to the tables.
     tables: Option<(RowLookup, Restorer)>,
@@ -22,7 +22,7 @@ pub(super) struct Outbox<'a> {
 }
 
 impl<'a> Outbox<'a> {
-    pub(super) fn new(config: &'a RelayOptions) -> Self {
+    pub(crate) fn new(config: &'a RelayOptions) -> Self {
         Self { config, tables: None, dead_letters: RelayDeadLetters::new(config), letters: HashMap::new() }
     }
 

@@ -58,8 +58,11 @@ impl Service<'_> {
             warn!(code = %fault.code, error = fault.summary(), "waljet status will not show that this gap was accepted");
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
+        let replays = relay.pipeline.source().replays().clone();
+        let answers = replays.answer(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
         tokio::select! {
             stopped = Box::pin(pipeline(relay.pipeline, timers, shutdown)) => confirmed(stopped?, &relay.views),
+            never = Box::pin(answers) => match never {},
             never = relay.views.count_lost_sinks() => match never {},
             never = Box::pin(retention::keep(config, &relay.views)) => match never {},
         }

@@ -3,10 +3,11 @@
 use std::num::NonZeroU32;
 
 use clap::{ArgGroup, Args};
-use waljet_event::{Lsn, Timestamp};
+use waljet_event::Timestamp;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
 use waljet_ops::replay::{self, Commit, Plan};
+use waljet_pipeline::locate::Bound;
 use waljet_relay::replay::{From, ReplayRequest};
 
 use super::{Global, time, until_stopped};
@@ -18,12 +19,12 @@ use crate::render::{data, lines, print, word};
 #[command(group = ArgGroup::new("range").required(true).multiple(true)
     .args(["from_lsn", "to_lsn", "since", "until", "ids", "aggregates"]))]
 pub(crate) struct Replay {
-    /// Select events committed at this LSN or later
+    /// Select events committed at this LSN or later; also takes a whole `Waljet-Position`
     #[arg(long, value_name = "LSN")]
-    from_lsn: Option<Lsn>,
-    /// Select events committed before this LSN
+    from_lsn: Option<Bound>,
+    /// Select events committed before this LSN or `Waljet-Position`
     #[arg(long, value_name = "LSN")]
-    to_lsn: Option<Lsn>,
+    to_lsn: Option<Bound>,
     /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. A replay from the table
     /// compares with the row's `created_at` column
     #[arg(long, value_name = "TIME", value_parser = time)]
@@ -39,8 +40,8 @@ pub(crate) struct Replay {
     /// times
     #[arg(long = "aggregate", value_name = "TYPE/ID")]
     aggregates: Vec<String>,
-    /// Where to read the events: in the WAL that the slot keeps, or in the outbox table. `auto` uses the WAL if it has
-    /// the whole range
+    /// Where to read the events. `auto` uses the WAL if `replay.window` has kept the whole range; otherwise the journal
+    /// for LSNs, and the outbox table for times, ids and aggregates
     #[arg(long, value_enum, default_value = "auto", value_name = "SOURCE")]
     from: Origin,
     /// Publish to subjects of this template instead of `route.subject`
@@ -67,8 +68,10 @@ pub(crate) struct Replay {
 /// The values of `--from`.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Origin {
-    /// The WAL if it has the whole range, otherwise the table
+    /// Whichever has the range
     Auto,
+    /// The journal, with the rows of the outbox table
+    Journal,
     /// The WAL that the slot holds
     Wal,
     /// The outbox table
@@ -87,6 +90,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         aggregates: args.aggregates.clone(),
         from: match args.from {
             Origin::Auto => From::Auto,
+            Origin::Journal => From::Journal,
             Origin::Wal => From::Wal,
             Origin::Table => From::Table,
         },
@@ -118,25 +122,21 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
 
 fn text(plan: &Plan, run: &str) -> String {
     let size = plan.bytes.map(|bytes| format!(" ({})", human_bytes(bytes))).unwrap_or_default();
-    let mut rows = vec![
-        ("run", run.to_owned()),
-        ("from", if plan.from == "wal" { "the WAL" } else { "the table" }.to_owned()),
-        ("events", format!("{}{size}", plan.events)),
-    ];
+    let source = match plan.from {
+        From::Journal => "the journal",
+        From::Wal => "the WAL",
+        From::Table | From::Auto => "the table",
+    };
+    let mut rows =
+        vec![("run", run.to_owned()), ("from", source.to_owned()), ("events", format!("{}{size}", plan.events))];
     let commit = |Commit { commit_lsn, commit_time }: &Commit| format!("{commit_lsn}, committed {}", word(commit_time));
-    rows.extend(plan.first.as_ref().map(|first| ("first", commit(first))));
+    let oldest = if plan.precedes_stream { " (the range begins before the stream's first event)" } else { "" };
+    rows.extend(plan.first.as_ref().map(|first| ("first", commit(first) + oldest)));
     rows.extend(plan.last.as_ref().map(|last| ("last", commit(last))));
     if plan.refused > 0 {
         rows.push(("left out", format!("{} rows that can never be published", plan.refused)));
     }
-    if plan.rows_removed {
-        let events = plan.removed.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}"));
-        let what = format!(
-            "{events} events of that time: their rows were removed, and only the stream has them; a consumer can read \
-             them again: waljet seek --time TIME --consumer NAME"
-        );
-        rows.push(("not included", what));
-    }
+    rows.extend(plan.omissions().into_iter().map(|what| ("not included", what)));
     rows.push(("to", format!("stream {}, subjects {}", plan.stream, plan.subjects)));
     rows.push(("rate", plan.rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} events a second"))));
     lines(rows)

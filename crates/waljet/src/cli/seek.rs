@@ -1,10 +1,11 @@
 //! `waljet seek`: finds the stream sequence for an LSN, a time or an event, and lets a consumer start there.
 
 use clap::{ArgGroup, Args};
-use waljet_event::{Lsn, Timestamp};
+use waljet_event::Timestamp;
 use waljet_jetstream::SeekTarget;
 use waljet_job::{Exit, Failure};
 use waljet_ops::seek::{Landmark, Place, Placement, SeekRequest, seek};
+use waljet_pipeline::locate::Bound;
 
 use super::{Global, effect, time, wait};
 use crate::render::{lines, print, word};
@@ -13,9 +14,9 @@ use crate::render::{lines, print, word};
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("place").required(true).args(["lsn", "time", "event"]))]
 pub(crate) struct Seek {
-    /// Find the first event that was committed at this LSN or later
+    /// Find the first event that was committed at this LSN or later; also takes a whole `Waljet-Position`
     #[arg(long, value_name = "LSN")]
-    lsn: Option<Lsn>,
+    lsn: Option<Bound>,
     /// Find the first event that was committed at this time or later: RFC 3339, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = time)]
     time: Option<Timestamp>,
@@ -50,7 +51,7 @@ fn consumer_name(text: &str) -> Result<String, String> {
 pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     // clap requires one of the three flags.
-    let commit = args.time.map_or(SeekTarget::Lsn(args.lsn.unwrap_or(Lsn::ZERO)), SeekTarget::Time);
+    let commit = args.time.map_or(SeekTarget::Lsn(args.lsn.unwrap_or(Bound::FIRST)), SeekTarget::Time);
     let target = args.event.clone().map_or(Landmark::Commit(commit), Landmark::Event);
     let (consumer, subject) = (args.consumer.clone(), args.subject.clone());
     let request = SeekRequest { target, consumer, subject, effect: effect(args.yes) };

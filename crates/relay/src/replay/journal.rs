@@ -1,0 +1,292 @@
+//! A replay from the journal: which sequences a range of LSNs has, and what the journal and the outbox lack of it.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::Serialize;
+use tracing::error;
+use waljet_event::{Lsn, Position, Timestamp, filter};
+use waljet_fault::Fault;
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_jetstream::{SeekTarget, StreamOfJournal};
+use waljet_job::Reporter;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::journal::{Entry, Head, Journal, JournaledStream, Origin, Reader, StreamState};
+use waljet_pipeline::locate::{Bound, Locator, Rank, Sample};
+use waljet_pipeline::{Selection, Survey};
+use waljet_postgres::JournalTable;
+
+use super::ReplayRequest;
+use super::relay::Moment;
+use crate::dead_letters::RelayDeadLetters;
+use crate::error::REPLAY;
+use crate::journal::{Outbox, table, usable_head};
+use crate::source::events::EventSource;
+use crate::{RelayOptions, checkpoint};
+
+/// How many sequences before a range are read from the stream, to find an event that shows that none is missing.
+const LOOK_BACK: u64 = 4096;
+
+/// What a replay from the journal does not include, beside the events whose rows are gone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Omitted {
+    /// The range may begin among so many messages that have left both the stream and the journal.
+    pub expired: u64,
+    /// When the oldest event after those was committed.
+    pub expired_before: Option<Timestamp>,
+    /// The sequences within the range of which neither knows the event.
+    pub unknown: u64,
+    /// The events of the range that wait among the relay's dead letters.
+    pub dead_letters: u64,
+    /// The relay has come only to this LSN, so it may have more events of the range to publish.
+    #[serde(serialize_with = "waljet_pipeline::as_text")]
+    pub relay_at: Option<Lsn>,
+}
+
+/// A journal, and the stream that it describes.
+pub(super) struct Kept {
+    journal: JournalTable,
+    head: Head,
+    /// `None` if NATS has lost that stream.
+    stream: Option<(StreamOfJournal, StreamState)>,
+}
+
+/// The events of a request in a journal.
+pub(super) struct Range {
+    kept: Kept,
+    sequences: RangeInclusive<u64>,
+    ranks: Locator,
+    from: Rank,
+    to: Option<Rank>,
+    /// What the request selects beside its LSNs.
+    selection: Selection,
+    omitted: Omitted,
+    /// Whether the request begins before the first event that the stream has ever had.
+    pub(super) precedes_stream: bool,
+}
+
+/// What a range holds.
+#[derive(Default)]
+pub(super) struct Count {
+    pub(super) survey: Survey,
+    /// The events whose rows are gone. `None` if no row was read: these events are in `survey` then.
+    pub(super) gone: Option<u64>,
+    pub(super) omitted: Omitted,
+    /// The latest of the events.
+    latest: Option<(Rank, Position)>,
+}
+
+impl Kept {
+    /// Returns `None` if the relay has no journal of its present stream.
+    pub(super) async fn open(relay: &RelayOptions) -> Result<Option<Self>, Fault> {
+        let Some(journal) = table(relay, None).filter(|_| !relay.outbox.tables.is_empty()) else { return Ok(None) };
+        let head = usable_head(&journal).await?.filter(|head| head.stream == relay.stream.stream);
+        let Some(head) = head else { return Ok(None) };
+        let client = waljet_jetstream::connect(&relay.nats).await?;
+        let stream = StreamOfJournal::on_client(&client, &relay.nats, &relay.stream);
+        let stream = match stream.state().await {
+            Err(fault) if fault.code == STREAM_MISSING => None,
+            state => Some((stream, state?)).filter(|(_, state)| state.created == head.created),
+        };
+        let is_abandoned = match &stream {
+            Some((_, state)) => state.unsuitable.is_some(),
+            None => {
+                let mark = checkpoint::load(relay).await?.and_then(|stored| stored.stream);
+                mark.is_some_and(|mark| mark.created != head.created)
+            }
+        };
+        Ok((!is_abandoned).then_some(Self { journal, head, stream }))
+    }
+
+    /// Finds the range of a request. That reads the whole journal, since any part of it may have the same LSNs.
+    pub(super) async fn find(
+        self,
+        relay: &RelayOptions,
+        request: &ReplayRequest,
+        reporter: &dyn Reporter,
+    ) -> Result<Range, Fault> {
+        let moment = Moment::now(relay).await?;
+        let bound = request.from_lsn.unwrap_or(Bound::FIRST);
+        let (mut from, mut to) = (Locator::new(bound), request.to_lsn.map(Locator::new));
+        let first = self.first_sequence(relay, request).await?;
+        self.scan(first..=self.head.end, (&mut from, &mut to), reporter).await?;
+        // The journal is written once a second, so it may lack the newest events.
+        let (stored, is_current) = moment.wait(relay).await?;
+        let mark = stored.as_ref().and_then(|stored| stored.stream.as_ref());
+        let mut last = mark.map_or(0, |mark| mark.last_sequence).max(self.head.end);
+        if let Some((stream, _)) = self.stream.as_ref().filter(|_| !is_current) {
+            last = last.max(stream.state().await?.last);
+        }
+        self.scan(self.head.end + 1..=last, (&mut from, &mut to), reporter).await?;
+
+        let (begin, end) = (from.locate()?, to.as_ref().map(Locator::locate).transpose()?);
+        let has_beginning = match from.first() {
+            Some(oldest) => {
+                from.rank(oldest.sequence, &oldest.position) <= begin.rank
+                    || request.since.is_some_and(|since| oldest.commit_time < since)
+            }
+            None => mark
+                .and_then(|mark| mark.event)
+                .is_some_and(|newest| matches!(bound, Bound::Lsn(_)) && bound.is_after(&newest.position)),
+        };
+        let has_end = is_current || end.is_some_and(|end| end.next.is_some());
+        let expired = if has_beginning { 0 } else { first - 1 };
+        let omitted = Omitted {
+            expired,
+            expired_before: from.first().map(|oldest| oldest.commit_time).filter(|_| expired > 0),
+            relay_at: (!has_end).then(|| stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)),
+            ..Omitted::default()
+        };
+        Ok(Range {
+            kept: self,
+            // A dead letter of the range may have returned long after its end.
+            sequences: first.max(begin.previous + 1)..=last,
+            ranks: from,
+            from: begin.rank,
+            to: end.map(|end| end.rank),
+            selection: request.filters(),
+            omitted,
+            precedes_stream: !has_beginning && expired == 0,
+        })
+    }
+
+    /// Returns where the search begins. Clean-up raises the journal's floor above the rows that it removes, and then
+    /// only the stream can tell how many events of the range that concerns.
+    async fn first_sequence(&self, relay: &RelayOptions, request: &ReplayRequest) -> Result<u64, Fault> {
+        let floor = self.head.floor.max(1);
+        let first = self.journal.pages(floor, 0).await?.first().map_or(floor, |page| page.first().min(floor));
+        let Some((_, state)) = self.stream.as_ref().filter(|(_, state)| state.first < first) else { return Ok(first) };
+        let Some(target) = request.from_lsn.map(SeekTarget::Lsn).or(request.since.map(SeekTarget::Time)) else {
+            return Ok(state.first);
+        };
+        let found = super::seek(relay, target).await?;
+        Ok(found.sequence.saturating_sub(LOOK_BACK).clamp(state.first, first))
+    }
+
+    async fn scan(
+        &self,
+        sequences: RangeInclusive<u64>,
+        (from, to): (&mut Locator, &mut Option<Locator>),
+        reporter: &dyn Reporter,
+    ) -> Result<(), Fault> {
+        let (mut reader, mut show) = (self.reader(&sequences), progress(reporter, "searching the journal", &sequences));
+        while let Some(entries) = reader.next_entries().await? {
+            for Entry { sequence, position, commit_time, .. } in entries.into_iter().filter(|e| e.origin == Origin::Row)
+            {
+                let event = Sample { sequence, position, commit_time };
+                from.add(event);
+                to.iter_mut().for_each(|to| to.add(event));
+            }
+            show(reader.reached());
+        }
+        Ok(())
+    }
+
+    fn reader(&self, sequences: &RangeInclusive<u64>) -> Reader<'_> {
+        let stream = self.stream.as_ref().map(|(stream, _)| stream as &dyn JournaledStream);
+        Reader::new(&self.journal, stream, sequences.clone())
+    }
+}
+
+impl Range {
+    /// Counts the events without reading their rows, which takes a fraction of the time.
+    pub(super) async fn count_entries(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
+        let (mut reader, mut count) = (self.kept.reader(&self.sequences), Count::default());
+        let mut show = progress(reporter, "counting", &self.sequences);
+        while let Some(entries) = reader.next_entries().await? {
+            for entry in entries.iter().filter(|entry| self.has(entry)) {
+                self.add(&mut count, entry);
+            }
+            show(reader.reached());
+        }
+        Ok(Count { omitted: self.omitted(config, &reader).await?, ..count })
+    }
+
+    /// Counts the events, and those whose rows are gone. Nothing tells the aggregates of these, so all of them count.
+    pub(super) async fn count_rows(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
+        let (mut reader, mut outbox) = (self.kept.reader(&self.sequences), Outbox::new(config));
+        let (mut count, mut gone, mut show) = (Count::default(), 0, progress(reporter, "counting", &self.sequences));
+        while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
+            match message {
+                Some(message) if self.selection.takes(&message) => {
+                    self.add(&mut count, &entry);
+                    count.survey.bytes += message.payload.len() as u64;
+                }
+                Some(_) => {}
+                None => gone += 1,
+            }
+            show(entry.sequence);
+        }
+        Ok(Count { gone: Some(gone), omitted: self.omitted(config, &reader).await?, ..count })
+    }
+
+    /// Begins to read the messages, and counts in `gone` the events whose rows are gone.
+    pub(super) fn read(self, config: RelayOptions, gone: Arc<AtomicU64>) -> EventSource {
+        EventSource::start(|mut feed| {
+            Box::pin(async move {
+                let (mut reader, mut outbox) = (self.kept.reader(&self.sequences), Outbox::new(&config));
+                while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
+                    let Some(message) = message.map(Arc::new) else {
+                        gone.fetch_add(1, Ordering::Relaxed);
+                        continue;
+                    };
+                    // The subject that an operator has given to a dead letter does not follow --subject.
+                    let subject = message.subject.as_str();
+                    if entry.origin == Origin::Row || filter::covers(&config.stream.subject_space, subject) {
+                        feed.push(message).await;
+                    } else {
+                        error!(code = %REPLAY, id = &*entry.id, "event omitted: its subject was edited");
+                    }
+                }
+                feed.flush().await;
+                Ok(())
+            })
+        })
+    }
+
+    fn has(&self, entry: &Entry) -> bool {
+        self.spans(entry.sequence, &entry.position) && self.selection.may_take(&entry.id, entry.commit_time)
+    }
+
+    fn spans(&self, sequence: u64, position: &Position) -> bool {
+        let rank = self.ranks.rank(sequence, position);
+        self.from <= rank && self.to.is_none_or(|to| rank < to)
+    }
+
+    fn add(&self, count: &mut Count, entry: &Entry) {
+        let commit = (entry.position.commit_lsn, entry.commit_time);
+        count.survey.events += 1;
+        count.survey.first.get_or_insert(commit);
+        count.survey.last = Some(commit);
+        let rank = self.ranks.rank(entry.sequence, &entry.position);
+        if count.latest.is_none_or(|(latest, _)| latest < rank) {
+            count.latest = Some((rank, entry.position));
+        }
+    }
+
+    async fn omitted(&self, config: &RelayOptions, reader: &Reader<'_>) -> Result<Omitted, Fault> {
+        let mut dead_letters = 0;
+        let add = |record: DeadLetterRecord| dead_letters += u64::from(self.spans(u64::MAX, &record.letter.position));
+        Box::pin(RelayDeadLetters::new(config).list(&Scope::Open, add)).await?;
+        Ok(Omitted { unknown: reader.unknown(), dead_letters, ..self.omitted })
+    }
+}
+
+impl Count {
+    /// Returns whether the range is known to have no other events.
+    pub(super) fn is_complete(&self) -> bool {
+        self.gone == Some(0) && self.omitted == Omitted::default()
+    }
+
+    /// Returns the bound after the latest event.
+    pub(super) fn end(&self) -> Option<Bound> {
+        self.latest.map(|(_, last)| Bound::Position(Position { ordinal: last.ordinal.saturating_add(1), ..last }))
+    }
+}
+
+/// Begins a step, and returns the function that takes the sequence which it has reached.
+fn progress(reporter: &dyn Reporter, step: &'static str, sequences: &RangeInclusive<u64>) -> impl FnMut(u64) + use<> {
+    let (mut progress, first, last) = (reporter.begin(step), *sequences.start(), *sequences.end());
+    move |reached| progress.show((reached + 1).saturating_sub(first), (last + 1).saturating_sub(first))
+}

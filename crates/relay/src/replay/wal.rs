@@ -1,0 +1,115 @@
+//! A replay from the WAL: whether the slot still has a range, and which events are in it.
+
+use waljet_event::{Lsn, Position, Timestamp};
+use waljet_fault::Fault;
+use waljet_jetstream::SeekTarget;
+use waljet_job::halt;
+use waljet_pipeline::error::POSITION_UNCLEAR;
+use waljet_pipeline::locate::Bound;
+use waljet_pipeline::{Selection, survey};
+use waljet_postgres::error::REPLAY_WINDOW;
+use waljet_postgres::{ReplaySource, SourceOptions, end_of_wal, identify, slot, timeline_start};
+
+use super::{Events, Found, From, ReplayRequest, Search, seek};
+use crate::error::REPLAY;
+use crate::{Call, RelayOptions};
+
+/// Counts the events of a request. Fails with [`REPLAY_WINDOW`] unless the slot has all of them.
+pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
+    Box::pin(async move {
+        let Search { relay, config, request, reporter } = search;
+        if relay.polls() {
+            let what = "postgres.source is \"poll\", so there is no WAL to replay from";
+            return Err(halt(REPLAY, what).hint("omit --from"));
+        }
+        let mut request = request.clone();
+        for bound in request.from_lsn.into_iter().chain(request.to_lsn) {
+            check_history(relay, bound, request.from).await?;
+        }
+        if let (None, Some(since)) = (request.from_lsn, request.since) {
+            request.from_lsn = Some(Bound::Lsn(covers(relay, since).await?.ok_or_else(|| too_old(relay))?));
+        }
+        let selection = selection(&request, end_of_wal(&config.source.connect).await?);
+        let (from, to) = (request.from_lsn.map(Bound::lsn), selection.to);
+        let (mut progress, mut first) = (reporter.begin("counting"), None);
+        let show = |at: Lsn| {
+            let first = *first.get_or_insert(at);
+            progress.show(at.min(to).bytes_since(first), to.bytes_since(first));
+        };
+        let mut kept = Box::new(ReplaySource::new(config.source.clone(), from, to));
+        let survey = survey(&mut *kept, config.message_options(), &selection, |_| {}, show).await?;
+        let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
+        let source = Box::new(ReplaySource::new(SourceOptions { slot, ..config.source.clone() }, from, to));
+        // The slot moves on, so a run is continued with the narrowest bounds that have its events.
+        let first = survey.first.map(|(lsn, _)| Bound::Lsn(lsn));
+        let from_lsn = request.from_lsn.into_iter().chain(first).max_by_key(|bound| bound.place());
+        let to_lsn = request.to_lsn.into_iter().chain([Bound::Lsn(to)]).min_by_key(|bound| bound.place());
+        let request = ReplayRequest { from: From::Wal, from_lsn, to_lsn, ..request };
+        Ok(Found::new(request, Events::Wal { source, kept, selection }, survey))
+    })
+}
+
+/// Returns whether the slot is still before the beginning of a request.
+pub(super) async fn may_have(relay: &RelayOptions, request: &ReplayRequest) -> Result<bool, Fault> {
+    Ok(match (request.from_lsn, request.since) {
+        _ if relay.polls() => false,
+        (Some(from), _) => beginning(relay).await?.is_some_and(|begins| begins <= from.lsn()),
+        (None, Some(since)) => covers(relay, since).await?.is_some(),
+        (None, None) => false,
+    })
+}
+
+/// Returns what a request selects of the WAL before `end`.
+pub(super) fn selection(request: &ReplayRequest, end: Lsn) -> Selection {
+    let from = request.from_lsn.unwrap_or(Bound::FIRST).place();
+    let (to, ordinal) = request.to_lsn.map_or((end, 0), |to| to.place().min((end, 0)));
+    let after = Lsn(to.0 + u64::from(ordinal > 0));
+    Selection { from: from.0, to: after, places: from..(to, ordinal), ..request.filters() }
+}
+
+/// Checks that a bound belongs to the server's history: its WAL may have the same LSN for other events.
+async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result<(), Fault> {
+    let meant = match bound {
+        Bound::Position(position) => Some(position),
+        Bound::Lsn(_) if from == From::Wal => None,
+        Bound::Lsn(_) => match seek(relay, SeekTarget::Lsn(bound)).await {
+            Err(fault) if fault.code == POSITION_UNCLEAR => return Err(fault),
+            // A replay to another stream does not need this one.
+            found => found.ok().and_then(|found| found.position),
+        },
+    };
+    let Some(Position { history, commit_lsn, .. }) = meant else { return Ok(()) };
+    let (connect, now) = (&relay.source.connect, identify(&relay.source.connect).await?);
+    let is_ancestor = history.system_id == now.system_id && history.timeline < now.timeline;
+    if history == now || is_ancestor && commit_lsn < timeline_start(connect, history.timeline + 1).await? {
+        return Ok(());
+    }
+    let what = format!("{bound} belongs to the history {history}, and the server has the WAL of {now}");
+    Err(halt(REPLAY_WINDOW, what).hint("replay by time instead, which reads the table: waljet replay --since TIME"))
+}
+
+/// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or
+/// if that is not known.
+async fn covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
+    let Some(begins) = beginning(relay).await? else { return Ok(None) };
+    let found = seek(relay, SeekTarget::Time(since)).await?;
+    // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may
+    // be gone.
+    if found.sequence <= found.first_sequence || found.deleted > 0 {
+        let client = waljet_jetstream::connect(&relay.nats).await?;
+        if !waljet_jetstream::is_whole(&client, &relay.nats, &relay.stream.stream).await? {
+            return Ok(None);
+        }
+    }
+    // What the stream does not hold yet is still in the slot.
+    Ok(Some(begins).filter(|begins| found.first_commit.is_none_or(|first| first >= *begins)))
+}
+
+async fn beginning(relay: &RelayOptions) -> Result<Option<Lsn>, Fault> {
+    Ok(slot::show(&relay.source.connect, &relay.source.slot).await?.and_then(|slot| slot.confirmed_flush))
+}
+
+fn too_old(relay: &RelayOptions) -> Fault {
+    halt(REPLAY_WINDOW, format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot))
+        .hint("waljet replay --since TIME --from table; replay.window keeps WAL for longer")
+}

@@ -1,0 +1,109 @@
+//! A source of finished messages, which a task reads ahead while earlier ones are published.
+
+use std::sync::Arc;
+use std::vec;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use waljet_event::{History, Lsn};
+use waljet_fault::Fault;
+use waljet_pipeline::{Confirmed, Frame, Identity, OutboundMessage, Resume, Source};
+use waljet_postgres::error::REPLAY_TABLE;
+
+use crate::Call;
+
+/// The most messages that go to the pipeline together, and their bytes.
+const BATCH: usize = 256;
+const BATCH_BYTES: usize = 256 * 1024;
+/// How many batches can wait. They bridge the time between two queries.
+const BATCHES: usize = 16;
+/// The only position that it reports. Those of the messages may belong to several histories.
+const END: Lsn = Lsn(u64::MAX >> 1);
+
+/// Returns the messages that its task has put into a [`Feed`].
+#[derive(Debug)]
+pub(crate) struct EventSource {
+    task: JoinSet<Result<(), Fault>>,
+    batches: mpsc::Receiver<Vec<Arc<OutboundMessage>>>,
+    batch: vec::IntoIter<Arc<OutboundMessage>>,
+    done: watch::Sender<bool>,
+}
+
+/// The way from the task to its source.
+pub(crate) struct Feed {
+    batches: mpsc::Sender<Vec<Arc<OutboundMessage>>>,
+    batch: Vec<Arc<OutboundMessage>>,
+    bytes: usize,
+}
+
+impl EventSource {
+    /// Starts the task. It ends with the source.
+    pub(crate) fn start(read: impl FnOnce(Feed) -> Call<'static, Result<(), Fault>>) -> Self {
+        let ((sender, batches), mut task) = (mpsc::channel(BATCHES), JoinSet::new());
+        task.spawn(read(Feed { batches: sender, batch: Vec::new(), bytes: 0 }));
+        Self { task, batches, batch: vec::IntoIter::default(), done: watch::Sender::new(false) }
+    }
+
+    /// Becomes true when everything is stored.
+    pub(crate) fn done(&self) -> watch::Receiver<bool> {
+        self.done.subscribe()
+    }
+}
+
+impl Source for EventSource {
+    async fn connect(&mut self, _: Option<Resume>) -> Result<Identity, Fault> {
+        Ok(Identity::new(History::default(), END))
+    }
+
+    async fn next(&mut self) -> Result<Frame, Fault> {
+        loop {
+            if let Some(frame) = self.ready() {
+                return frame;
+            }
+            let Some(batch) = self.batches.recv().await else { break };
+            self.batch = batch.into_iter();
+        }
+        // The task cannot begin again, so the pipeline must not retry its fault.
+        let stopped = || Fault::new(REPLAY_TABLE, "the replay stopped: reading the events failed");
+        match self.task.join_next().await {
+            Some(Ok(Ok(()))) => Ok(Frame::Keepalive { wal_end: END }),
+            Some(Ok(Err(fault))) => Err(Fault { hint: fault.hint.clone(), ..stopped() }.cause(fault)),
+            Some(Err(error)) => Err(stopped().cause(error)),
+            None => std::future::pending().await,
+        }
+    }
+
+    fn ready(&mut self) -> Option<Result<Frame, Fault>> {
+        self.batch.next().map(|message| Ok(Frame::Event(message)))
+    }
+
+    fn report(&mut self, flushed: Lsn) {
+        if flushed >= END {
+            self.done.send_replace(true);
+        }
+    }
+
+    async fn close(&mut self, _: Option<Confirmed>) -> Result<(), Fault> {
+        Ok(())
+    }
+}
+
+impl Feed {
+    /// Adds a message. Waits while the source has enough of them.
+    pub(crate) async fn push(&mut self, message: Arc<OutboundMessage>) {
+        self.bytes += message.size();
+        self.batch.push(message);
+        if self.batch.len() >= BATCH || self.bytes >= BATCH_BYTES {
+            self.flush().await;
+        }
+    }
+
+    /// Hands over the messages that were added. The task has to call this at its end.
+    pub(crate) async fn flush(&mut self) {
+        self.bytes = 0;
+        // If the source is gone, this task is being aborted.
+        let _ = self.batches.send(std::mem::replace(&mut self.batch, Vec::with_capacity(BATCH))).await;
+        // The pipeline runs on the same thread, and the broker is idle while its acknowledgement waits there.
+        tokio::task::yield_now().await;
+    }
+}
