@@ -28,6 +28,7 @@ mod meter;
 mod plot;
 mod polling;
 mod refill;
+mod replay;
 mod report;
 mod search;
 mod straightforward;
@@ -51,6 +52,7 @@ usage: ./bench [OPTION]...
        ./bench --poll [OPTION]...        the source without a slot; see --poll --help
        ./bench --timers [OPTION]...      events for later; see --timers --help
        ./bench --refill [OPTION]...      a lost stream of a million events, beside their backlog; see --refill --help
+       ./bench --replay [OPTION]...      a replay of a million events, beside their backlog; see --replay --help
        ./bench --search [OPTION]...      the events of one aggregate among a million; see --search --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
@@ -134,6 +136,9 @@ async fn main() -> Result<()> {
     }
     if args.next_if_eq("--refill").is_some() {
         return Box::pin(refill::run(args)).await;
+    }
+    if args.next_if_eq("--replay").is_some() {
+        return Box::pin(replay::run(args)).await;
     }
     if args.next_if_eq("--search").is_some() {
         return Box::pin(search::run(args)).await;

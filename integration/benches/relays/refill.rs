@@ -60,7 +60,7 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
 }
 
 /// Runs a relay until the stream has all events. Returns the events in a second, and the relay's most memory in MiB.
-async fn store(rig: &mut Rig, events: u32) -> Result<(f64, f64)> {
+pub(crate) async fn store(rig: &mut Rig, events: u32) -> Result<(f64, f64)> {
     let start = Instant::now();
     rig.start_relay_with(&["run", "--catch-up"])?;
     while rig.stored().await? < events.into() && start.elapsed() < LIMIT {
