@@ -1,5 +1,6 @@
 """The examples of docs/build/testing.md, with a real `waljet dev`. The long tests of TypeScript run that of Vitest."""
 
+import contextlib
 import re
 import subprocess
 import sys
@@ -7,6 +8,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from rig.dev import start_dev
 from rig.go import Module
 from rig.process import PATIENCE, environment, free_port
 from rig.programs import CLIENTS, registered, search_path
@@ -76,6 +78,15 @@ def test_the_example_for_pytest_sees_nothing_of_an_earlier_test(service: Service
     assert tests.returncode == 0 and "2 passed" in tests.stdout, tests.stdout + tests.stderr
     assert "NATS_URL=" not in tests.stdout
     assert "run the tests with: waljet dev -- pytest" in run("pytest test_billing.py").stdout
+
+    of_dev = variables_for(service, "for_development") | {"NATS_URL": variables["NATS_URL"]}
+    with contextlib.ExitStack() as cleanup, psycopg.connect(of_dev["DATABASE_URL"], autocommit=True) as db:
+        start_dev(program("WALJET_PROGRAM"), shop, of_dev, cleanup)
+        db.execute("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created')")
+        tests = run(command)
+        assert tests.returncode == 0 and "2 passed" in tests.stdout, tests.stdout + tests.stderr
+        assert "another waljet dev runs in this folder" in tests.stderr
+        assert db.execute("SELECT count(*) FROM outbox").fetchall() == [(1,)]
 
 
 @pytest.mark.long

@@ -38,6 +38,7 @@ mod replay;
 mod replication;
 mod search;
 mod seek;
+mod servers;
 mod setup;
 mod soak;
 mod status_page;

@@ -19,6 +19,7 @@ use waljet_relay::{
 use super::opentelemetry::{self, Ignored};
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, Entry};
+use super::servers::Servers;
 use super::value::Value;
 use super::{Config, Log, check, deliver, libpq, otlp};
 
@@ -141,6 +142,7 @@ pub(super) fn build(values: &Effective) -> Config {
     Config {
         dispatch: crate::dispatch::build(values, &relay),
         relay,
+        servers: Servers::of(values),
         redact: values.list("dead_letter.redact"),
         consumer_databases: libpq::databases(values, "consumers.databases"),
         standby_is_ready: false,

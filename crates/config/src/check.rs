@@ -113,8 +113,11 @@ fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
             faults.push(values.wrong(part, what).hint("set postgres.url to it"));
         }
     }
-    faults.extend(values.needs("postgres.sslcert", "postgres.sslkey"));
-    faults.extend(values.needs("postgres.sslkey", "postgres.sslcert"));
+    // The URL may have the other half.
+    if !libpq::options(values).is_ok_and(|all| all.get("sslcert").and(all.get("sslkey")).is_some()) {
+        faults.extend(values.needs("postgres.sslcert", "postgres.sslkey"));
+        faults.extend(values.needs("postgres.sslkey", "postgres.sslcert"));
+    }
     let [hosts, ports] = ["postgres.host", "postgres.port"].map(|path| values.list(path).len());
     if hosts > 0 && ports > 1 && ports != hosts {
         let what = format!("expected one port or one for each of {hosts} hosts, found {ports}");

@@ -9,8 +9,6 @@ use waljet_job::halt;
 use waljet_postgres::{ConnectOptions, Conninfo};
 
 use crate::error::CONFIG_VALUE;
-use crate::origin::{Given, ValueOrigin};
-use crate::value::Raw;
 
 /// The variable.
 pub const DATABASE_URL: &str = "DATABASE_URL";
@@ -72,17 +70,6 @@ impl DatabaseUrl {
     }
 }
 
-/// Returns `DATABASE_URL` as the value of `postgres.url`, unless something else says where the database is.
-pub(crate) fn read(others: &[Given]) -> Result<Option<Given>, Fault> {
-    let is_given = |path: &str| others.iter().any(|given| given.path == path);
-    let is_named = ["postgres.url", "postgres.url_file", "postgres.host"].into_iter().any(is_given);
-    let Some(url) = exported(DATABASE_URL).filter(|_| !is_named && exported("PGHOST").is_none()) else {
-        return Ok(None);
-    };
-    let raw = Raw::Untyped(DatabaseUrl::of_project(&url, is_given("postgres.user"))?.text);
-    Ok(Some(Given { path: "postgres.url".to_owned(), raw, origin: ValueOrigin::Libpq(DATABASE_URL) }))
-}
-
 /// Returns an environment variable, unless it is empty.
 #[must_use]
 pub fn exported(name: &str) -> Option<String> {
@@ -110,11 +97,7 @@ fn split_at_query(rest: &str) -> (&str, &str) {
 /// Returns the options as `name=value`, of which the last one with a name counts, and the names of the ignored ones.
 fn options_of_libpq(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>) {
     let (mut options, mut ignored) = (Vec::new(), Vec::new());
-    let mode = |value: &str| match value.to_ascii_lowercase().as_str() {
-        "true" | "1" | "no-verify" => "sslmode=require".to_owned(),
-        "false" | "0" => "sslmode=disable".to_owned(),
-        _ => format!("sslmode={value}"),
-    };
+    let mode = |value: &str| format!("sslmode={}", ssl_mode(value));
     for (name, value) in query.split('&').filter_map(|option| option.split_once('=')) {
         match &*percent_decode_str(name).decode_utf8_lossy() {
             // node-postgres and asyncpg have this option. It comes first, so that `sslmode` has priority.
@@ -132,6 +115,15 @@ fn options_of_libpq(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>)
         options.push(mode("verify-full"));
     }
     (options, ignored)
+}
+
+/// Translates the values that other clients have for `sslmode`.
+pub(crate) fn ssl_mode(value: &str) -> &str {
+    match value.to_ascii_lowercase().as_str() {
+        "true" | "1" | "no-verify" => "require",
+        "false" | "0" => "disable",
+        _ => value,
+    }
 }
 
 fn is_for_another_client(option: &str) -> bool {

@@ -4,10 +4,12 @@
 //! value for each key, `check` checks combinations of keys, and [`Config`] is the result. Nothing here connects to
 //! anything; the only files read are the configuration and those that hold secrets.
 
+mod address;
 mod build;
 mod check;
 pub mod database_url;
 mod deliver;
+mod discovery;
 mod dispatch;
 mod environment;
 pub mod error;
@@ -16,6 +18,7 @@ mod faults;
 mod file;
 mod key;
 pub mod keys;
+mod layers;
 mod libpq;
 mod list;
 mod lookup;
@@ -26,6 +29,7 @@ mod reference;
 mod resolve;
 mod running;
 pub mod secret;
+mod servers;
 mod show;
 pub mod spelling;
 mod token;
@@ -39,11 +43,12 @@ use std::path::{Path, PathBuf};
 
 use waljet_fault::Fault;
 use waljet_job::halt;
-use waljet_postgres::{ConnectOptions, read_text};
+use waljet_postgres::ConnectOptions;
 use waljet_relay::RelayOptions;
 
 pub use self::check::is_subject_prefix;
 pub use self::dispatch::Dispatch;
+pub use address::Address;
 pub use deliver::Deliver;
 pub use libpq::typed as typed_database;
 use origin::{Given, ValueOrigin};
@@ -51,6 +56,7 @@ pub use reference::reference;
 pub use resolve::Effective;
 use resolve::File;
 pub use running::{Command, Settings};
+pub use servers::{Kept, NATS_URL, Servers, has_pghost_beside_url, nats_server};
 pub use show::{show, show_json};
 pub use token::Token;
 use value::Raw;
@@ -70,6 +76,8 @@ pub struct Inputs {
     pub flags: Vec<(&'static str, &'static str, String)>,
     /// What the command itself adds. Without this, the settings of a process that runs in the same folder are used.
     pub settings: Option<Settings>,
+    /// Which servers are chosen as release 0.4.0 did.
+    pub kept: Kept,
 }
 
 /// The whole configuration, checked.
@@ -77,6 +85,8 @@ pub struct Inputs {
 pub struct Config {
     /// All sections that the relay reads.
     pub relay: RelayOptions,
+    /// How the servers were chosen.
+    pub servers: Servers,
     /// `[dead_letter]`: the names whose values are never shown.
     pub redact: Vec<String>,
     /// `consumers.databases`.
@@ -129,13 +139,20 @@ pub fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
         return Err(faults);
     }
     check::check(&effective, &mut faults);
-    if faults.is_empty() { Ok(build::build(&effective)) } else { Err(faults) }
+    if !faults.is_empty() {
+        return Err(faults);
+    }
+    let mut config = build::build(&effective);
+    config.servers.kept = inputs.kept;
+    Ok(config)
 }
 
 /// Reads the file and the environment. Returns one value for each key, and all faults that concern a single key.
 pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     let mut faults = Vec::new();
-    let (mut given, file) = read_file(inputs.file.as_deref()).unwrap_or_else(|fault| {
+    let running = if inputs.settings.is_none() { Settings::running() } else { Vec::new() };
+    let path = discovery::file(&running, inputs.file.as_deref());
+    let (mut given, file) = read_file(path).unwrap_or_else(|fault| {
         faults.push(fault);
         (Vec::new(), File::Unread)
     });
@@ -151,26 +168,23 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
         origin: ValueOrigin::Flag(flag),
     };
     given.extend(inputs.flags.iter().map(flag));
-    let settings = inputs.settings.clone().or_else(|| Settings::find(inputs.file.as_deref(), &given));
-    let has_own_nats = settings.as_ref().is_some_and(|settings| settings.has_own_nats);
-    given.extend(settings.into_iter().flat_map(Settings::into_given));
-    match database_url::read(&given) {
-        Ok(url) => given.extend(url),
-        Err(fault) => faults.push(fault),
+    let found = discovery::candidates(&running, path, &given, inputs.kept);
+    let settings = inputs.settings.as_ref().or(found.first().copied());
+    if let Some(settings) = settings {
+        settings.add_to(&mut given);
     }
-    typed::tidy(&mut given, std::env::home_dir().as_deref());
-    let mut effective = resolve::resolve(&given, &read_text, &mut faults);
+    let mut effective = layers::combine(given, inputs.kept, &mut faults);
     (effective.file, effective.ignored) = (file, ignored);
-    effective.has_own_nats = has_own_nats && !effective.is_given("nats.url");
-    libpq::outrank(&mut effective);
-    libpq::fill(&mut effective, &variables, &mut faults);
+    effective.has_own_nats = settings.is_some_and(|settings| settings.has_own_nats) && !effective.is_given("nats.url");
+    effective.settings = settings.cloned();
+    effective.found = found.iter().map(|process| process.database.clone().unwrap_or_default()).collect();
     (effective, faults)
 }
 
 /// Reads the file. The default file may be missing, because the environment can set everything.
 fn read_file(named: Option<&Path>) -> Result<(Vec<Given>, File), Fault> {
     let path = named.unwrap_or(Path::new(DEFAULT_FILE));
-    match read_text(path) {
+    match layers::read_again(path) {
         Ok(text) => Ok((file::read(&path.display().to_string(), &text)?, File::Read)),
         Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {
             let expected = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();

@@ -3,11 +3,14 @@
 //! An option that neither `postgres.url` nor its own key sets is taken from the environment variables of libpq.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use waljet_fault::Fault;
 use waljet_job::halt;
 use waljet_postgres::{ConnectOptions, Conninfo};
 
+use super::address::Address;
+use super::database_url::{DATABASE_URL, DatabaseUrl, exported, ssl_mode};
 use super::key::Key;
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, Entry};
@@ -87,12 +90,18 @@ pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)]
         let given = variables.iter().find(|(found, value)| found == variable && !value.is_empty());
         let is_open = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !names_passfile);
         let (Some((_, value)), true, Some(key)) = (given, is_open, Key::find(path)) else { continue };
-        let mut text = value.to_string_lossy().into_owned();
-        if *name == "password" {
-            text.truncate(text.trim_end_matches(['\r', '\n']).len());
-        }
+        let mut text = as_option(name, &value.to_string_lossy()).to_owned();
         if *name == "connect_timeout" {
-            text.push('s');
+            match text.trim().parse::<i64>() {
+                // As in a URL, this selects the default, and there is no upper limit.
+                Ok(..=0) => continue,
+                Ok(seconds) => {
+                    let limit = Duration::from_secs(seconds.unsigned_abs());
+                    effective.set_from_variable(path, variable, Value::Duration(limit));
+                    continue;
+                }
+                Err(_) => text.push('s'),
+            }
         }
         let raw = Raw::Untyped(text);
         let Some(value) = Value::parse(key.kind, &raw) else {
@@ -102,20 +111,60 @@ pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)]
             effective.faulty.insert((*path).to_owned());
             continue;
         };
-        if let Some(entry) = effective.entries.iter_mut().find(|entry| entry.path == *path) {
-            (entry.value, entry.origin) = (Some(value), ValueOrigin::Libpq(variable));
-        }
+        effective.set_from_variable(path, variable, value);
     }
 }
 
-/// Reads where the database is and how to log in there. Files with secrets are read again at each connection.
-pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
+/// Reads a variable as `DATABASE_URL` would read the same option.
+fn as_option<'a>(name: &str, value: &'a str) -> &'a str {
+    let value = value.trim_end_matches(['\r', '\n']);
+    if name == "sslmode" { ssl_mode(value) } else { value }
+}
+
+/// Applies what `DATABASE_URL` demands of TLS, if another setting has named the same server. Only a value in waljet's
+/// own settings can ask for less.
+pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
+    let project =
+        exported(DATABASE_URL).and_then(|url| Conninfo::parse(&DatabaseUrl::of_project(&url, true).ok()?.text).ok());
+    let (Some(mut project), Ok(own_url), Ok(used)) = (project, url(effective), options(effective)) else { return };
+    add_variables(&mut project, &OPTIONS[..2], &exported);
+    if Address::of(&project).servers != Address::of(&used).servers {
+        return;
+    }
+    if project.get("sslrootcert") == Some("system") && used.get("sslrootcert") != Some("system") {
+        project.set("sslmode", "verify-full");
+    }
+    let strength =
+        |value: Option<&str>| ["require", "verify-ca", "verify-full"].iter().position(|mode| Some(*mode) == value);
+    let is_own = |name: &str| {
+        effective.is_given(&format!("postgres.{name}"))
+            || effective.is_given("postgres.url") && own_url.get(name).is_some()
+    };
+    if is_own("sslmode") {
+        return;
+    }
+    let is_stronger = |name: &&str| strength(project.get(name)) > strength(used.get(name)) && !is_own(name);
+    let mut names: Vec<&str> = ["sslmode", "channel_binding"].into_iter().filter(is_stronger).collect();
+    names.extend(used.get("sslrootcert").is_none().then_some("sslrootcert"));
+    for (name, value) in names.into_iter().filter_map(|name| Some((name, project.get(name)?))) {
+        effective.set_from_variable(&format!("postgres.{name}"), DATABASE_URL, Value::Text(value.to_owned()));
+    }
+}
+
+/// Returns the options of `postgres.url` together with those of the single keys.
+pub(super) fn options(effective: &Effective) -> Result<Conninfo, Fault> {
     let mut conninfo = url(effective)?;
     for Known { path, name, .. } in &OPTIONS {
         if let Some(value) = effective.plain(path) {
             conninfo.set(name, &value);
         }
     }
+    Ok(conninfo)
+}
+
+/// Reads where the database is and how to log in there. Files with secrets are read again at each connection.
+pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
+    let conninfo = options(effective)?;
     let mut options = ConnectOptions::new(&conninfo).map_err(|fault| discreet(effective, fault))?;
     options.password_file = effective.file("postgres.password");
     let has_fixed_password = effective.is_set("postgres.password") && options.password_file.is_none();
@@ -156,13 +205,17 @@ pub(super) fn databases(effective: &Effective, path: &str) -> Vec<ConnectOptions
 
 fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<ConnectOptions, Fault> {
     let mut conninfo = Conninfo::parse(text)?;
+    add_variables(&mut conninfo, &OPTIONS, variable);
+    ConnectOptions::new(&conninfo).map_err(|fault| without_password(text, "the URL of the database", fault))
+}
+
+fn add_variables(conninfo: &mut Conninfo, options: &[Known], variable: &dyn Fn(&str) -> Option<String>) {
     let names_passfile = conninfo.get("passfile").is_some();
-    for Known { name, variable: known, .. } in &OPTIONS {
+    for Known { name, variable: known, .. } in options {
         if conninfo.get(name).is_none() && (*name != "password" || !names_passfile) {
-            conninfo.set(name, variable(known).unwrap_or_default().trim_end_matches(['\r', '\n']));
+            conninfo.set(name, as_option(name, &variable(known).unwrap_or_default()));
         }
     }
-    ConnectOptions::new(&conninfo).map_err(|fault| without_password(text, "the URL of the database", fault))
 }
 
 /// As [`without_password`], for `postgres.url`.
@@ -251,7 +304,7 @@ mod tests {
         );
         let entry = effective.entry("postgres.sslmode").unwrap();
         assert_eq!(entry.origin.to_string(), "environment PGSSLMODE");
-        assert_eq!(connect(&effective).unwrap().connect_timeout, std::time::Duration::from_secs(3));
+        assert_eq!(connect(&effective).unwrap().connect_timeout, Duration::from_secs(3));
     }
 
     #[test]

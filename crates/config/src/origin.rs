@@ -11,7 +11,7 @@ pub enum ValueOrigin {
     Default,
     /// The preset of column names.
     Preset(String),
-    /// An environment variable of libpq, or `DATABASE_URL`. It is used for options that are not set otherwise.
+    /// An environment variable of libpq, `DATABASE_URL` or `NATS_URL`. It is used for what is not set otherwise.
     Libpq(&'static str),
     /// The configuration file.
     File {

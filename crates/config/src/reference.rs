@@ -22,7 +22,7 @@ url = \"postgres://waljet@db.example:5432/shop\"
 url = \"nats://nats.example:4222\"
 ```
 
-If neither `postgres.url`, `postgres.host` nor the variable `PGHOST` is set, every command uses the variable `DATABASE_URL`.
+Without these keys, every command uses the variables [`DATABASE_URL` and `NATS_URL`](#which-servers-are-used).
 [`waljet serve`](../run/serve.md) has other defaults for `postgres.source`, `postgres.on_gap`, `[nats]` and `[retention]`.
 
 To look up a key such as `nats.max_age`, go to the section [`[nats]`](#nats), and find the row `max_age`. `waljet config show` prints the
@@ -35,7 +35,7 @@ waljet does not reload its configuration. After you change a key, restart the pr
 
 For each key, waljet uses the first of these sources that has a value:
 
-1. A flag on the command line.
+1. A flag on the command line, such as `--slot` or `--publication`.
 2. An environment variable. Its name is `WALJET_` and the key in upper case, with two underscores for each dot. For example,
    `outbox.columns.id` is `WALJET_OUTBOX__COLUMNS__ID`.
 3. The configuration file. This is the file that `--config` names, or else `waljet.toml` if it exists.
@@ -45,6 +45,33 @@ For each key, waljet uses the first of these sources that has a value:
 URL comes from an earlier source in this list. For example, a password in `WALJET_POSTGRES__URL` has priority over a password in the file.
 
 The section `[tracing]` also uses [the variables of OpenTelemetry](../advanced/tracing.md#configuration).
+
+## Which servers are used
+
+1. waljet's own settings: `postgres.url` or `postgres.host`, and `nats.url`.
+2. The variables `DATABASE_URL` and `NATS_URL`.
+3. The variables of libpq, such as `PGHOST` and `PGSSLMODE`. They fill in what the URL leaves out. `PGSERVICE` and `PGHOSTADDR` are not read.
+
+Each process logs its database, and the setting that names it. For `waljet dev` and `waljet reset`, an exported `DATABASE_URL` comes before
+the `postgres.url` of the file, which may be that of production. A command uses the settings of a `waljet dev` or `waljet serve` in its
+folder, unless its variables name another database.
+
+If `DATABASE_URL` or `NATS_URL` asks for TLS, that also holds when another setting names the same server. Only an `sslmode` or
+`nats.tls.required` in waljet's own settings can ask for less.
+
+### Installations of 0.4.0
+
+Release 0.4.0 preferred `PGHOST` to `DATABASE_URL`, and read `NATS_URL` only in `dev` and `serve`. So an installation may be in the database
+of `PGHOST`, or have its stream on `127.0.0.1:4222`. If the variables name another server, each command looks for such an installation first:
+
+| the server of 0.4.0 | `run`, `serve`, `dispatch`, `deliver` | other commands |
+| --- | --- | --- |
+| has no installation | follow the list above | follow the list above |
+| has the installation | keep that server, and warn | keep it, and warn. One that deletes data stops |
+| may have it, but does not answer | wait, and warn | stop. One that only reads stops for a database, and warns for NATS |
+
+To end the search and the warning, set `postgres.url` or `nats.url`. `waljet init` notes in the comment of the schema `waljet` which
+variables it has followed, so a new installation never depends on `127.0.0.1:4222`.
 
 ## How to read the tables
 

@@ -8,12 +8,14 @@ use waljet_fault::Fault;
 use waljet_job::halt;
 use waljet_pipeline::Columns;
 
+use super::address::Address;
 use super::key::{Key, Kind, variable};
 use super::keys::KEYS;
 use super::list::NOTATIONS;
 use super::lookup::{nearest, nearest_section};
 use super::opentelemetry::Ignored;
 use super::origin::{Given, ValueOrigin};
+use super::running::Settings;
 use super::value::{Raw, Value, refused_header};
 use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FILE};
 
@@ -46,6 +48,10 @@ pub struct Effective {
     pub(super) ignored: Vec<Ignored>,
     /// Whether `nats.url` names the own server of `waljet serve`.
     pub(super) has_own_nats: bool,
+    /// What `waljet dev` or `waljet serve` has added.
+    pub(super) settings: Option<Settings>,
+    /// The databases of the running processes that the command could have meant.
+    pub(super) found: Vec<Address>,
 }
 
 /// The result of reading the configuration file.
@@ -95,6 +101,13 @@ impl Effective {
             Value::Secret(secret) => Some(secret.expose().to_owned()),
             Value::List(items) => Some(items.join(",")),
             _ => None,
+        }
+    }
+
+    /// Gives a key the value of a variable that is not waljet's own.
+    pub(super) fn set_from_variable(&mut self, path: &str, variable: &'static str, value: Value) {
+        if let Some(entry) = self.places.get(path).and_then(|place| self.entries.get_mut(*place)) {
+            (entry.value, entry.origin) = (Some(value), ValueOrigin::Libpq(variable));
         }
     }
 

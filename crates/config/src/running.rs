@@ -4,15 +4,15 @@
 //! They count only while that process holds the lock of their file. So a file that a crash has left changes nothing.
 
 use std::collections::BTreeMap;
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
-use super::database_url::{DATABASE_URL, exported};
+use super::address::Address;
 use super::environment;
 use super::key::Key;
 use super::origin::{Given, ValueOrigin};
@@ -43,8 +43,16 @@ pub struct Settings {
     pub nats_url: String,
     /// The path of the program. The libraries' helpers for tests run it, so the name of this member must stay.
     pub program: Option<PathBuf>,
-    /// The `DATABASE_URL` with which `waljet serve` was started.
+    /// The keys of `values` that even the variables `WALJET_*` do not change.
+    pub fixed: Vec<String>,
+    /// Its database. Release 0.4.0 does not write this.
+    pub database: Option<Address>,
+    /// The setting that has named that database, for people.
+    pub database_origin: Option<String>,
+    /// The `DATABASE_URL` with which it was started.
     pub database_url: Option<String>,
+    /// What the variables of libpq said when `waljet dev` took its database from the file `.env`.
+    pub passed_over: Option<Address>,
     /// Whether the NATS server is that of `waljet serve` itself.
     pub has_own_nats: bool,
 }
@@ -61,6 +69,8 @@ impl Settings {
     pub const FOLDER: &str = ".waljet";
     /// The name of that file.
     pub const FILE: &str = "settings.json";
+    /// The folder in which each `waljet dev` has a folder for its database, also with that file.
+    pub const DATABASES: &str = ".waljet/databases";
 
     /// Returns the folder that `waljet serve` uses if it may not write into its own, as in many containers.
     #[must_use]
@@ -85,55 +95,39 @@ impl Settings {
         }
     }
 
-    /// Finds those of a running process, if they apply to a command with this `--config` and these other values.
-    pub(crate) fn find(file: Option<&Path>, others: &[Given]) -> Option<Self> {
+    /// Returns those of all processes that run in this folder. The one that workers find comes first.
+    #[must_use]
+    pub fn running() -> Vec<Self> {
+        let open = |folder: PathBuf| File::open(folder.join(Self::FILE)).ok();
         // Every user can create a file in the temporary folder.
         let is_own = |file: &File| file.metadata().is_ok_and(|found| found.uid() == geteuid().as_raw());
-        let spare = || File::open(Self::spare_folder().join(Self::FILE)).ok().filter(is_own).and_then(running);
-        let found = File::open(Path::new(Self::FOLDER).join(Self::FILE)).ok().and_then(running).or_else(spare);
-        found.filter(|settings| settings.apply(file, others))
+        let of_databases = fs::read_dir(Self::DATABASES).into_iter().flatten().flatten().map(|folder| folder.path());
+        let files = [PathBuf::from(Self::FOLDER)].into_iter().chain(of_databases).filter_map(open);
+        let mut all: Vec<Self> = Vec::new();
+        for settings in files.filter_map(if_locked) {
+            if all.iter().all(|other| other.database != settings.database) {
+                all.push(settings);
+            }
+        }
+        if all.is_empty() {
+            all.extend(open(Self::spare_folder()).filter(is_own).and_then(if_locked));
+        }
+        all
     }
 
-    pub(crate) fn into_given(self) -> impl Iterator<Item = Given> {
+    /// Adds the values as a layer.
+    pub(crate) fn add_to(&self, given: &mut Vec<Given>) {
         let origin = if self.command == Command::Dev { ValueOrigin::Dev } else { ValueOrigin::Serve };
-        self.values.into_iter().map(move |(path, value)| Given {
-            path,
-            raw: Raw::Untyped(value),
+        given.retain(|other| self.fixed.iter().all(|key| key != other.path.trim_end_matches("_file")));
+        given.extend(self.values.iter().map(|(path, value)| Given {
+            path: path.clone(),
+            raw: Raw::Untyped(value.clone()),
             origin: origin.clone(),
-        })
-    }
-
-    /// A command that names another file or another database is about another installation.
-    fn apply(&self, file: Option<&Path>, others: &[Given]) -> bool {
-        let names_another = |given: &Given| {
-            let is_ours = matches!(&given.raw, Raw::Untyped(url) if self.values.get("postgres.url") == Some(url));
-            given.origin > ValueOrigin::Dev && given.path == "postgres.url" && !is_ours
-        };
-        let exports_another =
-            self.database_url.as_ref().zip(exported(DATABASE_URL)).is_some_and(|(ours, url)| *ours != url);
-        self.file.as_deref() == file && !others.iter().any(names_another) && !exports_another
+        }));
     }
 }
 
-fn running(file: File) -> Option<Settings> {
+fn if_locked(file: File) -> Option<Settings> {
     let is_locked = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
     is_locked.then(|| serde_json::from_reader(io::BufReader::new(file)).ok())?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn they_are_not_for_another_file_or_database() {
-        let values = [("postgres.url".into(), "postgres://a/dev".into())].into();
-        let settings = Settings { values, ..Settings::default() };
-        let variable = |url: &str| {
-            let origin = ValueOrigin::Environment("WALJET_POSTGRES__URL".into());
-            [Given { path: "postgres.url".into(), raw: Raw::Untyped(url.into()), origin }]
-        };
-        assert!(settings.apply(None, &[]) && settings.apply(None, &variable("postgres://a/dev")));
-        assert!(!settings.apply(None, &variable("postgres://a/production")));
-        assert!(!settings.apply(Some(Path::new("production.toml")), &[]));
-    }
 }

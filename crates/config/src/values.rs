@@ -23,7 +23,8 @@ pub struct Listen {
 /// Checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the defaults
 /// finds it.
 impl Effective {
-    pub(super) fn text_if(&self, path: &str) -> Option<String> {
+    /// Returns the text of a key, unless it is unset or empty.
+    pub fn text_if(&self, path: &str) -> Option<String> {
         match self.value(path)? {
             Value::Text(text) if !text.is_empty() => Some(text.clone()),
             _ => None,

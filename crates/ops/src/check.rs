@@ -10,7 +10,7 @@ use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
 use waljet_fault::{Action, Check, Code, Finding};
 use waljet_postgres::error::COLUMN_MISSING;
-use waljet_postgres::{Duty, SharedControl};
+use waljet_postgres::{Duty, SharedControl, subscribers};
 use waljet_relay::preflight::Preflight;
 
 use crate::init::Parts;
@@ -91,6 +91,11 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             preflight.postgres.extend(Box::pin(timers::check(config)).await);
             preflight.postgres.extend(Box::pin(second_slot::check(&config.relay)).await);
             preflight.postgres.extend(roles::with_access(&config.relay).await);
+        }
+        let source = &config.relay.source;
+        // The first check is that of the connection.
+        if preflight.postgres.len() > 1 {
+            preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
         }
         Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
         let of_dispatcher = dispatcher::check(config, duties.dispatch).await;

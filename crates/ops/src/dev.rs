@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use rustix::process::Signal;
 use tokio::time::sleep;
-use waljet_config::{Command, Config, Inputs};
+use waljet_config::{Command, Config, Inputs, Settings};
 use waljet_dispatch::Monitor;
 use waljet_fault::Fault;
 use waljet_jetstream::Begin;
@@ -29,7 +29,7 @@ use waljet_relay::service::{OnGap, Service};
 
 use self::admission::{Origin, admit, until_used_by_another};
 use self::database::{Database, Identity, Prepared};
-use self::folder::{Folder, place_of_nats};
+use self::folder::Folder;
 pub(crate) use self::locks::Held;
 use self::locks::{Lock, Locks};
 pub use self::notices::Notice;
@@ -37,11 +37,11 @@ use self::notices::{Watch, leftovers};
 use self::project::Project;
 pub use self::reset::{Reset, config_of_dev, reset};
 use crate::Redaction;
-use crate::deliverer;
 use crate::machine::command::{Phases, UserCommand};
 use crate::machine::nats_server::NatsServer;
 use crate::process::{self, Companions, MainPart};
 use crate::tail::{Event, TailRequest, tail};
+use crate::{deliverer, servers};
 
 /// So many of the events that a new database has already are shown.
 const FIRST_EVENTS: u64 = 100;
@@ -66,7 +66,7 @@ pub struct Dev {
     /// The configuration with those settings.
     pub config: Arc<Config>,
     inputs: Inputs,
-    _folder: Folder,
+    folder: Folder,
     /// The port of the NATS server, if this process has to start it.
     nats_port: Option<u16>,
     nats_url: String,
@@ -79,7 +79,7 @@ impl Dev {
     ///
     /// # Errors
     ///
-    /// Another process has the folder, or the configuration is wrong.
+    /// Another process in the folder has the same database, or the configuration is wrong.
     pub fn open(inputs: Inputs) -> Result<Self, Failure> {
         Self::open_with_port(inputs, None)
     }
@@ -89,18 +89,26 @@ impl Dev {
     /// # Errors
     ///
     /// Also a port that is not free.
-    pub fn open_with_port(inputs: Inputs, nats_port: Option<u16>) -> Result<Self, Failure> {
-        // Faults are reported when the whole configuration is loaded.
-        let (given, _) = waljet_config::read(&inputs);
+    pub fn open_with_port(mut inputs: Inputs, nats_port: Option<u16>) -> Result<Self, Failure> {
+        let given = settings::given(&inputs);
         let project = Project { nats_port, ..Project::read(&given).map_err(|fault| Failure::usage([fault]))? };
-        let (settings, nats_port) = settings::complete(&inputs, &given, &project);
-        let folder = Folder::take(&settings)?;
-        project.nats_port.map_or(Ok(()), |port| settings::check_nats_port(&given, port))?;
+        let (mut settings, nats_port) = settings::complete(&inputs, &given, &project);
+        let others: Vec<Settings> =
+            Settings::running().into_iter().filter(|other| other.command == Command::Dev).collect();
+        let nats_port = settings::give_way(&mut settings, &others).or(nats_port);
+        inputs.settings = Some(settings.clone());
         let mut config = waljet_config::load(&inputs).map_err(Failure::usage)?;
         settings::check(&config)?;
         config.admin_is_open = settings::opens_admin(&config);
-        let (nats_url, remarks) = (settings.nats_url, project.remarks);
-        Ok(Self { config: Arc::new(config), inputs, _folder: folder, nats_port, nats_url, remarks })
+        let (database, nats_url) = (&config.servers.database, settings.nats_url.clone());
+        let folder = Folder::take(Settings { database: Some(database.clone()), ..settings }, database, &others)?;
+        project.nats_port.map_or(Ok(()), |port| settings::check_nats_port(&given, port))?;
+        let mut remarks = project.remarks;
+        remarks.extend(servers::unread_variable(&config).map(|warning| format!("warning: {warning}")));
+        if !folder.is_first() {
+            remarks.push("another waljet dev runs in this folder: workers need the NATS_URL of this one".to_owned());
+        }
+        Ok(Self { config: Arc::new(config), inputs, folder, nats_port, nats_url, remarks })
     }
 
     /// Returns whether it starts a NATS server of its own.
@@ -114,19 +122,23 @@ impl Dev {
     pub fn run<'a>(&'a self, line: &'a [OsString], signals: Shutdown, host: &'a dyn Host) -> Job<'a, u8> {
         Box::pin(async move {
             let parts = async |phases: Phases| self.work(phases.command_ended, &phases.tables_exist, host).await;
-            UserCommand { line, nats_url: &self.nats_url, beside: Command::Dev }.run_with(parts, signals).await
+            let command = UserCommand { line, nats_url: &self.nats_url, beside: Command::Dev };
+            tokio::select! {
+                ended = command.run_with(parts, signals) => ended,
+                never = self.folder.move_up() => match never {},
+            }
         })
     }
 
     /// Runs NATS and the parts. `tables_exist` is drained when the command may start.
     async fn work(&self, shutdown: Shutdown, tables_exist: &Trigger, host: &dyn Host) -> Result<(), Failure> {
         self.remarks.iter().for_each(|remark| host.remark(remark));
-        host.remark(&format!("using the database {}", self.config.relay.source.connect.describe()));
+        let (name, origin) = (&self.config.relay.source.connect, &self.config.servers.database_origin);
+        host.remark(&format!("using the database {name} (from {origin})"));
         let database = Database::connect(&self.config).await?;
         let follow = Box::pin(self.follow(&database, shutdown, tables_exist, host));
         let Some(port) = self.nats_port else { return follow.await };
-        let name = self.config.relay.source.connect.dbname();
-        let mut server = NatsServer::start(&place_of_nats(name, port), |_| {}).await?;
+        let mut server = NatsServer::start(&self.folder.place_of_nats(port), |_| {}).await?;
         let ended = tokio::select! {
             ended = follow => ended,
             fault = server.ended() => Err(fault.into()),

@@ -28,6 +28,8 @@ pub const OTHER_INSTALLATION: Code = Code::halt("other-installation");
 pub const NOT_OF_DEV: Code = Code::halt("not-of-dev");
 /// The stream of a copy may be that of its original.
 pub const COPY_STREAM: Code = Code::halt("copy-stream");
+/// The variables name another server than the one that release 0.4.0 has used with them.
+pub const TWO_SERVERS: Code = Code::halt("two-servers");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -72,7 +74,7 @@ pub const CODES: &[(Code, &str)] = &[
     (
         DEV,
         "`waljet dev` cannot use its folder `.waljet`, or cannot use the nats-server that it starts. Check that no \
-         other `waljet dev` runs in the same folder. The log of the server is `.waljet/nats-server.log`. To use a NATS \
+         other `waljet dev` has the same database. The log of the server is `.waljet/nats-server.log`. To use a NATS \
          server of your own, set `NATS_URL`. The code also means that `waljet dev` cannot start your command, or cannot \
          finish a reset. On a NATS server of your own, a reset removes only a stream that `waljet dev` has created.",
     ),
@@ -81,6 +83,13 @@ pub const CODES: &[(Code, &str)] = &[
         "`waljet serve` cannot start your command, or cannot use a NATS server of its own. That server begins empty at \
          each start, so `waljet serve` refuses settings and installations with which the journal could not bring all \
          events back. Follow the hint, or set `NATS_URL` to a server that has a disk.",
+    ),
+    (
+        TWO_SERVERS,
+        "`DATABASE_URL` or `NATS_URL` names another server than release 0.4.0 chose with the same variables: the \
+         database of `PGHOST`, or NATS on this machine. That server has an installation, or does not answer. Name the \
+         server that you mean in `postgres.url` or `nats.url`. [Installations of 0.4.0](config.md#installations-of-040) \
+         says what each command does until then.",
     ),
     (
         MAY_BE_COPY,

@@ -6,20 +6,25 @@ mod outbox;
 mod parts;
 pub(crate) mod relay_alone;
 mod roles;
+mod slot;
 mod timers;
 mod warnings;
 
 use std::fmt;
 use std::path::PathBuf;
 
-use waljet_config::Config;
 use waljet_config::error::CONFIG_CONFLICT;
-use waljet_fault::{Action, shell_option};
+use waljet_config::{Config, has_pghost_beside_url};
+use waljet_fault::{Action, Fault, shell_option};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
+use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::installation::copied_at;
+use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
-use waljet_postgres::{Done, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants};
+use waljet_postgres::{
+    Done, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants, subscribers,
+};
 use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
 
@@ -28,6 +33,7 @@ pub(crate) use self::changes::Changes;
 pub(crate) use self::outbox::create_stream;
 pub use self::parts::{Parts, consumer, consumer_sql, webhooks, webhooks_sql};
 pub use self::roles::Roles;
+pub use self::warnings::warn_of_subscribers;
 use crate::proposed_columns::{self, Proposal};
 
 /// How the outbox is set up.
@@ -107,18 +113,25 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
                  the table, and put it into waljet.toml:\n\n{section}"
             ));
         }
-        let mut unsent = match outbox::check(relay, options, roles, &flags).await {
-            Err(Failure { faults, .. })
+        let (verdict, checked) =
+            tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, roles, &flags)));
+        let checked = match (verdict, checked) {
+            // The other faults would be about the wrong publication.
+            (Err(fault), _) if fault.code == PUBLICATION_MISSING => Err(fault.into()),
+            (Ok(verdict), Err(Failure { faults, .. }))
                 if request.keeps_position && faults.iter().all(|fault| fault.action == Action::Gap) =>
             {
-                Vec::new()
+                Ok((verdict, Vec::new()))
             }
-            checked => checked.inspect_err(|_| {
-                reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
-            })?,
+            (verdict, checked) => checked.and_then(|unsent| Ok((verdict?, unsent))),
         };
+        let (verdict, mut unsent) = checked.inspect_err(|_: &Failure| {
+            reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
+        })?;
+        warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
         let create = async {
             let is_new_slot = outbox::create(relay, options, roles, reporter).await?;
+            slot::finish(relay, &verdict, reporter).await;
             timers::create(relay, roles, reporter).await?;
             if request.with.dispatch {
                 consumer(&options.connect, &roles.of_workers(), reporter).await?;
@@ -126,6 +139,7 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
             if request.with.deliver || config.deliver.is_used() {
                 webhooks(config, roles, reporter).await?;
             }
+            note_choice(config).await?;
             Ok(is_new_slot)
         };
         let is_new_slot = create.await.inspect_err(|_: &Failure| {
@@ -154,13 +168,25 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
     })
 }
 
+/// Notes where an installation is set up by today's rule. It could later look like one of release 0.4.0: when NATS has
+/// lost the stream, or if `PGHOST` is another way to the same database.
+async fn note_choice(Config { relay, servers, .. }: &Config) -> Result<(), Fault> {
+    if has_pghost_beside_url() && !servers.kept.database {
+        presence::note(&relay.source.connect, Variable::DatabaseUrl).await?;
+    }
+    if servers.follows_nats_url {
+        presence::note(&relay.source.connect, Variable::NatsUrl).await?;
+    }
+    Ok(())
+}
+
 /// Writes all steps as SQL. The stream's settings are comments, so that psql can run the whole text.
 ///
 /// # Errors
 ///
 /// The request does not fit the configuration.
 pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
-    let (relay, mut text) = (&config.relay, String::new());
+    let (relay, mut text) = (&config.relay, format!("{}\n\n", subscribers::WARNING_SQL));
     let options = request.options(relay)?;
     for statement in waljet_postgres::plan(&options) {
         text.push_str(&format!("-- {}\n{}\n\n", statement.what, statement.sql.trim_end()));
@@ -225,13 +251,18 @@ impl InitRequest {
     /// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the
     /// relay's role.
     fn superuser_flags(&self, caller: &str) -> String {
+        self.flags(Some(caller))
+    }
+
+    /// Returns the flags that repeat the request. `grant_to` is the role for a request that names none.
+    fn flags(&self, grant_to: Option<&str>) -> String {
         let flags = [
             self.config_file.as_ref().map(|file| shell_option("--config", &file.to_string_lossy())),
             self.partitioned.then(|| "--partitioned".to_owned()),
             self.failover.then(|| "--failover".to_owned()),
             self.backfill.then(|| "--backfill".to_owned()),
             self.with.flag(),
-            Some(shell_option("--grant-to", self.roles.grant_to.as_deref().unwrap_or(caller))),
+            self.roles.grant_to.as_deref().or(grant_to).map(|role| shell_option("--grant-to", role)),
             self.roles.producer.as_deref().map(|role| shell_option("--producer", role)),
         ];
         flags.into_iter().flatten().collect::<Vec<_>>().join(" ")

@@ -35,6 +35,7 @@ pub mod running_relay;
 pub mod schema;
 pub mod seek;
 pub mod serve;
+pub mod servers;
 pub mod slot;
 pub mod status;
 pub mod tail;

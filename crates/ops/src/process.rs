@@ -10,7 +10,7 @@ use std::time::Duration;
 use prometheus::TextEncoder;
 use serde::Serialize;
 use tokio::time::timeout;
-use waljet_config::Config;
+use waljet_config::{Address, Config};
 use waljet_dispatch::Monitor;
 use waljet_fault::{Code, Fault};
 use waljet_job::now;
@@ -82,6 +82,9 @@ pub struct ProcessStatus {
     companions: CompanionsStatus,
     #[serde(flatten)]
     consumers: Option<ConsumersStatus>,
+    /// `waljet dev` and `waljet serve` take any free port, so a command has to check that it has reached its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    database: Option<Address>,
 }
 
 #[derive(Debug, Serialize)]
@@ -206,7 +209,13 @@ impl Process {
                     MainStatus::Deliverer { version, ready: reason.is_none(), standby, reason, code, webhooks }
                 }
             };
-            ProcessStatus { main, companions: self.companions.status(), consumers: self.readings.consumers.status() }
+            let database = self.config.servers.process.map(|_| self.config.servers.database.clone());
+            ProcessStatus {
+                main,
+                companions: self.companions.status(),
+                consumers: self.readings.consumers.status(),
+                database,
+            }
         })
     }
 

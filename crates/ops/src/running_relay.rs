@@ -10,7 +10,13 @@ pub use self::answer::{Checkpoint, Consumer, DeadLetters, RelayDetails, Retries,
 /// Returns the status of the running relay and its address, or why there is none.
 pub(crate) async fn status(config: &Config) -> Result<(RunningRelay, &str), String> {
     let listen = address(config)?;
-    Ok((client::status(listen).await?, listen))
+    let relay = client::status(listen).await?;
+    match &relay.details.database {
+        Some(other) if config.servers.process.is_none() && *other != config.servers.database => {
+            Err(format!("the relay at {listen} has the database {other}"))
+        }
+        _ => Ok((relay, listen)),
+    }
 }
 
 /// Asks the question of a path such as `/livez`. Returns whether the answer is a yes, and its text.

@@ -373,7 +373,8 @@ pub const CODES: &[(Code, &str)] = &[
         "The publication does not exist, or did not exist yet at the slot's position in the WAL. Create the \
          publication with `waljet init`. PostgreSQL skips the rows that were written while the publication was \
          missing, and never sends them later. If the slot existed during that time, the relay ends with exit code 4. \
-         Then `waljet run --catch-up` publishes these rows from the table.",
+         Then `waljet run --catch-up` publishes these rows from the table. A slot that another program has left \
+         needs the publication of that program: name it with `--publication`, as the hint says.",
     ),
     (
         PUBLICATION_TABLE,

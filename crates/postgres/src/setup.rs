@@ -3,6 +3,7 @@
 pub(crate) mod check;
 pub(crate) mod consumer;
 pub(crate) mod deliver;
+pub mod existing_slot;
 pub(crate) mod findings;
 pub(crate) mod grant;
 pub(crate) mod held_back;
@@ -10,7 +11,9 @@ mod init_lock;
 pub(crate) mod install;
 mod part;
 pub(crate) mod polling;
+pub mod presence;
 pub mod provision;
 pub mod publication;
 pub mod slot;
+pub mod subscribers;
 pub(crate) mod timers;

@@ -21,6 +21,7 @@ pub mod checkpoint;
 pub mod dead_letters;
 pub mod drive;
 pub mod error;
+pub mod existing_slot;
 pub mod gap;
 pub mod journal;
 pub mod make_way;

@@ -10,7 +10,7 @@ use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
 use crate::retention::cleans_up;
 use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
-use crate::{gap, journal};
+use crate::{existing_slot, gap, journal};
 
 /// The codes for missing objects that `waljet init` creates.
 const MADE_BY_INIT: [Code; 6] =
@@ -64,6 +64,7 @@ impl Preflight {
             }
             // Nobody can change the settings of that server.
             nats.retain(|check| !config.has_own_broker || !matches!(check.finding, Finding::Warning { .. }));
+            existing_slot::correct_advice(config, &mut postgres).await;
             hint_at_init(&mut postgres);
             gap::mark_lost_slot(config, &mut postgres).await;
             let strict = soften(&mut postgres);

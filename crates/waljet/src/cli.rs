@@ -37,15 +37,17 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::Runtime;
-use waljet_config::{Config, Inputs, load};
-use waljet_fault::Fault;
+use waljet_config::{Config, Inputs};
+use waljet_fault::{Fault, shell_option};
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
+use waljet_ops::servers::{Access, Choice};
 use waljet_ops::{Caller, Effect};
 
+use crate::progress::Terminal;
 use crate::render::data;
-use crate::{signal, telemetry};
+use crate::{hints, signal, telemetry};
 
 /// Takes events from a PostgreSQL outbox table to a NATS JetStream stream, to your workers, and to webhooks.
 ///
@@ -77,6 +79,15 @@ pub(crate) struct Global {
     /// Write the log as text or as JSON [default: log.format]
     #[arg(long, global = true, value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
+    /// The replication slot: an existing one, or the name for a new one [default: postgres.slot]
+    #[arg(long, global = true, value_name = "NAME")]
+    slot: Option<String>,
+    /// The publication that contains the outbox [default: postgres.publication]
+    #[arg(long, global = true, value_name = "NAME")]
+    publication: Option<String>,
+    /// What the command does with its servers.
+    #[arg(skip)]
+    access: Access,
 }
 
 /// How the log is written.
@@ -95,26 +106,43 @@ impl Global {
     pub(crate) fn inputs(&self) -> Inputs {
         let format = self.log_format.and_then(|format| format.to_possible_value());
         let format = format.map(|format| ("log.format", "--log-format", format.get_name().to_owned()));
-        Inputs { file: self.config.clone(), flags: format.into_iter().collect(), settings: None }
+        Inputs {
+            file: self.config.clone(),
+            flags: format.into_iter().chain(self.names()).collect(),
+            ..Inputs::default()
+        }
     }
 
-    /// Reads and checks the configuration.
-    fn load(&self) -> Result<Config, Failure> {
-        load(&self.inputs()).map_err(Failure::usage)
+    /// Returns key, flag and value of the slot and the publication, as far as flags name them.
+    fn names(&self) -> impl Iterator<Item = (&'static str, &'static str, String)> {
+        let all =
+            [("postgres.slot", "--slot", &self.slot), ("postgres.publication", "--publication", &self.publication)];
+        all.into_iter().filter_map(|(key, flag, value)| Some((key, flag, value.clone()?)))
     }
 
     /// Reads the configuration for a command that ends by itself, and logs only errors.
     fn load_quietly(&self) -> Result<Config, Failure> {
-        load_quietly(&self.inputs())
+        Ok(self.settle(read_quietly(self.inputs())?)?.config)
+    }
+
+    /// Makes the final choice of the servers.
+    fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
+        wait(choice.settle(self.access, &load, &Terminal))?;
+        Ok(choice)
     }
 }
 
-/// Reads the configuration from `inputs`, and logs only errors.
-fn load_quietly(inputs: &Inputs) -> Result<Config, Failure> {
-    let mut config = load(inputs).map_err(Failure::usage)?;
-    QUIET.clone_into(&mut config.log.level);
-    telemetry::start(&config.log).map_err(|fault| Failure::usage([fault]))?;
-    Ok(config)
+/// Reads and checks the configuration.
+fn load(inputs: &Inputs) -> Result<Config, Failure> {
+    waljet_config::load(inputs).map_err(Failure::usage)
+}
+
+/// Reads the configuration without asking a server, and logs only errors.
+fn read_quietly(inputs: Inputs) -> Result<Choice, Failure> {
+    let mut choice = Choice::preliminary(inputs, &load)?;
+    QUIET.clone_into(&mut choice.config.log.level);
+    telemetry::start(&choice.config.log).map_err(|fault| Failure::usage([fault]))?;
+    Ok(choice)
 }
 
 /// What waljet can do.
@@ -238,8 +266,30 @@ pub(crate) enum Command {
     Docs(docs::Command),
 }
 
+impl Command {
+    fn access(&self) -> Access {
+        match self {
+            Self::Check(_) | Self::Status(_) | Self::Tail(_) | Self::Route(_) | Self::Trace(_) | Self::Config(_) => {
+                Access::Reads
+            }
+            Self::Slot(slot::Command::Show { .. }) => Access::Reads,
+            Self::Slot(slot::Command::Drop { yes: true, .. } | slot::Command::Advance { yes: true, .. }) => {
+                Access::Deletes
+            }
+            Self::Copy(args) if args.yes => Access::Deletes,
+            Self::Retention(args) if args.yes => Access::Deletes,
+            Self::DeadLetters(args) => args.access(),
+            Self::Consumers(args) => args.access(),
+            Self::Targets(args) => args.access(),
+            _ => Access::Writes,
+        }
+    }
+}
+
 /// Runs the command.
-pub(crate) fn dispatch(cli: &Cli) -> Result<ExitCode, Failure> {
+pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
+    cli.global.access = cli.command.access();
+    hints::carry(cli.global.names().map(|(_, flag, value)| (flag, shell_option(flag, &value))).collect());
     let exit = match &cli.command {
         // These end with the exit code of the user's program.
         Command::Serve(args) => return serve::run(&cli.global, args),

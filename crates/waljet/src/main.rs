@@ -6,6 +6,7 @@
 
 mod cli;
 mod error;
+mod hints;
 mod progress;
 mod render;
 mod signal;
@@ -46,5 +47,5 @@ fn main() -> ExitCode {
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         return outcome(Err(halt(START, "could not install the TLS provider").into()));
     }
-    outcome(cli::dispatch(&cli))
+    outcome(cli::dispatch(cli))
 }

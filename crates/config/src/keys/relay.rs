@@ -8,7 +8,8 @@ pub(super) const KEYS: &[Key] = &[
         "nats.url",
         Kind::Urls,
         "nats://127.0.0.1:4222",
-        "The servers: `nats://` or `tls://` URLs, as a list or separated by commas.",
+        "The servers: `nats://` or `tls://` URLs, as a list or separated by commas. The variable `NATS_URL` comes \
+         before the default.",
     ),
     key(
         "nats.stream",

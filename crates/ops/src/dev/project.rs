@@ -1,19 +1,20 @@
 //! The variables with which a project names its servers. They are exported, or in its files `.env` and `.env.local`.
 
-use waljet_config::Effective;
 use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use waljet_config::error::CONFIG_MISSING;
+use waljet_config::{Effective, NATS_URL};
 use waljet_fault::Fault;
 use waljet_job::halt;
 
 use super::env_file::{ENV_FILES, EnvFile};
-use crate::machine::nats_server::NATS_URL;
 
 /// The servers of a project.
 #[derive(Default)]
 pub(super) struct Project {
     /// `None` if the configuration names the database.
     pub(super) database_url: Option<String>,
+    /// The setting that names the database, for people.
+    pub(super) database_origin: String,
     /// `None` if the configuration names the NATS server, or if nothing does.
     pub(super) nats_url: Option<String>,
     /// The port that `--nats-port` names.
@@ -25,7 +26,7 @@ pub(super) struct Project {
 impl Project {
     /// Reads the variables. An exported one and waljet's own configuration have priority over the file.
     pub(super) fn read(given: &Effective) -> Result<Self, Fault> {
-        let mut project = Self::default();
+        let mut project = Self { database_origin: given.database_origin(), ..Self::default() };
         let has_parts = given.is_given("postgres.host");
         let has_database = has_parts || given.is_given("postgres.url");
         let file = match EnvFile::read() {
@@ -45,12 +46,25 @@ impl Project {
         }
 
         project.database_url = match (exported("WALJET_POSTGRES__URL"), exported(DATABASE_URL)) {
-            _ if has_parts => None,
+            _ if has_parts || exported("WALJET_POSTGRES__URL_FILE").is_some() => None,
             (Some(own), _) => Some(own),
-            (None, Some(url)) => Some(project.translate(&url, given)?),
+            (None, Some(url)) => {
+                // The file may have been written for a server, and tests name their own database in this variable.
+                let origin = std::mem::replace(&mut project.database_origin, format!("environment {DATABASE_URL}"));
+                project.remarks.extend(has_database.then(|| {
+                    format!(
+                        "warning: postgres.url ({origin}) is ignored, since {DATABASE_URL} is exported; \
+                         waljet serve and waljet run would use it"
+                    )
+                }));
+                Some(project.translate(&url, given)?)
+            }
             (None, None) if has_database => None,
             (None, None) => project.take(DATABASE_URL, &file)?.map(|url| project.translate(&url, given)).transpose()?,
         };
+        if project.database_url.is_some() && !has_database && exported(DATABASE_URL).is_none() {
+            project.database_origin = file.file_of(DATABASE_URL).to_owned();
+        }
         // The variable PGHOST can name the database, too.
         if project.database_url.is_none() && !has_database && !given.is_set("postgres.host") {
             let hint = format!("export {DATABASE_URL}=postgres://USER:PASSWORD@localhost/DATABASE");

@@ -42,16 +42,19 @@ pub struct Reset {
     pub done: bool,
 }
 
-/// Returns the configuration of the `waljet dev` that runs in this folder, or else the one that it would have.
+/// Returns the configuration of the `waljet dev` that runs in this folder with the command's database, or else the one
+/// that it would have.
 ///
 /// # Errors
 ///
-/// The configuration is wrong.
+/// The configuration is wrong, or several processes run and the command names no database.
 pub fn config_of_dev(inputs: &Inputs) -> Result<Config, Failure> {
     if let Some(config) = waljet_config::load(inputs).ok().filter(|config| config.relay.source.slot == CHECKPOINT) {
-        return Ok(config);
+        let [first, second, ..] = config.servers.found.as_slice() else { return Ok(config) };
+        let what = format!("nothing was changed: waljet dev runs in this folder with {first}, and also with {second}");
+        return Err(Failure::usage([halt(DEV, what).hint("name the database: DATABASE_URL=URL waljet reset --yes")]));
     }
-    let (given, _) = waljet_config::read(inputs);
+    let given = settings::given(inputs);
     let project = Project::read(&given).map_err(|fault| Failure::usage([fault]))?;
     let settings = Some(settings::complete(inputs, &given, &project).0);
     let config = waljet_config::load(&Inputs { settings, ..inputs.clone() }).map_err(Failure::usage)?;

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use waljet_config::database_url::{DATABASE_URL, exported};
 use waljet_config::error::CONFIG_CONFLICT;
-use waljet_config::{Config, Effective, Inputs, Settings};
+use waljet_config::{Config, Effective, Inputs, Settings, nats_server};
 use waljet_job::{Failure, halt};
 
 use super::folder::MASTER_KEY;
@@ -40,6 +41,12 @@ const DEFAULTS: [(&str, &str); 7] = [
 
 const NATS_PORT: u16 = 4222;
 
+/// Reads what the developer has set, without the settings of another process in the folder. Faults are reported when
+/// the whole configuration is loaded.
+pub(super) fn given(inputs: &Inputs) -> Effective {
+    waljet_config::read(&Inputs { settings: Some(Settings::default()), ..inputs.clone() }).0
+}
+
 /// Returns the settings, and the port of the NATS server if we have to start it.
 pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) -> (Settings, Option<u16>) {
     let mut values = BTreeMap::new();
@@ -51,9 +58,8 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
     if let Some(url) = &project.database_url {
         set("postgres.url", url);
     }
-    if !given.is_given("admin.listen") {
-        set("admin.listen", &format!("127.0.0.1:{}", free_port(ADMIN_PORT)));
-    }
+    let listen = given.text_if("admin.listen").filter(|_| given.is_given("admin.listen"));
+    set("admin.listen", &listen.unwrap_or_else(|| format!("127.0.0.1:{}", free_port(ADMIN_PORT))));
     let (mut port, mut nats_url) = (None, given.urls("nats.url").join(","));
     if !given.is_given("nats.url") {
         let named = project.nats_url.as_deref();
@@ -63,7 +69,40 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
         set("nats.url", &nats_url);
     }
     let program = std::env::current_exe().ok().filter(|path| path.to_str().is_some());
-    (Settings { file: inputs.file.clone(), values, nats_url, program, ..Settings::default() }, port)
+    let settings = Settings {
+        file: inputs.file.clone(),
+        values,
+        nats_url,
+        program,
+        database_origin: Some(project.database_origin.clone()),
+        database_url: exported(DATABASE_URL),
+        passed_over: given.named_database().filter(|_| !given.is_set("postgres.url")),
+        ..Settings::default()
+    };
+    (settings, port)
+}
+
+/// Leaves the page and the NATS server to the processes that have them. All in one folder read the same variables and
+/// files, but two databases cannot share a stream. Returns the port of a NATS server that we have to start therefore.
+pub(super) fn give_way(settings: &mut Settings, others: &[Settings]) -> Option<u16> {
+    let pages: Vec<String> = others.iter().filter_map(|other| other.values.get("admin.listen").cloned()).collect();
+    let brokers: Vec<String> = others.iter().flat_map(|other| other.nats_url.split(',')).map(nats_server).collect();
+    // A process does not listen while it starts or resets.
+    let unused = |first: u16, taken: &[String]| {
+        let is_unused = |port: &u16| !taken.contains(&format!("127.0.0.1:{port}")) && reserve(*port).is_some();
+        (first..u16::MAX).find(is_unused).unwrap_or(first)
+    };
+    if settings.values.get("admin.listen").is_some_and(|listen| listen != "off" && pages.contains(listen)) {
+        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(ADMIN_PORT + 1, &pages)));
+        settings.fixed.push("admin.listen".to_owned());
+    }
+    let is_shared = settings.nats_url.split(',').any(|url| brokers.contains(&nats_server(url)));
+    let port = is_shared.then(|| unused(NATS_PORT + 1, &brokers))?;
+    let url = format!("nats://127.0.0.1:{port}");
+    settings.set("nats.url", &url);
+    settings.fixed.push("nats.url".to_owned());
+    settings.nats_url = url;
+    Some(port)
 }
 
 /// Returns whether the status page needs no token: the developer has set none, and only this machine reaches the page.
@@ -77,17 +116,20 @@ pub(super) fn opens_admin(config: &Config) -> bool {
 /// Refuses what an environment variable has changed although it must not change.
 pub(super) fn check(config: &Config) -> Result<(), Failure> {
     let slot = &config.relay.source.slot;
-    let (what, variable) = if !config.relay.polls() {
-        ("waljet dev polls, so that no slot stays behind, but postgres.source is \"wal\"".to_owned(), "SOURCE")
+    let (what, hint) = if !config.relay.polls() {
+        (
+            "waljet dev polls, so that no slot stays behind, but postgres.source is \"wal\"".to_owned(),
+            "unset WALJET_POSTGRES__SOURCE",
+        )
     } else if slot != CHECKPOINT {
         (
             format!("waljet dev knows its database by the checkpoint {CHECKPOINT:?}, but postgres.slot is {slot:?}"),
-            "SLOT",
+            "unset WALJET_POSTGRES__SLOT, and leave out --slot",
         )
     } else {
         return Ok(());
     };
-    Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint(format!("unset WALJET_POSTGRES__{variable}"))]))
+    Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint(hint)]))
 }
 
 /// Refuses a port that `--nats-port` names, if a server of our own cannot have it.

@@ -2,11 +2,30 @@
 //!
 //! `unsent` is the rows that the tables had before, if the slot or the checkpoint is new.
 
-use waljet_fault::Fault;
-use waljet_postgres::{ExistingRows, Failover, MANY_ROWS, ProvisionOptions, slot};
+use waljet_fault::{Fault, Finding};
+use waljet_job::{Job, Reporter};
+use waljet_postgres::{
+    ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
+};
 use waljet_relay::{RelayOptions, gap};
 
 use super::Roles;
+
+/// Warns of publications whose subscribers our tables would stop. This comes before any table is created.
+pub fn warn_of_subscribers<'a>(
+    database: &'a ConnectOptions,
+    relay: Option<&'a SourceOptions>,
+    reporter: &'a dyn Reporter,
+) -> Job<'a, ()> {
+    Box::pin(async move {
+        for check in subscribers::check(database, relay).await? {
+            if let Finding::Warning { message, hint } = check.finding {
+                reporter.warn(&format!("{message}; {hint}"));
+            }
+        }
+        Ok(())
+    })
+}
 
 pub(super) async fn of_slot(
     relay: &RelayOptions,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
+use waljet_config::Address;
 use waljet_pipeline::EventCounts;
 use waljet_relay::readers::Hold;
 
@@ -49,7 +50,7 @@ lenient! {
         version: String, reason: Option<String>, hint: Option<String>, polling: bool, source: SourceEnd, sink: SinkEnd,
         window: Window, events: EventCounts, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
         dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<PartStatus>,
-        consumers: Vec<Consumer>, stands_by: bool, clean_up_waits_for: Option<Hold>
+        consumers: Vec<Consumer>, stands_by: bool, clean_up_waits_for: Option<Hold>, database: Option<Address>
     }
     Consumer { name: String, lag_seconds: Option<f64>, waiting: u64, dead_letters: u64 }
     SourceEnd { state: String, fault: Option<Retries>, received_lsn: Option<String>, confirmed_lsn: Option<String> }

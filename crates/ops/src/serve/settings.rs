@@ -67,6 +67,11 @@ impl Base {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
 
         add_variables(&mut settings, &given)?;
+        inputs
+            .flags
+            .iter()
+            .filter(|(key, ..)| key.starts_with("postgres."))
+            .for_each(|(key, _, value)| settings.set(key, value));
         let named =
             if given.is_given("nats.url") { Some(given.urls("nats.url").join(",")) } else { exported(NATS_URL) };
         let own_nats = named.is_none().then(|| {
@@ -92,6 +97,7 @@ impl Base {
         let config = waljet_config::load(&inputs)
             .map_err(|faults| Failure::usage(faults.into_iter().map(name_variable).collect::<Vec<_>>()));
         let config = Arc::new(config?);
+        settings.database = Some(config.servers.database.clone());
         if own_nats.is_some() {
             refuse_what_a_refill_lacks(&config.relay)?;
         }
@@ -179,8 +185,10 @@ fn add_defaults(settings: &mut Settings, given: &Effective, defaults: Vec<(&str,
 /// Adds what variables say, so that a command in a shell without them has the same configuration.
 fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failure> {
     settings.add_variables();
+    settings.database_origin = Some(given.database_origin());
+    // Beside a kept `PGHOST`, the variable names another database, and must not lead a command to this process.
+    settings.database_url = exported(DATABASE_URL).filter(|_| given.is_set("postgres.url"));
     if given.is_set("postgres.url") && !given.is_given("postgres.url") {
-        settings.database_url = exported(DATABASE_URL);
         let url = DatabaseUrl::of_project(settings.database_url.as_deref().unwrap_or_default(), false);
         settings.set("postgres.url", &url.map_err(|fault| Failure::usage([fault]))?.text);
     }

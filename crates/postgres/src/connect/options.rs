@@ -79,8 +79,8 @@ pub(crate) struct Keepalives {
     pub count: u32,
 }
 
-/// How strictly the server is verified: `sslmode` of libpq.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// How strictly the server is verified: `sslmode` of libpq. A later mode is stricter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SslMode {
     /// No TLS.
     Disable,
@@ -328,6 +328,12 @@ impl ConnectOptions {
     #[must_use]
     pub fn named(&self, application_name: &str) -> Self {
         Self { application_name: application_name.to_owned(), common: None, ..self.clone() }
+    }
+
+    /// Returns the options for another database of the same server.
+    #[must_use]
+    pub fn with_dbname(&self, dbname: &str) -> Self {
+        Self { dbname: Some(dbname.to_owned()), common: None, ..self.clone() }
     }
 
     /// Returns the database. The default is the name of the role.

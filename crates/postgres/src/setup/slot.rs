@@ -21,7 +21,7 @@ use crate::error::{
 };
 use crate::setup::held_back;
 use crate::setup::held_back::WalHolder;
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::{quote_ident, quote_literal, suffixed};
 
 /// The default time to wait for older transactions when a slot is created.
 pub const DEFAULT_CREATE_WAIT: Duration = Duration::from_secs(10);
@@ -129,7 +129,15 @@ impl SlotState {
         if self.plugin.as_deref() != Some("pgoutput") {
             let found = self.plugin.as_deref().unwrap_or("no plugin (a physical slot)");
             let message = format!("slot {name:?}: expected the plugin pgoutput, found {found}");
-            return Some(Fault::new(SLOT_PLUGIN, message).hint(format!("choose another postgres.slot, or {drop}")));
+            let mut hint = format!("choose another postgres.slot, or, if nobody needs what it has not sent, {drop}");
+            if self.plugin.is_some() && self.database.as_deref() == Some(database) {
+                let copy = suffixed(name, "_pgoutput");
+                hint.push_str(&format!(
+                    " to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', false, \
+                     'pgoutput'); then waljet init --slot {copy}"
+                ));
+            }
+            return Some(Fault::new(SLOT_PLUGIN, message).hint(hint));
         }
         if self.database.as_deref() != Some(database) {
             let found = self.database.as_deref().unwrap_or("none");

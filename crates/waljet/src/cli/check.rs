@@ -8,7 +8,7 @@ use waljet_ops::check::{CheckResult, Verdict, check};
 
 use super::run::Part;
 use super::{Global, wait};
-use crate::render::{Style, plain_text, print, table};
+use crate::render::{Style, plain_text, print_with_hints, table};
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub(crate) struct Check {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    print(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
+    print_with_hints(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
         text(&checks.results, Style::of(&io::stdout())) + &checks.summary
     })
 }

@@ -5,7 +5,7 @@ use waljet_config::{is_subject_prefix, read, reference, show, show_json};
 use waljet_job::{Exit, Failure};
 use waljet_ops::nats_permissions::{self, DEFAULT_INBOX, Permissions};
 
-use super::Global;
+use super::{Global, load, read_quietly};
 use crate::render::{data, note, print};
 
 /// Show, check or explain the configuration.
@@ -53,19 +53,22 @@ fn inbox_prefix(text: &str) -> Result<String, &'static str> {
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Show { json } => {
-            let (effective, _) = read(&global.inputs());
+            // The values are of use even if they are wrong, or if a server does not answer.
+            let choice = read_quietly(global.inputs()).and_then(|choice| global.settle(choice));
+            let inputs = choice.map_or_else(|_| global.inputs(), |choice| choice.inputs);
+            let (effective, _) = read(&inputs);
             data(&if *json { show_json(&effective) } else { show(&effective) })?;
             // An invalid value is shown as if it were not set, so its error must be reported, too.
-            global.load()?;
+            load(&inputs)?;
         }
         Command::Validate => {
-            global.load()?;
+            load(&global.inputs())?;
             note("the configuration is valid");
         }
         Command::Reference => data(&reference())?,
         Command::NatsPermissions { user, worker_inbox, json } => {
             let permissions = match user {
-                User::Process => nats_permissions::of_process(&global.load_quietly()?, worker_inbox),
+                User::Process => nats_permissions::of_process(&read_quietly(global.inputs())?.config, worker_inbox),
                 User::Worker => nats_permissions::of_worker(worker_inbox),
             };
             return print(permissions, *json, Permissions::server_configuration);

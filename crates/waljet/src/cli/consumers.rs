@@ -10,8 +10,9 @@ use waljet_ops::Caller;
 use waljet_ops::consumers::{
     self, ConsumerState, GapDecision, Handler, MoveRequest, PauseChange, PauseRequest, RewindRequest, SkipRequest,
 };
+use waljet_ops::servers::Access;
 
-use super::{Global, caller, effect, load_quietly, time, wait};
+use super::{Global, caller, effect, read_quietly, time, wait};
 use crate::render::{lines, list_of, print, word};
 
 /// How long `pause` and `resume` wait for the dispatcher. It needs about three seconds.
@@ -144,6 +145,22 @@ impl Types {
     }
 }
 
+impl Consumers {
+    pub(super) fn access(&self) -> Access {
+        match &self.command {
+            None => Access::Reads,
+            Some(
+                Command::Remove(consumer)
+                | Command::Skip { consumer, .. }
+                | Command::DropType { consumer, .. }
+                | Command::AcceptGap { consumer, .. }
+                | Command::Move { consumer, .. },
+            ) if consumer.yes => Access::Deletes,
+            _ => Access::Writes,
+        }
+    }
+}
+
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
     let (config, consumers) = load(global, args.database.as_deref())?;
@@ -203,10 +220,11 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
 pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consumers::Consumers), Failure> {
     let database = url.map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
     let mut inputs = global.inputs();
-    let config = load_quietly(&inputs).or_else(|failure| {
+    let choice = read_quietly(inputs.clone()).or_else(|failure| {
         inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));
-        load_quietly(&inputs)
+        read_quietly(inputs)
     })?;
+    let config = global.settle(choice)?.config;
     let consumers = consumers::Consumers::new(&config, database);
     Ok((config, consumers))
 }

@@ -1,7 +1,7 @@
 //! `waljet copy`: says that a database is a copy.
 
 use clap::Args;
-use waljet_config::typed_database;
+use waljet_config::{Inputs, typed_database};
 use waljet_job::{Exit, Failure};
 use waljet_ops::copy::{self, Scope, Separation};
 use waljet_ops::dev::Dev;
@@ -23,7 +23,7 @@ pub(crate) struct Declare {
     dev: bool,
     /// Make the change; without this flag, the command only shows what it would do
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -41,7 +41,7 @@ pub(crate) fn run(global: &Global, args: &Declare) -> Result<Exit, Failure> {
             args.database.as_deref().map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
         // A fault of the database is reported by the next step, with its hint.
         if named.is_none() && wait(serve::has_used(&config)).unwrap_or(false) {
-            let serve = Serve::open(global.inputs())?;
+            let serve = Serve::open(Inputs { kept: config.servers.kept, ..global.inputs() })?;
             wait(copy::declare(serve.config(), &Scope::Serve { starts_nats: serve.starts_nats() }, effect))
         } else {
             let scope = named.map_or(Scope::Configured, |database| Scope::Database(Box::new(database)));

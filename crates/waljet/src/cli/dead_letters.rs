@@ -9,6 +9,7 @@ use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
 use waljet_ops::dead_letters::{self, Decisions, Details, FailedTry, LetterResult, Owner, ShowRequest, Summary};
 use waljet_ops::error::DEAD_LETTER;
+use waljet_ops::servers::Access;
 use waljet_ops::{ExactJson, overview};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
@@ -49,6 +50,16 @@ enum Command {
     Edit(EditDeadLetter),
     /// Discard dead letters: these events are never published, and the events that waited behind them continue
     Discard(Discard),
+}
+
+impl DeadLetters {
+    pub(super) fn access(&self) -> Access {
+        match &self.command {
+            Command::List(_) | Command::Show(_) => Access::Reads,
+            Command::Discard(_) => Access::Deletes,
+            _ => Access::Writes,
+        }
+    }
 }
 
 /// Runs the command.

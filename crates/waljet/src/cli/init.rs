@@ -6,7 +6,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::init::{self, InitRequest, Roles};
 
 use super::run::Part;
-use super::{Global, load_quietly, until_stopped, wait};
+use super::{Global, read_quietly, until_stopped, wait};
 use crate::progress::Terminal;
 use crate::render::{note, verbatim};
 
@@ -69,7 +69,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     if args.consumer {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }
-    let config = load_quietly(&inputs(global, args))?;
+    let choice = read_quietly(inputs(global, args))?;
+    let config = if args.print { choice.config } else { global.settle(choice)?.config };
     let Init { partitioned, failover, backfill, .. } = *args;
     let config_file = global.config.clone();
     let with = Part::all(&args.with);
@@ -78,6 +79,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,
         (true, false) => {
+            wait(init::warn_of_subscribers(&config.relay.source.connect, None, &Terminal))?;
             wait(init::webhooks(&config, &request.roles, &Terminal))
                 .map(|()| note("next: waljet run --with deliver, or a separate waljet deliver"))?;
         }
@@ -108,5 +110,6 @@ fn consumer(global: &Global, args: &Init, roles: &Roles) -> Result<(), Failure> 
         Some(url) => typed_database(url).map_err(|fault| Failure::usage([fault]))?,
         None => global.load_quietly()?.relay.source.connect,
     };
+    wait(init::warn_of_subscribers(&database, None, &Terminal))?;
     wait(init::consumer(&database, roles, &Terminal))
 }

@@ -13,7 +13,7 @@ use crate::render::{print, table_of};
 pub(crate) struct Retention {
     /// Remove the rows once, even if `retention.mode` is "off"
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,

@@ -5,17 +5,18 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use tracing::error;
 use waljet_admin::Admin;
-use waljet_config::Config;
+use waljet_config::{Config, Inputs};
 use waljet_deliver::Company;
 use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::init::Parts;
-use waljet_ops::process::{CompanionHandles, Companions, MainPart};
+use waljet_ops::process::{CompanionHandles, Companions, Host, MainPart};
+use waljet_ops::servers::{Choice, Load};
 use waljet_ops::{copy, deliverer};
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
 
-use super::{Global, until_stopped};
+use super::{Global, load, until_stopped};
 use crate::progress::Log;
 use crate::telemetry;
 
@@ -64,10 +65,10 @@ pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
         Run { catch_up: true, .. } => OnGap::CatchUp,
         _ => OnGap::AsConfigured,
     };
-    process(&Arc::new(global.load()?), "relay", async |config, traces, shutdown| {
+    process(global, Kind { name: "relay", load: &load, host: Some(&Log) }, async |config, inputs, traces, shutdown| {
         let relay = Service::new(&config.relay, on_gap)?;
         let of_deliverer = if args.accept_gap { waljet_deliver::OnGap::Accept } else { waljet_deliver::OnGap::Stop };
-        let deliverer = || deliverer::Service::new(Arc::clone(config), global.inputs(), of_deliverer, traces);
+        let deliverer = || deliverer::Service::new(Arc::clone(config), inputs, of_deliverer, traces);
         let deliverer = args.with.contains(&Part::Deliver).then(deliverer).transpose()?;
         let dispatcher = args.with.contains(&Part::Dispatch).then(Monitor::default);
         let (companions, handles) = Companions::start(config, on_gap, dispatcher, deliverer)?;
@@ -79,7 +80,7 @@ pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
 
 /// Runs the dispatcher.
 pub(crate) fn dispatch(global: &Global) -> Result<Exit, Failure> {
-    process(&Arc::new(global.load()?), "dispatcher", async |config, _, shutdown| {
+    process(global, Kind { name: "dispatcher", load: &load, host: None }, async |config, _, _, shutdown| {
         let monitor = Monitor::default();
         let _admin = Admin::start(config, MainPart::Dispatcher(monitor.clone()), CompanionHandles::default())?;
         Ok(waljet_dispatch::run(&config.dispatch.options, &monitor, shutdown).await?)
@@ -90,8 +91,8 @@ pub(crate) fn dispatch(global: &Global) -> Result<Exit, Failure> {
 /// Runs the deliverer.
 pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> {
     let on_gap = if args.accept_gap { waljet_deliver::OnGap::Accept } else { waljet_deliver::OnGap::Stop };
-    process(&Arc::new(global.load()?), "deliverer", async |config, traces, shutdown| {
-        let deliverer = deliverer::Service::new(Arc::clone(config), global.inputs(), on_gap, traces)?;
+    process(global, Kind { name: "deliverer", load: &load, host: None }, async |config, inputs, traces, shutdown| {
+        let deliverer = deliverer::Service::new(Arc::clone(config), inputs, on_gap, traces)?;
         let _admin =
             Admin::start(config, MainPart::Deliverer(Box::new(deliverer.handle())), CompanionHandles::default())?;
         deliverer.run(Company::Alone, shutdown).await
@@ -99,17 +100,33 @@ pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> 
     .map(|()| Exit::Done)
 }
 
-/// Gives a part what a process has: the log, traces and signals.
-pub(super) fn process<T>(
-    config: &Arc<Config>,
-    name: &str,
-    part: impl AsyncFnOnce(&Arc<Config>, Option<&Traces>, Shutdown) -> Result<T, Failure>,
+/// What differs between the processes before their work begins.
+pub(super) struct Kind<'a> {
+    /// What the log calls it.
+    pub(super) name: &'a str,
+    pub(super) load: Load<'a>,
+    /// Serves the probes of a relay while the servers are not chosen.
+    pub(super) host: Option<&'a dyn Host>,
+}
+
+/// Gives a part what a process has: its servers, the log, traces and signals.
+pub(super) fn process<T: Default>(
+    global: &Global,
+    Kind { name, load, host }: Kind<'_>,
+    part: impl AsyncFnOnce(&Arc<Config>, Inputs, Option<&Traces>, Shutdown) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    telemetry::start(&config.log).map_err(|fault| Failure::usage([fault]))?;
+    let mut choice = Choice::preliminary(global.inputs(), load)?;
+    let log = choice.config.log.clone();
+    telemetry::start(&log).map_err(|fault| Failure::usage([fault]))?;
     let mut result = until_stopped(async |mut shutdown| {
+        tokio::select! {
+            settled = choice.settle_for_process(load, &Log, host) => settled?,
+            () = shutdown.draining() => return Ok(T::default()),
+        }
+        let config = Arc::new(choice.config);
         config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let traces = Traces::of(&config.relay);
-        let ended = part(config, traces.as_ref(), shutdown.clone()).await;
+        let ended = part(&config, choice.inputs, traces.as_ref(), shutdown.clone()).await;
         if let Some(traces) = traces {
             traces.finish(&mut shutdown).await;
         }
@@ -120,7 +137,7 @@ pub(super) fn process<T>(
     }
     // The error is printed as text later. A program that reads the log needs it as a log line, too.
     if let Err(failure) = &result
-        && telemetry::is_for_machines(&config.log)
+        && telemetry::is_for_machines(&log)
     {
         for fault in &failure.faults {
             error!(code = %fault.code, error = fault.summary(), hint = fault.hint.as_deref(), "the {name} ends");

@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use clap::Args;
 use waljet_admin::Admin;
-use waljet_config::Config;
+use waljet_config::{Config, Inputs};
 use waljet_fault::Fault;
 use waljet_job::Failure;
 use waljet_ops::process::{CompanionHandles, Host, MainPart};
 use waljet_ops::serve::{Request, Serve};
+use waljet_ops::servers::{Access, Choice};
 
-use super::{Global, run, wait};
-use crate::progress::Log;
+use super::run::{self, Kind};
+use super::{Global, wait};
+use crate::progress::{Log, Terminal};
 use crate::render::data;
 
 /// Run in production.
@@ -33,13 +35,22 @@ pub(crate) struct Arguments {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure> {
-    let serve = Serve::open(global.inputs())?;
     if args.is_original {
+        let mut choice = Choice::preliminary(global.inputs(), &load)?;
+        wait(choice.settle(Access::Writes, &load, &Terminal))?;
+        let serve = Serve::open(choice.inputs)?;
         return data(&format!("{}\n", wait(serve.confirm_original())?)).map(|()| ExitCode::SUCCESS);
     }
     let request = Request { command: args.command.clone(), accepts_gap: args.accept_gap };
-    let work = async |_: &Arc<Config>, traces: Option<&_>, shutdown| serve.run(&request, shutdown, traces, &Log).await;
-    run::process(serve.config(), "process", work).map(ExitCode::from)
+    let kind = Kind { name: "process", load: &load, host: Some(&Log) };
+    let ended = run::process(global, kind, async |_, inputs, traces, shutdown| {
+        Serve::open(inputs)?.run(&request, shutdown, traces, &Log).await
+    });
+    ended.map(ExitCode::from)
+}
+
+fn load(inputs: &Inputs) -> Result<Config, Failure> {
+    Ok(Config::clone(Serve::open(inputs.clone())?.config()))
 }
 
 impl Host for Log {

@@ -12,8 +12,8 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::status;
 
 use self::text::text;
-use super::{Global, until_stopped, wait};
-use crate::render::{Style, print};
+use super::{Global, read_quietly, until_stopped, wait};
+use crate::render::{Style, print, print_with_hints};
 
 /// Show what the relay is doing.
 #[derive(Debug, Args)]
@@ -52,14 +52,17 @@ enum Probe {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
-    let config = global.load_quietly()?;
+    // A probe asks only the local process, whatever the servers do.
+    let config = if args.probe.is_some() { read_quietly(global.inputs())?.config } else { global.load_quietly()? };
     let path = match args.probe {
         Some(Probe::Live) => "/livez".to_owned(),
         Some(Probe::Ready) => "/readyz".to_owned(),
         Some(Probe::Standby) => format!("/readyz?{}", status::STANDBY_TOO),
         None if args.watch => return until_stopped(async |shutdown| watch::watch(&config, args, shutdown).await),
         None => {
-            return print(wait(status::status(&config))?, args.json, |status| text(status, Style::of(&io::stdout())));
+            return print_with_hints(wait(status::status(&config))?, args.json, |status| {
+                text(status, Style::of(&io::stdout()))
+            });
         }
     };
     print(wait(status::probe(&config, path))?, false, |answer| waljet_fault::plain_output(answer).into_owned())

@@ -7,6 +7,7 @@ use waljet_deliver::{Attempt, Cursor, PauseCause, Time};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure};
+use waljet_ops::servers::Access;
 use waljet_ops::targets::{
     self, AttemptQuery, AttemptReport, CREDENTIALS, KeyAcceptance, NewCredentials, Pause, Removal, Resend, Target,
     TargetDetails, TargetState,
@@ -115,6 +116,16 @@ struct Named {
     /// The name of the target
     #[arg(value_name = "NAME")]
     name: String,
+}
+
+impl Targets {
+    pub(super) fn access(&self) -> Access {
+        match &self.command {
+            None | Some(Command::List | Command::Show { .. } | Command::Attempts { .. }) => Access::Reads,
+            Some(Command::Remove { yes: true, .. }) => Access::Deletes,
+            _ => Access::Writes,
+        }
+    }
 }
 
 /// Runs the command.

@@ -177,8 +177,7 @@ async fn are_named(rig: Rig) -> Result<()> {
     let out = good(&rig).await?;
     ensure!(!out.contains("prepared for") && !out.contains("nobody reads slot"), "{out}");
     // A publication that is newer than the only slot is still reported.
-    sql_on(&rig, "DROP PUBLICATION waljet").await?;
-    init(&rig).await?;
+    sql_on(&rig, "DROP PUBLICATION waljet; CREATE PUBLICATION waljet FOR TABLE outbox").await?;
     sql_on(&rig, "INSERT INTO other VALUES (1)").await?;
     found_warning(&rig, "the server may skip earlier rows", "waljet run").await
 }

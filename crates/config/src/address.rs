@@ -1,0 +1,70 @@
+//! Where a database is, in a form that two processes can compare without connecting.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use waljet_postgres::Conninfo;
+
+/// The usual ways to write the server of this machine.
+const LOCAL: [&str; 5] = ["127.0.0.1", "::1", "/var/run/postgresql", "/run/postgresql", "/tmp"];
+
+/// The address of a database, without the login. The variables of libpq may give only a part of it.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
+pub struct Address {
+    /// `host:port` of each server, with commas between them.
+    pub servers: Option<String>,
+    /// The name of the database.
+    pub name: Option<String>,
+}
+
+impl Address {
+    /// Returns the address to which these options lead.
+    pub(crate) fn of(options: &Conninfo) -> Self {
+        let name = options.get("dbname").or(options.get("user")).map(str::to_owned);
+        Self { name, ..Self::as_written(options) }
+    }
+
+    /// The same, but the role does not stand for a database that is left out.
+    pub(crate) fn as_written(options: &Conninfo) -> Self {
+        let ports = options.get("port").unwrap_or_default().split(',').cycle();
+        let server = |(host, port): (&str, &str)| {
+            let host = if LOCAL.contains(&host) { "localhost" } else { host };
+            let host = if host.starts_with('/') { host.to_owned() } else { host.to_ascii_lowercase() };
+            format!("{host}:{}", if port.is_empty() { "5432" } else { port })
+        };
+        let servers = options.get("hostaddr").or(options.get("host")).map(|hosts| {
+            let mut all: Vec<String> = hosts.split(',').zip(ports).map(server).collect();
+            all.sort();
+            all.join(",")
+        });
+        Self { servers, name: options.get("dbname").map(str::to_owned) }
+    }
+
+    /// Returns whether `other` has each part that this address has.
+    pub(crate) fn fits(&self, other: &Self) -> bool {
+        (self.servers.is_none() || self.servers == other.servers) && (self.name.is_none() || self.name == other.name)
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.servers.as_deref().unwrap_or_default(), self.name.as_deref().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_login_and_the_spelling_do_not_count() {
+        let of = |url: &str| Address::of(&Conninfo::parse(url).unwrap()).to_string();
+        for url in
+            ["postgres://a:b@LocalHost/shop?sslmode=require", "postgres://shop@127.0.0.1:5432", "host=/tmp user=shop"]
+        {
+            assert_eq!(of(url), "localhost:5432/shop", "{url}");
+        }
+        assert_eq!(of("postgres://u@b:1,a/d"), "a:5432,b:1/d");
+        assert_eq!(of("host=/tmp/One port=7 dbname=d"), "/tmp/One:7/d");
+    }
+}

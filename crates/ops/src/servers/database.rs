@@ -1,0 +1,82 @@
+//! Chooses between the databases of `DATABASE_URL` and of `PGHOST`.
+
+use waljet_config::database_url::DATABASE_URL;
+use waljet_config::{Config, Kept, has_pghost_beside_url};
+use waljet_fault::{Action, Fault};
+use waljet_job::Failure;
+use waljet_postgres::error::DATABASE_MISSING;
+use waljet_postgres::presence::{self, Presence};
+
+use super::{Access, Choice, Load, Rivals};
+
+const HINT: &str =
+    "for the database of DATABASE_URL, unset PGHOST; or set WALJET_POSTGRES__URL to the one that you mean";
+
+/// Changes the choice if necessary, and returns the warning about it.
+pub(super) async fn settle(choice: &mut Choice, access: Access, load: Load<'_>) -> Result<Option<String>, Failure> {
+    if !has_pghost_beside_url() {
+        return Ok(None);
+    }
+    let [named, earlier] = [false, true].map(|database| choice.with(Kept { database, ..choice.inputs.kept }, load));
+    // Release 0.4.0 could not have started.
+    let Ok(earlier) = earlier else { return Ok(None) };
+    let (new, old) = (named.as_ref().ok().map(|named| &named.config), &earlier.config);
+    let (new_login, old_login) = (new.map(|new| &new.relay.source.connect), &old.relay.source.connect);
+    // Another role may lack the privileges of the relay, and `waljet serve` takes another address for that of a copy.
+    if new_login.is_some_and(|login| login.describe() == old_login.describe() && login.ssl_mode >= old_login.ssl_mode) {
+        return Ok(None);
+    }
+    let name = new_login.map_or_else(|| "no usable database".to_owned(), ToString::to_string);
+    let both = format!("{DATABASE_URL} names {name}, but PGHOST and the other variables of libpq name {old_login}");
+    let rivals = Rivals { both, earlier: old_login.describe(), hint: HINT };
+    let warning = match compare(old, new).await.map_err(|fault| rivals.undecided(fault))? {
+        Earlier::Unused => None,
+        Earlier::OtherLogin => Some(rivals.keep(Access::Writes)?),
+        Earlier::OtherDatabase => Some(rivals.keep(access)?),
+    };
+    *choice = if warning.is_some() { earlier } else { named? };
+    Ok(warning)
+}
+
+/// What the choice of release 0.4.0 leads to.
+enum Earlier {
+    /// No installation of that release.
+    Unused,
+    /// An installation in the database of `DATABASE_URL`.
+    OtherLogin,
+    /// An installation elsewhere.
+    OtherDatabase,
+}
+
+async fn compare(old: &Config, new: Option<&Config>) -> Result<Earlier, Fault> {
+    let on_same_server = new.filter(|new| new.servers.database.servers == old.servers.database.servers);
+    let found = match (installation(old, old).await, on_same_server) {
+        // A shell's variables often lack the password, for which psql would ask.
+        (Err(fault), Some(new)) if fault.action != Action::Retry => {
+            if new.servers.database == old.servers.database {
+                None
+            } else {
+                installation(old, new).await.map_err(|_| fault)?
+            }
+        }
+        (found, _) => found?,
+    };
+    let Some(found) = found else { return Ok(Earlier::Unused) };
+    let Some(new) = new else { return Ok(Earlier::OtherDatabase) };
+    match installation(new, new).await {
+        Ok(Some(named)) if named.identity == found.identity => {
+            Ok(if found.follows_database_url { Earlier::Unused } else { Earlier::OtherLogin })
+        }
+        Err(fault) if found.follows_database_url => Err(fault),
+        _ => Ok(Earlier::OtherDatabase),
+    }
+}
+
+/// Looks for an installation in the database of `config`, with the server and the role of `login`.
+async fn installation(config: &Config, login: &Config) -> Result<Option<Presence>, Fault> {
+    let source = &config.relay.source;
+    match presence::read(&login.relay.source.connect.with_dbname(source.connect.dbname()), &source.slot).await {
+        Err(fault) if fault.code == DATABASE_MISSING => Ok(None),
+        found => Ok(Some(found?).filter(|found| found.has_relay || found.has_readers)),
+    }
+}

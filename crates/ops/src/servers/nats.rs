@@ -1,0 +1,106 @@
+//! Chooses between the server of `NATS_URL` and the default one on this machine.
+//!
+//! Most machines have no such default server, so its silence must not stop everybody. The database is asked first,
+//! then the named server, and the default one only if the stream can still be there.
+
+use waljet_config::{Kept, NATS_URL};
+use waljet_fault::{Action, Fault, Remedy};
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_job::Failure;
+use waljet_pipeline::StreamMark;
+use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_postgres::presence;
+use waljet_relay::{CheckpointStore, RelayOptions, checkpoint};
+
+use super::{Access, Choice, Load, Rivals};
+
+const HINT: &str = "set WALJET_NATS__URL to the server that you mean";
+
+/// What the database knows about its stream.
+enum Record {
+    /// The relay has stored events in the stream that was created at this time.
+    Created(String),
+    /// No relay has stored a checkpoint, but `waljet init` may have created the stream.
+    Unused,
+    /// The checkpoint is elsewhere, or this role may not read it.
+    Unknown,
+}
+
+/// Changes the choice if necessary, and returns the warning about it.
+pub(super) async fn settle(choice: &mut Choice, access: Access, load: Load<'_>) -> Result<Option<String>, Failure> {
+    if !choice.config.servers.follows_nats_url && !choice.inputs.kept.nats {
+        return Ok(None);
+    }
+    let [named, earlier] = [false, true].map(|nats| choice.with(Kept { nats, ..choice.inputs.kept }, load));
+    let (earlier, new) = (earlier?, named.as_ref().ok());
+    let name = new.map_or_else(|| "no usable server".to_owned(), Choice::nats_servers);
+    let both = format!("{NATS_URL} names {name}, but release 0.4.0 has used {}", earlier.nats_servers());
+    let rivals = Rivals { both, earlier: earlier.nats_servers(), hint: HINT };
+    let (default, other) = (&earlier.config.relay, new.map(|new| &new.config.relay));
+    let answer = match record(default).await {
+        Ok(Some(record)) => Box::pin(is_on_default_server(record, default, other)).await,
+        Err(fault) if fault.action == Action::Retry && access != Access::Reads => return Err(fault.into()),
+        // The command itself reports what is wrong with the database.
+        Ok(None) | Err(_) => Ok(false),
+    };
+    *choice = if matches!(answer, Ok(true)) { earlier } else { named? };
+    match answer.map_err(|fault| rivals.undecided(fault)) {
+        Ok(true) => rivals.keep(access).map(Some),
+        Ok(false) => Ok(None),
+        Err(fault) if access == Access::Reads => Ok(Some(format!("{}; reading {name}; {HINT}", fault.summary()))),
+        Err(fault) => Err(fault.into()),
+    }
+}
+
+async fn is_on_default_server(
+    record: Record,
+    default: &RelayOptions,
+    named: Option<&RelayOptions>,
+) -> Result<bool, Fault> {
+    let on_named = match named {
+        Some(named) => stream(named).await,
+        None => Ok(None),
+    };
+    match (record, on_named) {
+        (Record::Created(time), Ok(Some(stream))) if stream.created == time => Ok(false),
+        (Record::Created(time), on_named) => match stream(default).await? {
+            Some(stream) if stream.created == time => Ok(true),
+            // The stream was lost or restored. One that is left on only one of the servers shows which.
+            on_default => Ok(on_named?.is_none() && on_default.is_some()),
+        },
+        (Record::Unused, Ok(Some(_))) => Ok(false),
+        // The database still has all events, so that stream is not worth waiting for.
+        (Record::Unused, _) => Ok(matches!(stream(default).await, Ok(Some(_)))),
+        (Record::Unknown, Ok(Some(_))) => {
+            Ok(matches!(stream(default).await, Ok(Some(stream)) if stream.event.is_some()))
+        }
+        (Record::Unknown, _) => Ok(stream(default).await?.is_some()),
+    }
+}
+
+/// Returns `None` if release 0.4.0 cannot have a stream for this database on the default server.
+async fn record(relay: &RelayOptions) -> Result<Option<Record>, Fault> {
+    let found = presence::read(&relay.source.connect, &relay.source.slot).await?;
+    if found.follows_nats_url || !found.has_tables || !found.has_relay && !found.has_readers {
+        return Ok(None);
+    }
+    if !found.has_relay || relay.checkpoint.store != CheckpointStore::Postgres {
+        return Ok(Some(Record::Unknown));
+    }
+    match checkpoint::load(relay).await {
+        Ok(stored) => Ok(Some(
+            stored.and_then(|stored| stored.stream).map_or(Record::Unused, |stream| Record::Created(stream.created)),
+        )),
+        Err(fault) if fault.code == CHECKPOINT_MISSING && fault.remedy != Remedy::Grant => Ok(None),
+        Err(fault) if fault.action == Action::Retry => Err(fault),
+        Err(_) => Ok(Some(Record::Unknown)),
+    }
+}
+
+async fn stream(relay: &RelayOptions) -> Result<Option<StreamMark>, Fault> {
+    let client = Box::pin(waljet_jetstream::connect(&relay.nats)).await?;
+    match waljet_jetstream::mark(&client, &relay.nats, &relay.stream).await {
+        Err(fault) if fault.code == STREAM_MISSING => Ok(None),
+        found => found.map(Some),
+    }
+}

@@ -1,0 +1,115 @@
+//! Finds the publication with which an existing slot can send its unread events.
+//!
+//! The server uses a publication as it was when a row was written. So one that is created now is of no use for the WAL
+//! that a slot has already, and the stream fails at the first change of any table there.
+
+use futures_util::future::BoxFuture;
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+
+use crate::connect::control::{Control, flag, parsed, text};
+use crate::options::SourceOptions;
+use crate::setup::publication::Published;
+use crate::setup::slot;
+use crate::sql::quote_literal;
+
+/// A usable slot, and the publications of its database.
+#[derive(Debug)]
+pub struct ExistingSlot {
+    /// The session that reads it.
+    pub reader: Option<i32>,
+    /// What it can do with the configured publication.
+    pub configured: Configured,
+    /// The other publications that send the outbox. The narrowest and oldest comes first.
+    pub others: Vec<OtherPublication>,
+    /// The remaining publications. With one of them, the slot may have changes that somebody else needs.
+    pub unrelated: Vec<String>,
+    /// Whether an outbox table has ever had a row.
+    pub has_had_rows: bool,
+}
+
+/// The state of the configured publication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Configured {
+    /// It does not exist.
+    Missing,
+    /// It does not send the outbox.
+    Unfit,
+    /// It may have been created, or have got its tables, after the slot's position.
+    MaybeNewer,
+    /// It sends all that the slot has.
+    Fits,
+}
+
+/// A publication that sends the outbox.
+#[derive(Debug)]
+pub struct OtherPublication {
+    /// Its name.
+    pub name: String,
+    /// What the checkpoint of a relay has, if that relay has read it.
+    pub fingerprint: String,
+}
+
+/// Reads the catalogue. `None` if there is no slot that a relay could read.
+pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSlot>, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(&source.connect).await?;
+        let state = slot::read(&control, &source.slot).await?;
+        let Some(state) = state.filter(|state| state.unusable(source.connect.dbname()).is_none()) else {
+            return Ok(None);
+        };
+        let sql = format!(
+            "SELECT pubname, least(age(p.xmin), (SELECT min(age(xmin)) FROM pg_publication_rel
+                WHERE prpubid = p.oid AND prrelid = ANY ({}))) <= age(s.catalog_xmin) AS is_newer
+            FROM pg_publication p, pg_replication_slots s WHERE slot_name = {} ORDER BY puballtables, p.oid",
+            tables(source),
+            quote_literal(&source.slot)
+        );
+        let (mut configured, mut others, mut unrelated) = (Configured::Missing, Vec::new(), Vec::new());
+        for row in control.rows("read the publications", &sql).await? {
+            let its = SourceOptions { publication: text(&row, "pubname").to_owned(), ..source.clone() };
+            let published = Published::read(&control, &its).await?;
+            match (its.publication == source.publication, published.fault(&its)) {
+                (true, Some(_)) => configured = Configured::Unfit,
+                (true, None) if flag(&row, "is_newer") => configured = Configured::MaybeNewer,
+                (true, None) => configured = Configured::Fits,
+                (false, None) if published.columns_fault(&its).is_none() => {
+                    others.push(OtherPublication { name: its.publication, fingerprint: published.fingerprint() });
+                }
+                (false, _) => unrelated.push(its.publication),
+            }
+        }
+        let has_had_rows = has_had_rows(&control, source).await?;
+        Ok(Some(ExistingSlot { reader: state.active_pid, configured, others, unrelated, has_had_rows }))
+    })
+}
+
+/// Moves the slot past the WAL from before its publication, unless the outbox has had a row. Returns whether it moved.
+pub fn skip_wal_without_events(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(&source.connect).await?;
+        // The position comes first: each row before it has made its table grow, even if it is not committed yet.
+        let end: Lsn =
+            parsed(&control.row("find the end of the WAL", "SELECT pg_current_wal_flush_lsn() AS lsn").await?, "lsn")?;
+        if has_had_rows(&control, source).await? {
+            return Ok(false);
+        }
+        slot::advance_with(&control, &source.slot, end).await.map(|_| true)
+    })
+}
+
+/// A vacuum can shrink a table to nothing, so the statistics are asked, too. Neither needs a privilege.
+async fn has_had_rows(control: &Control, source: &SourceOptions) -> Result<bool, Fault> {
+    let sql = format!(
+        "SELECT bool_or(pg_relation_size(part) > 0 OR pg_stat_get_tuples_inserted(part) > 0) AS is_used
+        FROM unnest({}) root, LATERAL (SELECT root UNION SELECT relid::oid FROM pg_partition_tree(root)) parts (part)",
+        tables(source)
+    );
+    Ok(flag(&control.row("read the size of the outbox", &sql).await?, "is_used"))
+}
+
+/// Returns the object ids of the outbox tables, as SQL.
+fn tables(source: &SourceOptions) -> String {
+    let all: Vec<String> = source.tables.iter().map(|table| table.name.oid()).collect();
+    format!("ARRAY[{}]::oid[]", all.join(", "))
+}

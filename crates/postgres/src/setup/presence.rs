@@ -1,0 +1,99 @@
+//! Whether a database has an installation. Only the catalogue is read, so every role can ask, also through a pooler.
+
+use futures_util::future::BoxFuture;
+use waljet_fault::Fault;
+
+use crate::connect::control::{Control, flag, text};
+use crate::connect::options::ConnectOptions;
+use crate::options::TableName;
+use crate::sql::quote_literal;
+
+const COMMENT: &str = "coalesce(obj_description(to_regnamespace('waljet'), 'pg_namespace'), '')";
+
+/// A variable that release 0.4.0 would have ignored, but that has named a server of this installation.
+#[derive(Clone, Copy, Debug)]
+pub enum Variable {
+    /// `DATABASE_URL` beside `PGHOST`.
+    DatabaseUrl,
+    /// `NATS_URL`.
+    NatsUrl,
+}
+
+impl Variable {
+    /// **Stored data** in the comment of the schema, which must never be reworded.
+    fn mark(self) -> &'static str {
+        match self {
+            Self::DatabaseUrl => "[waljet.follows: DATABASE_URL]",
+            Self::NatsUrl => "[waljet.follows: NATS_URL]",
+        }
+    }
+
+    fn is_noted(self) -> String {
+        format!("strpos({COMMENT}, '{}') > 0", self.mark())
+    }
+}
+
+/// What a database has of waljet.
+#[derive(Clone, Debug)]
+pub struct Presence {
+    /// The same for each address of one database, until its server starts again.
+    pub identity: String,
+    /// Whether `init` has noted [`Variable::DatabaseUrl`].
+    pub follows_database_url: bool,
+    /// Whether the schema `waljet` has tables. A migration of the service may have created them.
+    pub has_tables: bool,
+    /// Whether it has the configured slot, or has had a checkpoint.
+    pub has_relay: bool,
+    /// Whether a consumer or a target has had a position.
+    pub has_readers: bool,
+    /// Whether a command that reads `NATS_URL` has set it up: `waljet serve`, or an `init` that has noted this.
+    pub follows_nats_url: bool,
+}
+
+/// Reads the catalogue.
+pub fn read<'a>(database: &'a ConnectOptions, slot: &'a str) -> BoxFuture<'a, Result<Presence, Fault>> {
+    Box::pin(async move {
+        let [checkpoint, consumer, target, served] = ["checkpoint", "consumer", "target_state", "installation"]
+            .map(|table| format!("pg_relation_size({}) > 0", TableName::new("waljet", table).oid()));
+        let sql = format!(
+            "SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('waljet')) AS has_tables,
+                {checkpoint} OR EXISTS (SELECT FROM pg_replication_slots
+                    WHERE slot_name = {} AND database = current_database()) AS has_relay,
+                {consumer} OR {target} AS has_readers,
+                {served} OR {} AS follows_nats_url, {} AS follows_database_url,
+                concat(extract(epoch FROM pg_postmaster_start_time()), '/', current_database()) AS identity",
+            quote_literal(slot),
+            Variable::NatsUrl.is_noted(),
+            Variable::DatabaseUrl.is_noted()
+        );
+        let mut database = database.clone();
+        database.pooled = true;
+        let row = Control::connect(&database).await?.row("look for an installation", &sql).await?;
+        Ok(Presence {
+            identity: text(&row, "identity").to_owned(),
+            follows_database_url: flag(&row, "follows_database_url"),
+            has_tables: flag(&row, "has_tables"),
+            has_relay: flag(&row, "has_relay"),
+            has_readers: flag(&row, "has_readers"),
+            follows_nats_url: flag(&row, "follows_nats_url"),
+        })
+    })
+}
+
+/// Notes that the installation follows a variable. A role that does not own the schema changes nothing.
+pub fn note(database: &ConnectOptions, variable: Variable) -> BoxFuture<'_, Result<(), Fault>> {
+    const CONTEXT: &str = "note which variable names the server";
+    Box::pin(async move {
+        let sql = format!(
+            "SELECT format('COMMENT ON SCHEMA %I IS %L', nspname, ltrim({COMMENT} || ' {}')) AS sql
+            FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE') AND NOT {}",
+            variable.mark(),
+            variable.is_noted()
+        );
+        let control = Control::connect(database).await?;
+        for row in control.rows(CONTEXT, &sql).await? {
+            control.rows(CONTEXT, text(&row, "sql")).await?;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,82 @@
+//! Finds publications of others that take in each new table, and so also ours.
+//!
+//! A subscriber of PostgreSQL stops at the first change of a table that it lacks. The publisher cannot see which tables
+//! it has, so this is only ever a warning.
+
+use futures_util::future::BoxFuture;
+use waljet_fault::{Check, Fault, shell_option};
+
+use crate::connect::control::{Control, flag, text};
+use crate::connect::options::ConnectOptions;
+use crate::options::{SourceOptions, TableName};
+use crate::sql::quote_literal;
+
+/// The same warning for printed SQL, which cannot know its database.
+pub const WARNING_SQL: &str =
+    "-- A subscriber of a publication FOR ALL TABLES stops if it lacks these tables: waljet check names the repair.
+DO $$ DECLARE found_name name; BEGIN
+    FOR found_name IN SELECT pubname FROM pg_catalog.pg_publication WHERE puballtables LOOP
+        RAISE WARNING 'publication % is for all tables: create the new tables on its subscribers, too', found_name;
+    END LOOP;
+END $$;";
+
+const DUMP: &str = "pg_dump --schema-only --no-owner --no-privileges";
+
+/// Returns a warning for each such publication. `relay` is `None` if only the tables of other parts are set up.
+pub fn check<'a>(
+    database: &'a ConnectOptions,
+    relay: Option<&'a SourceOptions>,
+) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(database).await?;
+        let outbox: Vec<&TableName> = relay.iter().flat_map(|relay| &relay.tables).map(|table| &table.name).collect();
+        let takes = |schema: &str| {
+            if control.version < 150_000 {
+                return "p.puballtables".to_owned();
+            }
+            format!(
+                "(p.puballtables OR EXISTS (SELECT FROM pg_publication_namespace JOIN pg_namespace n ON n.oid = pnnspid
+                    WHERE pnpubid = p.oid AND nspname = {}))",
+                quote_literal(schema)
+            )
+        };
+        let own = takes("waljet");
+        let new_outbox: String =
+            outbox.iter().map(|table| format!(" OR {} AND {} IS NULL", takes(&table.schema), table.oid())).collect();
+        // Without another slot, nobody else reads the relay's publication.
+        let (publication, slot) =
+            relay.filter(|relay| relay.polled.is_none()).map_or(("", ""), |relay| (&*relay.publication, &*relay.slot));
+        let sql = format!(
+            "SELECT pubname, {own} AS has_own FROM pg_publication p WHERE ({own}{new_outbox})
+                AND (pubname <> {} OR EXISTS (SELECT FROM pg_replication_slots
+                    WHERE database = current_database() AND plugin = 'pgoutput' AND NOT temporary AND slot_name <> {}))
+            ORDER BY 1",
+            quote_literal(publication),
+            quote_literal(slot)
+        );
+        let rows = control.rows("look for publications of all tables", &sql).await?;
+        Ok(rows
+            .iter()
+            .map(|row| warning(text(row, "pubname"), &outbox, flag(row, "has_own").then_some("waljet")))
+            .collect())
+    })
+}
+
+fn warning(publication: &str, outbox: &[&TableName], schema: Option<&str>) -> Check {
+    let tables = outbox.iter().map(|table| (format!("table {table}"), shell_option("--table", &table.quoted())));
+    let schema = schema.map(|name| (format!("the tables of schema {name:?}"), format!("--schema={name}")));
+    let (names, flags): (Vec<String>, Vec<String>) = tables.chain(schema).unzip();
+    let copy = |flag: &String| format!("{DUMP} {flag} \"$DATABASE_URL\" | psql \"$SUBSCRIBER_URL\"");
+    Check::warning(
+        "subscribers",
+        format!(
+            "publication {publication:?} takes in each new table, so also {}: a subscriber that lacks one of them \
+             stops at its first change",
+            names.join(" and ")
+        ),
+        format!(
+            "once they exist here, create the missing ones on each subscriber, which then continues by itself: {}",
+            flags.iter().map(copy).collect::<Vec<_>>().join("; ")
+        ),
+    )
+}

@@ -1,0 +1,154 @@
+//! Decides what a slot that exists already needs, so that it keeps its unread events.
+
+use waljet_event::Lsn;
+use waljet_fault::{Check, Fault, Finding, Remedy, shell_option};
+use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_postgres::error::PUBLICATION_MISSING;
+use waljet_postgres::existing_slot::{Configured, ExistingSlot, inspect};
+use waljet_postgres::{SourceOptions, unread_events};
+
+use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
+
+/// The way out if a slot cannot send its events.
+pub const START_ANEW: &str =
+    "replace the slot, and publish all rows of the outbox: waljet slot drop --yes, then waljet init --backfill";
+
+/// What `waljet init` does about the slot.
+#[derive(Debug)]
+pub enum Verdict {
+    /// Nothing.
+    Ready,
+    /// It continues with this warning.
+    Warn(String),
+    /// It creates the publication, and moves the slot there. The slot has no event to lose.
+    Skip,
+    /// It stops, since the slot needs the publication with this name.
+    Use(String),
+    /// It stops, since no publication can send what the slot has.
+    Refuse(Fault),
+}
+
+/// Compares the slot with the publications, and changes nothing.
+pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
+    Box::pin(async move {
+        let found = if relay.polls() { None } else { inspect(&relay.source).await? };
+        let Some(found) = found.filter(|found| found.configured != Configured::Fits) else { return Ok(Verdict::Ready) };
+        let (has_run, known) = match checkpoint::load(relay).await {
+            Ok(Some(stored)) => (true, stored.publication),
+            Ok(None) if relay.checkpoint.store == CheckpointStore::None => {
+                (matches!(gap::last_stored(relay).await, Ok(Some(_))), None)
+            }
+            Ok(None) => (false, None),
+            // The role of `init` need not be allowed to read a checkpoint.
+            Err(fault) => (fault.code != CHECKPOINT_MISSING || fault.remedy == Remedy::Grant, None),
+        };
+        if !has_run {
+            return Ok(before_first_run(relay, &found).await);
+        }
+        // A relay knows where it was, so it can catch up after its own publication was dropped.
+        let earlier = found.others.into_iter().find(|other| Some(&other.fingerprint) == known.as_ref());
+        Ok(match (found.configured, earlier) {
+            (Configured::Missing, Some(earlier)) => Verdict::Use(earlier.name),
+            (Configured::Missing, None) => Verdict::Warn(format!(
+                "slot {:?} cannot send what was written while its publication was missing; start the relay once with: \
+                 waljet run --catch-up",
+                relay.source.slot
+            )),
+            _ => Verdict::Ready,
+        })
+    })
+}
+
+async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> Verdict {
+    let SourceOptions { slot, publication, .. } = &relay.source;
+    let may_have_events = found.has_had_rows || relay.outbox.message_prefix.is_some();
+    let sent = match found.configured {
+        Configured::MaybeNewer if !may_have_events && found.others.is_empty() => return Verdict::Ready,
+        Configured::MaybeNewer => match count(relay, publication).await {
+            Ok(sent) => sent,
+            // The relay will report it if the slot fails.
+            Err(_) => return Verdict::Ready,
+        },
+        _ => None,
+    };
+    if let Some(name) = better_publication(relay, found, sent).await {
+        return Verdict::Use(name);
+    }
+    let may_serve_another = found.reader.is_some() || !found.unrelated.is_empty() || !found.others.is_empty();
+    match found.configured {
+        Configured::Missing if may_have_events || may_serve_another => Verdict::Refuse(no_publication(relay, found)),
+        Configured::Missing => Verdict::Skip,
+        Configured::MaybeNewer if may_have_events && sent.unwrap_or(0) == 0 => Verdict::Warn(format!(
+            "slot {slot:?} sends no events through publication {publication:?}, which may be newer than they are; if \
+             events are unread, {START_ANEW}"
+        )),
+        _ => Verdict::Ready,
+    }
+}
+
+fn no_publication(relay: &RelayOptions, found: &ExistingSlot) -> Fault {
+    let SourceOptions { slot, publication, .. } = &relay.source;
+    let what = format!(
+        "publication {publication:?} does not exist, and slot {slot:?} cannot send what it has through a new one"
+    );
+    let other_table = if found.unrelated.is_empty() {
+        String::new()
+    } else {
+        format!("if one of the publications {:?} has your outbox, set outbox.table to that table; ", found.unrelated)
+    };
+    Fault::new(PUBLICATION_MISSING, what)
+        .hint(format!("{other_table}if another program needs the slot, choose another name; otherwise {START_ANEW}"))
+}
+
+/// Returns the publication with which the slot sends the most events, if these are more than `most`. The catalogue does
+/// not say since when a publication has had a table, so the slot is asked.
+async fn better_publication(relay: &RelayOptions, found: &ExistingSlot, mut most: Option<u64>) -> Option<String> {
+    let mut best = None;
+    for other in &found.others {
+        // A slot cannot be counted while somebody reads it, or if it has much WAL.
+        let events = count(relay, &other.name).await.unwrap_or(Some(0));
+        if events > most {
+            (best, most) = (Some(other.name.clone()), events);
+        }
+    }
+    best
+}
+
+/// Counts the unread events. `None` if the slot fails with this publication.
+async fn count(relay: &RelayOptions, publication: &str) -> Result<Option<u64>, Fault> {
+    let source = SourceOptions { publication: publication.to_owned(), ..relay.source.clone() };
+    match unread_events(&source, relay.outbox.message_prefix.as_deref(), Lsn::ZERO, None).await {
+        Err(fault) if fault.code == PUBLICATION_MISSING => Ok(None),
+        counted => counted.map(Some),
+    }
+}
+
+/// Returns the fault for [`Verdict::Use`]. `command` makes a command line with the flags that it gets.
+pub fn needs_publication(relay: &RelayOptions, name: &str, command: impl Fn(&str) -> String) -> Fault {
+    let SourceOptions { slot, publication, .. } = &relay.source;
+    let what = format!(
+        "slot {slot:?} needs publication {name:?} to send its unread events, but \
+         postgres.publication is {publication:?}"
+    );
+    let command = command(&format!("--slot {slot} {}", shell_option("--publication", name)));
+    Fault::new(PUBLICATION_MISSING, what)
+        .hint(format!("name that publication for this and each later command: {command}"))
+}
+
+/// Replaces the advice to create a missing publication, if the slot could not use that.
+pub(crate) async fn correct_advice(relay: &RelayOptions, checks: &mut [Check]) {
+    let missing = checks.iter_mut().find_map(|check| match &mut check.finding {
+        Finding::Fault(fault) if fault.code == PUBLICATION_MISSING => Some(fault),
+        _ => None,
+    });
+    let Some(fault) = missing else { return };
+    match judge(relay).await {
+        Ok(Verdict::Use(name)) => *fault = needs_publication(relay, &name, |flags| format!("waljet init {flags}")),
+        Ok(Verdict::Refuse(refusal)) => (fault.message, fault.hint) = (refusal.message, refusal.hint),
+        Ok(Verdict::Skip) => {
+            let statement = fault.hint.take().unwrap_or_default();
+            fault.hint = Some(format!("use waljet init, which moves the empty slot past this statement: {statement}"));
+        }
+        _ => {}
+    }
+}
