@@ -2,6 +2,7 @@
 
 pub(crate) mod child;
 pub(crate) mod command;
+mod nats_program;
 pub(crate) mod nats_server;
 pub(crate) mod ports;
 pub(crate) mod settings_file;

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,13 +13,11 @@ use waljet_fault::{Code, Fault};
 use waljet_job::halt;
 
 use super::child::{Child, Ending};
+use super::nats_program::{PROGRAM, find, install_command};
 
 /// The variable with which a project names its NATS servers.
 pub(crate) const NATS_URL: &str = "NATS_URL";
 
-const PROGRAM: &str = "nats-server";
-/// Where the packages, the archive and the image have theirs, seen from the folder of this program.
-const PACKAGED: [&str; 2] = ["../libexec/waljet", "."];
 /// How long a start or a stop may take.
 const LIMIT: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(20);
@@ -46,10 +43,8 @@ impl NatsServer {
     pub(crate) async fn start(place: &Place, prepare: impl FnOnce(&mut Command)) -> Result<Self, Fault> {
         let Place { port, store, log, ending, code } = place;
         let program = find().ok_or_else(|| {
-            halt(*code, format!("{PROGRAM} is not on PATH")).hint(
-                "install waljet's package for pip or npm, which includes it (docs/start/packages.md); or install it \
-                 from your package manager; or set NATS_URL to a server with JetStream",
-            )
+            let hint = format!("set {NATS_URL} to a running server with JetStream, or run: {}", install_command());
+            halt(*code, format!("{PROGRAM} is not on PATH")).hint(hint)
         })?;
         let started = timeout(LIMIT, async {
             let failed = |error| halt(*code, format!("could not start {}", program.display())).cause(error);
@@ -89,16 +84,6 @@ impl NatsServer {
 
 fn read_the_log(log: &Path) -> String {
     format!("its log is {}", log.display())
-}
-
-fn find() -> Option<PathBuf> {
-    let is_program =
-        |path: &PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
-    // npm and pipx start this program through a link.
-    let own = std::env::current_exe().and_then(fs::canonicalize).ok();
-    let packaged = own.iter().flat_map(|program| PACKAGED.map(|folder| program.with_file_name(folder)));
-    let path = std::env::var_os("PATH");
-    path.iter().flat_map(std::env::split_paths).chain(packaged).map(|folder| folder.join(PROGRAM)).find(is_program)
 }
 
 /// Opens the log, and empties it. The server inherits its lock, so this waits for one that is still ending.
