@@ -8,7 +8,7 @@ mod dead_letters;
 mod demo;
 mod dev;
 mod docs;
-pub(crate) mod help;
+mod help;
 mod init;
 #[cfg(test)]
 #[allow(clippy::panic, reason = "a test may fail by panicking")]
@@ -54,6 +54,7 @@ use crate::{hints, signal, telemetry};
 /// Each committed event is stored once and in order, even if waljet, NATS or PostgreSQL crashes.
 #[derive(Debug, Parser)]
 #[command(name = "waljet", bin_name = "waljet", version, propagate_version = false, after_help = EXIT_CODES, disable_help_subcommand = true)]
+#[command(override_help = help::overview())]
 pub(crate) struct Cli {
     /// The flags of all commands.
     #[command(flatten)]
@@ -66,7 +67,7 @@ pub(crate) struct Cli {
 /// The log level of commands that end by themselves. They print their errors.
 const QUIET: &str = "error";
 
-/// Shown after the help of the program.
+/// Shown in the man page and in the reference.
 const EXIT_CODES: &str = "Exit codes: 0 means success, 1 a failure, 2 wrong usage or a wrong configuration, and 3 that \
 a check found a problem. 4 means that events may be missing, and that a person has to decide how to continue.";
 
@@ -188,7 +189,11 @@ pub(crate) enum Command {
     Serve(serve::Arguments),
     /// Run the relay, which publishes the events of the outbox to the stream.
     ///
+    /// The relay reads a logical replication slot of the database in `DATABASE_URL`, and publishes to the NATS server
+    /// in `NATS_URL`. The keys `postgres.url` and `nats.url` come before these variables. Run `waljet init` once before.
+    ///
     /// The relay runs until it gets SIGTERM, SIGINT or SIGQUIT. A second signal stops it at once.
+    #[command(after_help = help::RUN_EXAMPLE)]
     Run(run::Run),
     /// Check PostgreSQL and NATS, then create what is missing: tables, publication, slot and stream
     Init(init::Init),

@@ -30,8 +30,6 @@ fn main() -> ExitCode {
     let cli = match cli::Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // Only now: putting the help together takes longer than most commands.
-            let error = cli::help::grouped().try_get_matches().err().unwrap_or(error);
             // The error repeats arguments, and an id may have been pasted from anywhere.
             let is_odd = |argument: &str| plain_text(argument) != argument;
             if error.use_stderr() && std::env::args_os().any(|argument| is_odd(&argument.to_string_lossy())) {

@@ -1,6 +1,7 @@
 //! The program as a script sees it: its output and its exit codes. No server runs.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test reports by panicking and printing")]
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
@@ -48,6 +49,20 @@ fn the_version_is_data() {
     let version = format!("waljet {}\n", env!("CARGO_PKG_VERSION"));
     assert_eq!(ended(&mut waljet("version")), (0, version.clone(), String::new()));
     assert_eq!(ended(&mut waljet("--version")), (0, version, String::new()));
+}
+
+#[test]
+fn the_help_fits_one_screen_and_names_each_command() {
+    let (code, help, _) = ended(&mut waljet("--help"));
+    assert!(code == 0 && help.lines().count() < 24 && help.lines().all(|line| line.len() < 80), "{help}");
+    let described = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let listed = help.lines().filter_map(|line| line.split_once(":  ")).flat_map(|(_, names)| names.trim().split(", "));
+    let named: BTreeSet<&str> = described.chain(listed).collect();
+
+    let (_, reference, _) = ended(&mut waljet("docs cli"));
+    let all = reference.lines().filter_map(|line| line.strip_prefix("## `waljet ")?.strip_suffix('`'));
+    let has_demo = Path::new(env!("CARGO_BIN_EXE_waljet")).with_file_name("waljet-demo").exists();
+    assert_eq!(named, all.filter(|name| has_demo || *name != "demo").collect());
 }
 
 #[test]

@@ -1,49 +1,42 @@
-//! The help of the program, with its commands in groups. clap can only list them all together.
+//! The texts of the help that clap cannot derive. Its own list of all commands would fill several screens.
 
-use clap::{Command, CommandFactory};
+use super::demo;
 
-use super::{Cli, demo};
+/// Returns the help of the program: a line for each command that a new user needs, and the names of all others.
+pub(super) fn overview() -> String {
+    let demo = if demo::is_installed() { ", demo" } else { "" };
+    format!(
+        "\
+A transactional outbox relay: from PostgreSQL to NATS, workers and webhooks
 
-const GROUPS: [(&str, &[&str]); 6] = [
-    ("Build a service", &["dev", "wait", "reset", "schema", "tail", "test-consumer", "demo"]),
-    ("Set up and run", &["serve", "init", "check", "run", "dispatch", "deliver"]),
-    ("Find out", &["status", "trace", "consumers", "targets", "verify", "route"]),
-    ("Repair", &["dead-letters", "replay", "seek"]),
-    ("Maintain", &["slot", "retention", "copy", "timers"]),
-    ("Look up", &["config", "docs", "version"]),
-];
+Usage: waljet [--config FILE] COMMAND [OPTIONS]
 
-const START: &str = "Start with `waljet dev` on your own machine. In production: `waljet serve -- YOUR_WORKER`.";
+Relay (needs DATABASE_URL and NATS_URL):
+  init    Create what is missing: outbox, replication slot and stream
+  run     Run only the relay
+  replay  Publish past events again
+  seek    Move a NATS consumer to an LSN or a time
+Workers, timers and webhooks (need only DATABASE_URL):
+  dev     Run everything on your own machine
+  serve   Run waljet and your worker in production
+Find out:
+  status  Show whether events flow, and what stops them
+  check   Check the servers, and print how to fix each problem
+  trace   Follow an event to each consumer and webhook
 
-/// Returns the definition of the command line with that help.
-pub(crate) fn grouped() -> Command {
-    let program = Cli::command();
-    let mut template = format!("{{about-with-newline}}\n{START}\n\n{{usage-heading}} {{usage}}\n");
-    for (title, names) in GROUPS {
-        let offered = names.iter().filter(|name| **name != "demo" || demo::is_installed());
-        let commands = offered.filter_map(|name| program.find_subcommand(name)).enumerate();
-        let list = Command::new("waljet").disable_help_subcommand(true).help_template("{subcommands}");
-        let mut list = list.subcommands(commands.map(|(place, command)| command.clone().display_order(place)));
-        template.push_str(&format!("\n{title}:\n{}", list.render_help()));
-    }
-    program.help_template(template + "\nOptions:\n{options}{after-help}")
+Inspect:    tail, verify, route, config, docs, version
+Manage:     consumers, targets, timers, dead-letters, slot, retention, copy
+Develop:    schema, wait, reset, test-consumer{demo}
+Scale out:  dispatch, deliver
+
+Add --help to any command. `waljet docs cli` describes all, and the exit codes."
+    )
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_command_is_in_one_group() {
-        for command in Cli::command().get_subcommands() {
-            let groups = GROUPS.iter().filter(|(_, names)| names.contains(&command.get_name()));
-            assert_eq!(groups.count(), 1, "{}", command.get_name());
-        }
-    }
-
-    #[test]
-    fn the_demo_is_not_offered_without_its_program() {
-        let help = grouped().render_help().to_string();
-        assert!(help.contains("\nRepair:\n  dead-letters ") && !help.contains("\n  demo "), "{help}");
-    }
-}
+/// Shown after the flags of `waljet run`.
+pub(super) const RUN_EXAMPLE: &str = "\
+Example:
+  export DATABASE_URL=postgres://postgres:PASSWORD@localhost:5432/shop
+  export NATS_URL=nats://localhost:4222
+  waljet init --slot my_slot
+  waljet run --slot my_slot";
