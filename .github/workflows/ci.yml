@@ -25,12 +25,13 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: ./.github/actions/toolchain
       - uses: actions/cache@v4
         with:
           path: |
             ~/.cargo/registry
             ~/.cache/waljet
-          key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tools/**') }}
+          key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tools/**', '.github/actions/**') }}
           restore-keys: ci-${{ matrix.part }}-
       - run: .ci/run ${{ matrix.part }}
 

@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The oldest supported nats-server, 2.9, is a package of Debian 12. The init process collects the servers that tests kill.
     container:
-      image: rust:1-bookworm
+      image: rust:1.95.0-bookworm
       options: --init
     timeout-minutes: 240
     strategy:
@@ -34,13 +34,7 @@ jobs:
           persist-credentials: false
           # The test of an upgrade builds an earlier release.
           fetch-depth: 0
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 22
-      - uses: actions/setup-go@v5
-        with:
-          go-version: "1.26"
-          cache: false
+      - uses: ./.github/actions/toolchain
       - name: Install the programs without which tests are skipped
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -22,10 +22,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v5
-        with:
-          go-version: "1.26"
-          cache: false
+      - uses: ./.github/actions/toolchain
       - name: Install the tools for musl
         run: |
           sudo apt-get update
@@ -47,10 +44,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v5
-        with:
-          go-version: "1.26"
-          cache: false
+      - uses: ./.github/actions/toolchain
       - run: deploy/program target/waljet
       - run: SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) deploy/binaries target/packages target/waljet
       - name: Write the checksums

@@ -1,0 +1,20 @@
+# A file rust-toolchain.toml would make everybody who builds waljet download this version. So only the workflows pin it.
+name: toolchain
+description: Installs fixed versions of Rust, Go and Node, so that a new image of the runner changes no lint and no release
+
+runs:
+  using: composite
+  steps:
+    - run: |
+        rustup toolchain install "$RUST" --profile minimal --component clippy,rustfmt --no-self-update
+        rustup default "$RUST"
+      shell: bash
+      env:
+        RUST: 1.95.0
+    - uses: actions/setup-go@v5
+      with:
+        go-version: 1.26.8
+        cache: false
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 22
