@@ -1,9 +1,16 @@
+# The context `sources` is the path or the git URL of waljet's repository:
+#   docker build --build-context sources="$CLONE" .
+# hadolint global ignore=DL3013,DL3022
+FROM rust:1.95-slim-bookworm AS program
+COPY --from=sources . /sources
+RUN cargo install --locked --path /sources/crates/waljet --root /out
+
 FROM python:3.13-slim
+COPY --from=program /out/bin/waljet /usr/local/bin/
+COPY --from=nats:2.15.1 /nats-server /usr/local/bin/
+COPY --from=sources clients/python /library
+RUN pip install --no-cache-dir "/library[psycopg]"
 WORKDIR /app
-# The two files of waljet: the program with its nats-server, and the library.
-COPY waljet_bin-*.whl waljet-*.whl /wheels/
-# hadolint ignore=DL3013
-RUN pip install --no-cache-dir /wheels/*.whl "psycopg[binary]"
 COPY worker.py .
 USER 65532:65532
 HEALTHCHECK CMD ["waljet", "status", "--probe", "live"]

@@ -1,6 +1,9 @@
 services:
   worker:
-    build: .
+    build:
+      context: .
+      additional_contexts:
+        sources: ${CLONE:?}
     restart: unless-stopped
     stop_grace_period: 45s
     environment:
