@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psycopg
 from rig.dev import start_dev
-from rig.go import Module
+from rig.go import GIT_SETTINGS, Module
 from rig.process import Process, environment, free_port
 from rig.programs import CLIENTS
 from rig.servers import Postgres, program, temporary_folder
@@ -39,17 +39,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let worker = waljet_consumer::connect(var("NATS_URL")?, database).await?.named("rust").worker_for("order.*");
     Ok(worker.run(async |tx, _| tx.batch_execute("INSERT INTO invoice VALUES ('rust')").await).await?)
 }
-"""
-
-# Go takes no URL of a file. So git replaces another name with it, and may use no other protocol.
-GIT_SETTINGS = """
-[url "{url}"]
-    insteadOf = https://git.invalid/waljet
-    insteadOf = https://git.invalid/waljet.git
-[protocol]
-    allow = never
-[protocol "file"]
-    allow = always
 """
 
 

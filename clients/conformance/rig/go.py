@@ -15,6 +15,17 @@ from .programs import CLIENTS
 # Seconds. A command may have to fetch and compile a large tool.
 COMPILATION = 3600
 
+# Go takes no URL of a file. So git replaces another name with it, and may use no other protocol.
+GIT_SETTINGS = """
+[url "{url}"]
+    insteadOf = https://git.invalid/waljet
+    insteadOf = https://git.invalid/waljet.git
+[protocol]
+    allow = never
+[protocol "file"]
+    allow = always
+"""
+
 _numbers = itertools.count(1)
 
 

@@ -1,7 +1,6 @@
-//! The tutorial, typed as it is, with libraries that are built and installed as a reader does it. Only addresses and
-//! the folder of the libraries are replaced.
+//! The tutorial, typed as it is, with libraries that are installed as a reader does it. Only addresses and the path of
+//! the clone are replaced. npm installs the last commit, not the files of the working tree.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -40,9 +39,6 @@ async fn follow(language: &str) -> Result<()> {
     })
     .await?;
     sql_on(&rig, "CREATE DATABASE shop").await?;
-    let libraries = rig.config().with_file_name("libraries");
-    let built = Command::new(root().join("deploy/libraries")).arg(&libraries).arg(language.to_lowercase()).output()?;
-    ensure!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
 
     let (nats, customer, mut terminal) = (PortLease::take()?, PortLease::take()?, Terminal::open(&rig)?);
     let (database, nats) = (format!("127.0.0.1:{}", rig.postgres.port()), format!("127.0.0.1:{}", nats.port()));
@@ -58,7 +54,7 @@ async fn follow(language: &str) -> Result<()> {
             .replace("localhost:5432", &database)
             .replace("127.0.0.1:4222", &nats)
             .replace("8099", &customer.port().to_string())
-            .replace("/path/to/FOLDER", &libraries.display().to_string());
+            .replace("/path/to/CLONE", &root().canonicalize()?.display().to_string());
         for (kind, code) in blocks(&text) {
             only_test_servers(code)?;
             match kind {
