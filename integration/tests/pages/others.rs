@@ -15,6 +15,8 @@ const OWN_TEST: &[(&str, &str)] = &[
     ("docs/build/nextjs.md", "clients/typescript/test/projects.ts"),
     ("docs/build/testing.md", "clients/conformance/test_integration_tests.py"),
     ("docs/advanced/install.md", "integration/tests/pages/install.rs"),
+    ("docs/start/packages.md", "clients/conformance/test_install.py"),
+    ("docs/start/relay.md", "clients/conformance/test_readme.py"),
     ("docs/start/tutorial.md", "integration/tests/pages/tutorial.rs"),
     ("docs/build/webhooks.md", "integration/tests/webhooks/examples.rs"),
     ("docs/advanced/webhooks-operation.md", "integration/tests/webhooks/examples.rs"),

@@ -71,8 +71,9 @@ fn every_command_line_on_a_page_is_accepted() {
     let mut wrong = Vec::new();
     let mut count = 0;
     for page in pages() {
-        // The pages on migration keep a time in this shell variable.
-        for line in command_lines(&read(&page).replace("$START", "2026-12-17T06:00:00Z")) {
+        // The pages on migration keep a time in a shell variable, and the README keeps a position in a file.
+        let text = read(&page).replace("$START", "2026-12-17T06:00:00Z").replace("$(cat position)", "0/1F79058");
+        for line in command_lines(&text) {
             count += 1;
             if let Err(error) = Cli::command().try_get_matches_from(&line) {
                 wrong.push(format!("{}: {}: {}", page.display(), line.join(" "), error.kind()));
