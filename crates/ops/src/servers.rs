@@ -81,6 +81,12 @@ impl Choice {
     /// Makes the final choice. It asks the servers only if the two rules differ.
     pub fn settle<'a>(&'a mut self, access: Access, load: Load<'a>, reporter: &'a dyn Reporter) -> Job<'a, ()> {
         Box::pin(async move {
+            if let (Access::Deletes, [first, second, ..]) = (access, self.config.servers.found.as_slice()) {
+                let what =
+                    format!("nothing was deleted: waljet runs in this folder with {first}, and also with {second}");
+                let hint = "name the database: put DATABASE_URL=URL before the command";
+                return Err(Failure::usage([halt(TWO_SERVERS, what).hint(hint)]));
+            }
             let mut warnings = Vec::from_iter(unread_variable(&self.config));
             // A running process has made the choice for the commands beside it.
             if self.config.servers.found.is_empty() {

@@ -282,6 +282,7 @@ impl Command {
                 Access::Deletes
             }
             Self::Copy(args) if args.yes => Access::Deletes,
+            Self::Seek(args) if args.yes => Access::Deletes,
             Self::Retention(args) if args.yes => Access::Deletes,
             Self::DeadLetters(args) => args.access(),
             Self::Consumers(args) => args.access(),

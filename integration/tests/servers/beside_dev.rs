@@ -38,6 +38,7 @@ async fn a_command_finds_only_the_process_that_has_its_database() -> Result<()> 
     connect(&tests).await?.batch_execute(EVENT).await?;
     terminal.run(&format!("{own} waljet wait"))?;
     says(&terminal, "DATABASE_URL= waljet reset --yes", 2, &["/postgres", "/tests"])?;
+    says(&terminal, "DATABASE_URL= waljet consumers remove billing --yes", 2, &["/postgres", "/tests"])?;
     says(&terminal, &format!("{own} waljet reset --yes"), 0, &["1 removed"])?;
     ensure!((count(&rig.postgres.url(), "outbox").await?, rig.stored().await?) == (1, 1));
 

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use waljet_integration::{LIMIT, broker, newest, not_ready, report_skipped, sql_on, stored};
+use waljet_integration::{LIMIT, broker, newest, not_ready, sql_on, stored};
 use waljet_testbed::{Nats, NatsOptions, Pair, PortLease, Rig, STREAM};
 
 use super::{EVENT, count, database, says, shell};
@@ -35,6 +35,7 @@ async fn the_variables_of_libpq_only_fill_in_what_database_url_leaves_out() -> R
         let output = says(&terminal, &format!("{variables} waljet check"), 0, &[&login])?;
         ensure!(!output.contains("two-servers"), "{variables}: {output}");
     }
+    says(&terminal, "env -u WALJET_NATS__URL NATS_URL=ftp://a:b waljet config validate", 0, &["NATS_URL", "is valid"])?;
     says(&terminal, "PGSERVICE=other waljet slot show --sample 0s", 0, &["PGSERVICE is not read"])?;
     let closed = PortLease::take()?;
     says(&terminal, &format!("PGPORT={} waljet init", closed.port()), 1, &["[two-servers]", "unset PGHOST"]).map(drop)
@@ -47,7 +48,14 @@ async fn an_installation_in_the_database_of_pghost_is_kept_also_after_an_outage(
     terminal.run("waljet init")?;
     terminal.run(&format!("{} DATABASE_URL={shop}", for_psql(&rig)))?;
     says(&terminal, "waljet init", 0, &["exists   slot", "[two-servers]"])?;
-    for command in ["slot drop", "retention", "copy", "consumers remove billing", "targets remove acme"] {
+    for command in [
+        "slot drop",
+        "retention",
+        "copy",
+        "consumers remove billing",
+        "targets remove acme",
+        "seek --lsn 0/1 --consumer mine",
+    ] {
         says(&terminal, &format!("waljet {command} --yes"), 2, &["nothing was deleted", "/shop", "/postgres"])?;
     }
 
@@ -111,12 +119,11 @@ async fn forward(listener: TcpListener, port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs port 4222"]
 async fn nats_url_names_the_server_unless_the_stream_is_on_the_default_one() -> Result<()> {
     let (rig, local) = (newest().await?, Nats::start(NatsOptions::new(&Pair::newest()?)).await?);
     // The test keeps the default port to its end, so it never reaches a server of somebody else.
-    let Ok(default) = TcpListener::bind("127.0.0.1:4222").await else {
-        return report_skipped("the test of the default NATS server: port 4222 is taken");
-    };
+    let default = TcpListener::bind("127.0.0.1:4222").await.context("listen on the default port of NATS")?;
     let mut tasks = JoinSet::new();
     tasks.spawn(forward(default, local.port()));
     let (mut terminal, shop) = (shell(&rig)?, database(&rig, "shop").await?);

@@ -1,7 +1,7 @@
 //! A database whose tables all go to a subscriber.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, newest, report_skipped, rig, settings, sql_on};
+use waljet_integration::{LIMIT, newest, rig, settings, sql_on};
 use waljet_testbed::{Pair, connect, wait_for};
 
 use super::{EVENT, count, database, printed, says, shell};
@@ -27,11 +27,9 @@ async fn each_command_that_creates_tables_warns_first() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs pg_dump"]
 async fn the_printed_repair_lets_a_stopped_subscriber_continue() -> Result<()> {
     let programs = Pair::newest()?.postgres;
-    if !programs.join("pg_dump").exists() {
-        return report_skipped("the repair of a subscriber: this PostgreSQL has no client programs");
-    }
     let rig = rig(|options| settings(options, &[("wal_retrieve_retry_interval", "500ms")])).await?;
     let (mut terminal, reports, url) = (shell(&rig)?, database(&rig, "reports").await?, rig.postgres.url());
     let (subscriber, orders) = (connect(&reports).await?, "CREATE TABLE orders (id int PRIMARY KEY)");

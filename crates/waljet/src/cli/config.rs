@@ -62,7 +62,11 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             load(&inputs)?;
         }
         Command::Validate => {
-            load(&global.inputs())?;
+            // An installation may keep its servers, and then ignores a wrong variable for others.
+            read_quietly(global.inputs())?;
+            for fault in load(&global.inputs()).err().into_iter().flat_map(|failure| failure.faults) {
+                note(&format!("warning: only an existing installation can ignore this: {}", fault.summary()));
+            }
             note("the configuration is valid");
         }
         Command::Reference => data(&reference())?,

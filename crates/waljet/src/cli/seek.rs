@@ -32,7 +32,7 @@ pub(crate) struct Seek {
     subject: Option<String>,
     /// Move a consumer that exists: it then receives some messages again, or skips some
     #[arg(long, requires = "consumer")]
-    yes: bool,
+    pub(super) yes: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
