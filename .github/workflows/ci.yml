@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [lints, tests]
+        part: [lints, tests, share]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -40,7 +40,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
           apt-get install --yes --no-install-recommends \
-            default-jdk-headless locales maven postgresql python3-pip python3-venv valgrind
+            chromium default-jdk-headless locales maven postgresql python3-pip python3-venv valgrind
         env:
           DEBIAN_FRONTEND: noninteractive
       - run: ./test ${{ matrix.form }}

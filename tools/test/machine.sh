@@ -99,6 +99,8 @@ postgres-19 upgrades::postgres_19::
 pg_resetwal after_four_billion
 pg_upgrade upgrades::server::
 pg_basebackup copies::staging::a_dump_ copies::staging::a_base_backup_ copies::dev::dev_refuses_a_server_and_takes_a_dump
+pg_dump servers::subscribers::the_printed_repair_
+port-4222 unless_the_stream_is_on_the_default_one
 small-disk soak::disk::
 installed-valgrind cost::
 python consumers::recipes::python_ consumers::command::python_ consumers::workers::python_ pages::tutorial::python_
@@ -127,9 +129,12 @@ obstacle() {
     translations) [ -n "${WALJET_LANGUAGES:-}" ] || echo "there is no PostgreSQL with translations" ;;
     postgres-19) "$WALJET_PG_BIN/postgres" --version | grep -q ') 19' || echo "only for ./test --postgres 19" ;;
     pg_*) [ -x "$WALJET_PG_BIN/$1" ] || echo "this PostgreSQL has no $1" ;;
+    port-4222) ! grep -qs ':107E 0*:0000 0A' /proc/net/tcp /proc/net/tcp6 || echo "another program listens on port 4222" ;;
     small-disk) can_mount 2>/dev/null || echo "the kernel does not let users mount a small disk" ;;
     installed-*) command -v "${1#installed-}" >/dev/null || echo "there is no ${1#installed-}" ;;
-    *) with_progress "fetching what the recipes in $1 need" fetch_recipes "$1" || echo "$1: $(tail -n 1 "$stage/why")" ;;
+    # Any other failure, such as a recipe that does not compile, has to fail its tests.
+    *) with_progress "fetching what the recipes in $1 need" fetch_recipes "$1" || [ $? != 77 ] ||
+        echo "$1: $(tail -n 1 "$stage/why")" ;;
     esac
 }
 
