@@ -1,8 +1,6 @@
 //! The purpose of the stored checkpoint: the relay detects that somebody moved the slot. And: there are no unnecessary
 //! saves.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -4,10 +4,6 @@
 //! Every committed event is stored once and in order, is an open dead letter, or was reported as lost.
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
-
-mod seeds;
-
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -26,7 +22,7 @@ use waljet_pipeline::testing::{
 };
 use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace, WindowOptions};
 
-use self::seeds::{seeds, with_paused_clock};
+use crate::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 40;
 

@@ -1,9 +1,5 @@
 //! A stream loses messages again and again, while relays crash at any step. Each event keeps its sequence.
 
-#![allow(clippy::unwrap_used, reason = "a test reports by panicking")]
-
-mod seeds;
-
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -19,7 +15,7 @@ use waljet_pipeline::testing::{
 };
 use waljet_pipeline::{Checkpoints, DeadLetterState, Pipeline, WindowOptions};
 
-use self::seeds::{seeds, with_paused_clock};
+use crate::seeds::{seeds, with_paused_clock};
 
 const EVENTS: u64 = 300;
 

@@ -1,7 +1,5 @@
 //! An event that cannot be published blocks later events, visibly, until it can be published.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
 //! Two rows with the same id are two events: the broker regards the second one as a duplicate, but the relay must not.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;

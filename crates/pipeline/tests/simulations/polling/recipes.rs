@@ -1,6 +1,6 @@
 //! The usual ways to poll. They run beside the relay, with a perfect broker and without crashes of their own.
 
-use crate::server::{Server, Snapshot};
+use super::server::{Server, Snapshot};
 
 /// Each field has the position of a poller, and the ids that it has published.
 #[derive(Debug, Default)]

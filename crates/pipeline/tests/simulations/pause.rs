@@ -1,7 +1,5 @@
 //! A pause: no new events are received, the earlier ones are finished, and nothing is lost or duplicated.
 
-#![allow(clippy::unwrap_used, reason = "a test reports by panicking")]
-
 use std::time::Duration;
 
 use tokio::sync::watch;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use tokio::time::{Instant, sleep};
 
-use crate::server::{Server, Shared};
+use super::server::{Server, Shared};
 
 const KEYS: u8 = 5;
 

@@ -2,10 +2,6 @@
 //!
 //! `WALJET_SIM_SEEDS=100000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
-mod seeds;
-
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -21,7 +17,7 @@ use waljet_pipeline::testing::{
 };
 use waljet_pipeline::{DeadLetterOrder, DeadLetterState, Pipeline, PipelineOptions, ReplayWindow, WindowOptions};
 
-use self::seeds::{seeds, with_paused_clock};
+use crate::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 40;
 

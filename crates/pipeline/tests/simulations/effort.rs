@@ -2,10 +2,6 @@
 //!
 //! `WALJET_SIM_SEEDS=1000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
-
-mod seeds;
-
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
@@ -18,7 +14,7 @@ use waljet_pipeline::testing::{
 };
 use waljet_pipeline::{DeadLetterOrder, DeadLetterState, NoCheckpoints, Pipeline, Sink, WindowOptions};
 
-use self::seeds::{seeds, with_paused_clock};
+use crate::seeds::{seeds, with_paused_clock};
 
 const EVENTS: usize = 240;
 

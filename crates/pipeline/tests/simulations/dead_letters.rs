@@ -1,7 +1,5 @@
 //! Dead letters that outlive a relay, and the cost of a retry long after the event was first sent.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
 use std::sync::Arc;
 use std::time::Duration;
 

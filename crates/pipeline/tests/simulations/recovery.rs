@@ -4,10 +4,6 @@
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
-mod seeds;
-
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -23,7 +19,7 @@ use waljet_pipeline::testing::{
 };
 use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace, WindowOptions};
 
-use self::seeds::{seeds, with_paused_clock};
+use crate::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 60;
 

@@ -1,7 +1,5 @@
 //! An observer receives each event once, when its delivery has ended.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

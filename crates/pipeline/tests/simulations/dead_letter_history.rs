@@ -1,7 +1,5 @@
 //! Dead letters while their store or the stream goes back.
 
-#![allow(clippy::unwrap_used, reason = "a test reports by panicking")]
-
 use std::time::Duration;
 
 use tokio::sync::watch;

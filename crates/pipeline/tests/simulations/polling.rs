@@ -3,12 +3,8 @@
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
-
 mod client;
 mod recipes;
-#[path = "../seeds/mod.rs"]
-mod seeds;
 mod server;
 mod writers;
 
@@ -24,10 +20,10 @@ use waljet_pipeline::poll::{PollOptions, PollSource};
 use waljet_pipeline::testing::{Broker, BrokerFaults, Fence, MemoryDeadLetters, monitor, options};
 use waljet_pipeline::{DeadLetterState, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
 
-use self::seeds::{seeds, with_paused_clock};
-use crate::client::{Client, Own, Stream};
-use crate::recipes::Recipes;
-use crate::server::{Row, Shared, Snapshot};
+use self::client::{Client, Own, Stream};
+use self::recipes::Recipes;
+use self::server::{Row, Shared, Snapshot};
+use crate::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 100;
 

@@ -1,7 +1,5 @@
 //! A stream that takes long to be read back, and one that no longer shows which events it had stored.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,7 +16,7 @@ use waljet_pipeline::poll::{
 use waljet_pipeline::testing::Broker;
 use waljet_pipeline::{Checkpoint, ColumnLayout, Confirmed, Moves, StreamMark, TableLayout, Visible};
 
-use crate::server::{Row, Server, Shared, Snapshot};
+use super::server::{Row, Server, Shared, Snapshot};
 
 const HISTORY: History = History { system_id: 1, timeline: 1 };
 const OUTBOX: Oid = Oid(1);

@@ -1,5 +1,4 @@
 //! The results of the changes of a source: the order of transactions, and the position of each event.
-#![allow(clippy::unwrap_used, reason = "a missing value fails the test")]
 
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;

@@ -1,7 +1,5 @@
 //! What operators see of a pipeline: its lag, and its log lines while nothing works.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -1,0 +1,22 @@
+//! The pipeline's tests on simulated servers. They are one program, because each program compiles the generic pipeline
+//! again.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
+
+mod checkpoint;
+mod dead_letter_history;
+mod dead_letters;
+mod effort;
+mod history;
+mod observer;
+mod pause;
+mod polling;
+mod read_back;
+mod recovery;
+mod refill;
+mod refusal;
+mod same_id;
+mod seeds;
+mod simulation;
+mod transactions;
+mod views;
