@@ -1,11 +1,11 @@
 //! A journal in memory that fails according to a seed, and the rows of a refill.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use waljet_event::Timestamp;
 use waljet_fault::{Code, Fault};
 
@@ -25,11 +25,13 @@ pub struct MemoryJournal {
     checkpoints: MemoryCheckpoints,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct State {
     head: Option<Head>,
     /// In the order of their sequences.
     pages: Vec<Page>,
+    /// When the page with this last sequence was added. The simulated commit times do not show an age.
+    added: HashMap<u64, Instant>,
     failing: f64,
     keeps_plans: bool,
     random: fastrand::Rng,
@@ -39,9 +41,15 @@ impl MemoryJournal {
     /// Creates an empty journal. `failing` is the fraction of requests, and of answers, that are lost.
     #[must_use]
     pub fn new(checkpoints: &MemoryCheckpoints, failing: f64, seed: u64) -> Self {
-        let state =
-            State { head: None, pages: Vec::new(), failing, keeps_plans: true, random: fastrand::Rng::with_seed(seed) };
-        Self { state: Arc::new(Mutex::new(state)), checkpoints: checkpoints.of_another_process() }
+        let state = State {
+            head: None,
+            pages: Vec::new(),
+            added: HashMap::new(),
+            failing,
+            keeps_plans: true,
+            random: fastrand::Rng::with_seed(seed),
+        };
+        Self { state: Arc::new(Mutex::new(state)), checkpoints: checkpoints.clone() }
     }
 
     /// Makes the journal wrong on purpose: it knows nothing of a message before it is stored.
@@ -52,6 +60,29 @@ impl MemoryJournal {
     /// Ends all faults.
     pub fn heal(&self) {
         self.lock().failing = 0.0;
+    }
+
+    /// Returns a journal with the present content of this one.
+    #[must_use]
+    pub fn backup(&self) -> Self {
+        Self { state: Arc::new(Mutex::new(self.lock().clone())), ..self.clone() }
+    }
+
+    /// Replaces the content by that of a backup.
+    pub fn restore(&self, backup: &Self) {
+        self.lock().clone_from(&backup.lock());
+    }
+
+    /// Returns its floor.
+    #[must_use]
+    pub fn floor(&self) -> u64 {
+        self.lock().head.as_ref().map_or(1, |head| head.floor)
+    }
+
+    /// Returns the entries of all its pages.
+    #[must_use]
+    pub fn entries(&self) -> Vec<Entry> {
+        self.lock().pages.iter().filter_map(Page::entries).flatten().collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -74,10 +105,11 @@ impl MemoryJournal {
     }
 
     async fn continue_checkpoint(&self, created: String, closed_gap: Option<String>) -> Result<(), Fault> {
-        let Some(mut checkpoint) = self.checkpoints.load().await? else { return Ok(()) };
+        let checkpoints = self.checkpoints.of_another_process();
+        let Some(mut checkpoint) = checkpoints.load().await? else { return Ok(()) };
         checkpoint.stream.iter_mut().for_each(|stream| stream.created.clone_from(&created));
         checkpoint.gap.take_if(|gap| Some(&*gap) == closed_gap.as_ref());
-        self.checkpoints.save(&checkpoint, Replace::Anything).await
+        checkpoints.save(&checkpoint, Replace::Anything).await
     }
 }
 
@@ -133,6 +165,7 @@ impl Journal for MemoryJournal {
             let is_of_stream = state.head.as_ref().is_some_and(|head| head.created == created);
             let is_added = is_of_stream && !page.range.clone().any(|sequence| state.has(sequence));
             state.pages.extend(is_added.then(|| page.clone()));
+            state.added.extend(is_added.then(|| (page.last(), Instant::now())));
             state.pages.sort_by_key(Page::last);
             is_added
         })
@@ -153,10 +186,10 @@ impl Journal for MemoryJournal {
     }
 
     fn last_page_older_than(&self, age: Duration) -> Call<'_, Option<(Page, Timestamp)>> {
-        // The clock of the simulated database stays at 0.
-        let limit = Timestamp(-i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
-        let is_old = move |page: &&Page| page.oldest_row_at.is_some_and(|oldest| oldest < limit);
-        self.request(move |state| Some((state.pages.iter().rfind(is_old)?.clone(), limit)))
+        self.request(move |state| {
+            let is_old = |page: &&Page| page.oldest_row_at.is_some() && state.added[&page.last()].elapsed() >= age;
+            Some((state.pages.iter().rfind(is_old)?.clone(), Timestamp(i64::MAX)))
+        })
     }
 }
 

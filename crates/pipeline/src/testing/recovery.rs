@@ -9,8 +9,9 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
 use super::database::{OUTBOX, frame, frames, layout, snapshot};
-use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
+use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Transaction, monitor, options};
 use crate::dead_letter::LossChecked;
+use crate::journal::Recorder;
 use crate::recovery::{
     KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowId, Rows, ServerState,
     Site, SlotPosition, Snapshot,
@@ -47,6 +48,8 @@ pub struct Repair {
     pub dead_letters: MemoryDeadLetters,
     /// The copy of their count.
     pub count_copy: MemoryCheckpoints,
+    /// The journal, if the relay has one.
+    pub journal: Option<MemoryJournal>,
     /// The seed for the pauses of its pipelines.
     pub seed: u64,
     /// Its mistake, if it is wrong on purpose.
@@ -72,6 +75,7 @@ impl Repair {
             dead_letters,
             count_copy,
             seed,
+            journal: None,
             flaw: None,
             stale_readings: Cell::new(0),
             rows: Vec::new(),
@@ -93,6 +97,7 @@ impl Repair {
             store: recovery.pass_store(),
             dead_letters: self.dead_letters.clone(),
             count_copy: self.count_copy.clone(),
+            journal: self.journal.clone(),
             ahead: recovery.dead_letters_ahead(),
             rows: std::mem::take(&mut self.rows),
             at: recovery.snapshot().at.lsn,
@@ -264,6 +269,7 @@ struct Publisher {
     store: PassStore,
     dead_letters: MemoryDeadLetters,
     count_copy: MemoryCheckpoints,
+    journal: Option<MemoryJournal>,
     ahead: HashSet<IdDigest>,
     rows: Vec<Option<String>>,
     at: Lsn,
@@ -311,9 +317,12 @@ impl Passes for Publisher {
         let dead_letters = DeadLetterOptions { by_id: true, ..DeadLetterOptions::default() };
         let options = PipelineOptions { endless: false, dead_letters, ..options() };
         let (stop, stopped) = watch::channel(false);
-        let running = Pipeline::new(ends, options, monitor(WindowOptions::default()), self.seed)
-            .with_dead_letters_ahead(ahead)
-            .run(stopped);
+        let mut pipeline =
+            Pipeline::new(ends, options, monitor(WindowOptions::default()), self.seed).with_dead_letters_ahead(ahead);
+        if let Some(journal) = &self.journal {
+            pipeline = pipeline.with_journal(Recorder::new(journal.clone(), self.broker.clone()));
+        }
+        let running = pipeline.run(stopped);
         let end = async {
             let _ = done.wait_for(|done| *done).await;
             stop.send_replace(true);

@@ -1,10 +1,11 @@
 //! Seeded runs of polling relays, with writers, a server that crashes, a faulty broker and a clean-up that waits for
-//! nothing.
+//! nothing. With odd seeds, they write a journal if their mode allows one.
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
 mod client;
 mod recipes;
+mod refill;
 mod server;
 mod writers;
 
@@ -14,10 +15,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
+use waljet_pipeline::journal::{Recorder, upkeep};
 use waljet_pipeline::poll::{PollOptions, PollSource};
-use waljet_pipeline::testing::{Broker, BrokerFaults, Fence, MemoryDeadLetters, monitor, options};
+use waljet_pipeline::testing::{
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, monitor, options,
+};
 use waljet_pipeline::{DeadLetterState, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
 
 use self::client::{Client, Own, Stream};
@@ -61,11 +65,12 @@ struct World {
     own: Arc<Mutex<Own>>,
     broker: Broker,
     dead_letters: MemoryDeadLetters,
+    journal: Option<MemoryJournal>,
     until: Instant,
 }
 
 impl World {
-    fn new(random: &mut Rng) -> Self {
+    fn new(seed: u64, random: &mut Rng) -> Self {
         let fence = [Fence::ExpectedSequence, Fence::OnePerKey, Fence::OneInFlight, Fence::Atomic][random.usize(..4)];
         // Without expected sequences, the broker must remember an id for as long as a replaced relay may send it.
         let window =
@@ -81,11 +86,13 @@ impl World {
         };
         let (server, failing) = (Shared::default(), chance(0.04));
         let own = Own::new(&mut server.lock().unwrap(), failing, random.fork());
+        let has_journal = seed % 2 == 1 && fence != Fence::OnePerKey;
         Self {
             server,
             own: Arc::new(Mutex::new(own)),
             broker: Broker::new(fence, faults, Duration::from_millis(window), random.u64(..)),
             dead_letters: MemoryDeadLetters::new(failing, Duration::from_millis(30), random.u64(..)),
+            journal: has_journal.then(|| MemoryJournal::new(&MemoryCheckpoints::new(0.0, seed), failing, seed)),
             until: Instant::now() + TIME_WITH_FAULTS,
         }
     }
@@ -110,7 +117,10 @@ impl World {
                 ..options()
             };
             let parts = PipelineParts { source, sink: self.broker.sink(), checkpoints, dead_letters };
-            let pipeline = Pipeline::new(parts, options, monitor(window), random.u64(..));
+            let mut pipeline = Pipeline::new(parts, options, monitor(window), random.u64(..));
+            if let Some(journal) = &self.journal {
+                pipeline = pipeline.with_journal(Recorder::new(journal.clone(), self.broker.clone()));
+            }
             let (stop, stopped) = watch::channel(false);
             let end = async {
                 sleep(Duration::from_millis(random.u64(10..15_000))).await;
@@ -123,12 +133,25 @@ impl World {
             };
             tokio::select! {
                 biased;
-                result = Box::pin(pipeline.run(stopped)) => drop(result.unwrap()),
+                result = Box::pin(pipeline.run(stopped)) => if let Err(gap) = result {
+                    Box::pin(self.refill(gap)).await;
+                },
                 () = end => {}
             }
             // Without a pooler, the lease ends with the connection.
             self.own.lock().unwrap().owner.take_if(|(owner, _)| *owner == token && random.u8(..) > 60);
         }
+    }
+
+    /// Checks that the journal has the stream from its floor to the checkpoint, and lets it follow the clean-up.
+    async fn check_and_trim(&self, journal: &MemoryJournal) {
+        let last = self.own.lock().unwrap().checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
+        let (stream, needed) = (self.broker.stored(), journal.floor()..=last);
+        let entries = journal.entries().into_iter().filter(|entry| needed.contains(&entry.sequence));
+        let noted: Vec<_> = entries.map(|entry| (entry.sequence, entry.id.to_string())).collect();
+        assert_eq!(noted, needed.map(|at| (at, stream[at as usize - 1].clone())).collect::<Vec<_>>());
+        // The next clean-up repeats a request that has failed.
+        let _ = upkeep::give_up_rows(journal, Duration::ZERO, last).await;
     }
 
     /// Deletes the rows that the checkpoint shows. Returns whether these are all.
@@ -149,12 +172,12 @@ impl World {
 /// Returns the faults of the relay and of the three recipes, and the number of events.
 async fn run(seed: u64) -> ([Totals; 4], usize) {
     let mut random = Rng::with_seed(seed);
-    let world = World::new(&mut random);
+    let world = World::new(seed, &mut random);
     let (mut relays, mut database_tasks) = (JoinSet::new(), JoinSet::new());
-    relays.spawn(world.clone().relay(random.fork()));
+    relays.spawn_local(world.clone().relay(random.fork()));
     // The simulated store of dead letters does not tell two processes apart.
     if random.bool() {
-        relays.spawn(world.clone().relay(random.fork()));
+        relays.spawn_local(world.clone().relay(random.fork()));
     } else {
         world.broker.too_large((0..3).map(|_| format!("event-{}", random.u8(..))));
     }
@@ -172,6 +195,7 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
             world.own.lock().unwrap().failing = 0.0;
             world.broker.heal();
             world.dead_letters.heal();
+            world.journal.iter().for_each(MemoryJournal::heal);
         } else if random.u8(..) < 8 {
             // The server process of the owner ends. Another relay may take over while that one still publishes.
             world.own.lock().unwrap().owner = None;
@@ -181,6 +205,9 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
         {
             world.broker.accept(&id);
             world.dead_letters.retry(number);
+        }
+        if let Some(journal) = &world.journal {
+            world.check_and_trim(journal).await;
         }
         if world.clean_up() && database_tasks.is_empty() && world.dead_letters.open() == 0 {
             break;
@@ -197,7 +224,7 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
 }
 
 fn simulate(seed: u64) -> ([Totals; 4], usize) {
-    let ran = std::panic::catch_unwind(|| with_paused_clock(|| run(seed)));
+    let ran = std::panic::catch_unwind(|| with_paused_clock(async || LocalSet::new().run_until(run(seed)).await));
     ran.unwrap_or_else(|_| panic!("repeat with WALJET_SIM_SEED={seed}"))
 }
 

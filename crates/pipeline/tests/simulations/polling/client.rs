@@ -152,6 +152,22 @@ fn rows<'a>(server: &'a Server, range: Range<'_>) -> Vec<&'a Row> {
     rows
 }
 
+pub(crate) fn layout() -> TableLayout {
+    let column = |name: &str| ColumnLayout { name: name.into(), now: None, type_oid: Oid(25) };
+    TableLayout {
+        table: OUTBOX,
+        outbox: Some("public.outbox".into()),
+        moves: Moves::Never,
+        columns: ["id", "aggregate_type", "aggregate_id", "event_type", "payload"].map(column).into(),
+        unclear: Vec::new(),
+    }
+}
+
+pub(crate) fn tuple(row: &Row) -> Tuple {
+    let key = row.key.to_string();
+    Tuple::from_iter([&row.id, "order", &key, "created", "{}"].map(|text| Value::Text(text.as_bytes())))
+}
+
 impl Tables for Client {
     async fn open(&self) -> Result<(), Fault> {
         self.travel().await
@@ -195,24 +211,13 @@ impl Tables for Client {
     }
 
     async fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> Result<Page, Fault> {
-        let column = |name: &str| ColumnLayout { name: name.into(), now: None, type_oid: Oid(25) };
-        let layout = TableLayout {
-            table: OUTBOX,
-            outbox: Some("public.outbox".into()),
-            moves: Moves::Never,
-            columns: ["id", "aggregate_type", "aggregate_id", "event_type", "payload"].map(column).into(),
-            unclear: Vec::new(),
-        };
         self.request(|server, _| {
-            let (mut page, mut bytes) = (Page { layout: Some(layout), rows: Vec::new() }, 0);
+            let (mut page, mut bytes) = (Page { layout: Some(layout()), rows: Vec::new() }, 0);
             let is_wanted = |row: &&Row| wanted.section.is_none_or(|section| section.sequences.contains(&row.seq));
             for row in rows(server, range).into_iter().filter(is_wanted).skip(wanted.offset as usize).take(wanted.rows)
             {
                 if bytes < wanted.bytes {
-                    let key = row.key.to_string();
-                    let tuple = Tuple::from_iter(
-                        [&row.id, "order", &key, "created", "{}"].map(|text| Value::Text(text.as_bytes())),
-                    );
+                    let tuple = tuple(row);
                     bytes += tuple.data().len();
                     page.rows.push(tuple);
                 }
