@@ -1,7 +1,8 @@
 //! All parts in production, with nothing but PostgreSQL to keep.
 //!
 //! A process sets up the database, and starts the user's command. It then stands by until no other store of NATS is in
-//! use, and leads: it runs the parts. If it loses its lease, it begins again with an empty store.
+//! use, and leads: it runs the parts. If it loses its lease, or the database may have lost commits, it begins again with
+//! an empty store.
 
 mod own_nats;
 mod set_up;

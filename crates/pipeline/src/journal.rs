@@ -17,6 +17,7 @@
 //! `docs/contributing/decisions/0023`.
 
 mod comparison;
+mod completion;
 mod page;
 mod publisher;
 mod reader;
@@ -26,9 +27,10 @@ mod repair;
 mod servers;
 pub mod upkeep;
 
+pub use self::completion::complete;
 pub use self::page::{Entry, Origin, Page, PageWriter, Source};
 pub use self::reader::Reader;
 pub use self::recorder::Recorder;
 pub(crate) use self::recorder::{Mismatch, Status};
 pub use self::refill::{Consent, Obstacle, Progress, Refill};
-pub use self::servers::{Call, Change, Head, Journal, JournaledStream, Originals, StreamState};
+pub use self::servers::{Call, Change, Head, Journal, JournaledStream, Originals, OutboxRows, StreamState};

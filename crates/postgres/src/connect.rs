@@ -10,6 +10,7 @@ pub(crate) mod conninfo;
 pub(crate) mod control;
 pub(crate) mod dial;
 mod environment;
+pub(crate) mod fence;
 pub(crate) mod frames;
 pub(crate) mod identify;
 pub(crate) mod login;

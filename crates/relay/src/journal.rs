@@ -3,6 +3,7 @@
 mod checks;
 mod originals;
 pub(crate) mod refill;
+mod rows;
 mod spare;
 
 use waljet_fault::{Action, Fault};
@@ -13,6 +14,7 @@ use waljet_postgres::{JournalTable, SharedConnection};
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
 pub(crate) use self::originals::Outbox;
+use self::rows::Tables;
 pub use self::spare::{Filled, Spare};
 use crate::{Call, RelayOptions, checkpoint, gap};
 
@@ -81,6 +83,16 @@ pub(crate) async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
     upkeep::expire(&journal, &stream, (config.retention.keep, waljet_job::now()), last).await
+}
+
+/// Adds the last events of a stream that is about to be discarded, as far as the database has them.
+pub fn complete(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
+    Box::pin(async move {
+        let Some(journal) = table(config, None) else { return Ok(()) };
+        let client = waljet_jetstream::connect(&config.nats).await?;
+        let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
+        waljet_pipeline::journal::complete(&journal, &stream, &mut Tables::new(config)).await
+    })
 }
 
 /// Returns whether a refill can bring back all that the stream of the checkpoint had.

@@ -119,7 +119,9 @@ impl<'a> SetUp<'a> {
             report(&source);
         }
         let created_at = database.record().await?.and_then(|record| record.created_at);
-        base.complete(Installed { polls, created_at, has_own_outbox: has_own_outbox(&config.relay.fitted().await?) })
+        let has_own_outbox = has_own_outbox(&config.relay.fitted().await?);
+        let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
+        base.complete(Installed { polls, created_at, has_own_outbox, fence })
     }
 }
 

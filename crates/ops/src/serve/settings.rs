@@ -12,6 +12,7 @@ use waljet_config::{Command, Config, Effective, Inputs, Settings};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
+use waljet_postgres::Fence;
 use waljet_relay::{DeadLetterStore, RelayOptions};
 
 use super::own_nats::Login;
@@ -47,13 +48,15 @@ pub(super) struct Prepared {
 }
 
 /// What the database decides.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Installed {
     pub(super) polls: bool,
     /// When `waljet serve` has created the installation, if it has.
     pub(super) created_at: Option<Timestamp>,
     /// Whether the outbox is waljet's own table.
     pub(super) has_own_outbox: bool,
+    /// Ties the parts to the database from which the built-in store is filled.
+    pub(super) fence: Option<Fence>,
 }
 
 impl Base {
@@ -157,6 +160,10 @@ impl Base {
         );
         let (mut config, inputs) = self.load_with(defaults)?;
         config.relay.retention.rows_since = rows_since;
+        for database in &mut config.dispatch.options.databases {
+            database.fence = installed.fence.as_ref().map(Fence::for_another_address);
+        }
+        config.relay.source.connect.fence = installed.fence;
         config.relay.source.connect.use_common_connection();
         if !config.dispatch.names_databases {
             config.dispatch.options.databases = vec![config.relay.source.connect.direct()];

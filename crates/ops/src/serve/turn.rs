@@ -11,15 +11,15 @@ use waljet_config::Settings;
 use waljet_dispatch::Monitor;
 use waljet_fault::{Action, Code, Fault};
 use waljet_job::{Failure, Shutdown, Trigger};
-use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER, STREAM_AHEAD};
+use waljet_pipeline::error::{JOURNAL, NOT_DRAINED, OTHER_CLUSTER, STREAM_AHEAD};
 use waljet_postgres::installation::served::STORE_LEASE;
 use waljet_relay::assemble::{Idle, Views};
-use waljet_relay::journal::{Filled, Spare};
+use waljet_relay::journal::{self, Filled, Spare};
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::source::is_read;
 
-use super::Context;
 use super::settings::Prepared;
+use super::{APPLICATION_NAME, Context};
 use crate::deliverer;
 use crate::error::{MAY_BE_COPY, SERVE};
 use crate::init::create_stream;
@@ -67,9 +67,15 @@ impl<'a> Turn<'a> {
         let mut spare = base.own_nats.is_some().then(|| Spare::new(&config.relay));
         let admin = base.start_admin(*host, config, MainPart::Relay(self.relay.handle()), CompanionHandles::default());
         let mut stop = self.context.stop.clone();
+        let outdated = async {
+            self.database_changed().await;
+            // The process that leads needs its lease to complete the journal.
+            sleep(STORE_LEASE).await;
+        };
         let has_lease = tokio::select! {
             biased;
             () = stop.draining() => return Ok(Ended::Stopped),
+            () = outdated => false,
             has_lease = self.relay.idle(async |views| Box::pin(self.stand_by(spare.as_mut(), views)).await) => has_lease?,
         };
         if !has_lease {
@@ -89,7 +95,11 @@ impl<'a> Turn<'a> {
             Ok(if self.context.stop.has_begun() { Ended::Stopped } else { Ended::Outdated })
         };
         let lease = async {
-            self.keep_lease().await;
+            tokio::select! {
+                () = self.keep_lease() => {}
+                // This cannot wait until the parts have stopped: the lease may have ended by then.
+                () = self.database_changed() => self.complete_journal().await,
+            }
             stopping.drain();
             releasing.drain();
         };
@@ -107,9 +117,36 @@ impl<'a> Turn<'a> {
             ended = parts => ended,
             (never, ..) = async { tokio::join!(self.keep_stream(), lease, signals, command) } => match never {},
         };
+        self.complete_journal().await;
         // If this fails, the lease ends by itself.
         let _ = timeout(STORE_LEASE, database.end_lease()).await;
         ended
+    }
+
+    /// Ends when the built-in store may have events that the database has lost. No part can connect to it from then on.
+    async fn database_changed(&self) {
+        let Some(fence) = &self.prepared.config.relay.source.connect.fence else { return std::future::pending().await };
+        fence.outdated().await;
+        warn!("the database was restarted, restored or has failed over: the store of NATS is filled from it again");
+    }
+
+    /// Saves the order of the last events, which only the built-in store knows if the relay has lost its database.
+    async fn complete_journal(&self) {
+        let mut relay = self.prepared.config.relay.clone();
+        relay.source.connect = relay.source.connect.named(APPLICATION_NAME);
+        if relay.source.connect.fence.take().is_none() {
+            return;
+        }
+        let complete = async {
+            if self.context.database.renew_lease(&self.place).await? { journal::complete(&relay).await } else { Ok(()) }
+        };
+        // After that time, another process may lead.
+        let error = match timeout(STORE_LEASE, complete).await {
+            Ok(Ok(())) => return,
+            Ok(Err(fault)) => fault.summary(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        warn!(code = %JOURNAL, error, "the journal may lack the last events of the store");
     }
 
     /// Keeps the store filled until the process has a lease. Returns `false` if it has to begin again instead.

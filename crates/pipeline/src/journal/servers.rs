@@ -173,3 +173,9 @@ pub trait Originals: Send {
         entry: &Entry,
     ) -> impl Future<Output = Result<Option<OutboundMessage>, Fault>> + Send;
 }
+
+/// The rows of the outbox tables.
+pub trait OutboxRows: Send {
+    /// Returns for each entry whether a table has the row of its event.
+    fn exist<'a>(&'a mut self, entries: &'a [Entry]) -> Call<'a, Vec<bool>>;
+}

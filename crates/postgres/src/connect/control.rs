@@ -15,6 +15,7 @@ use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, SimpleQueryStre
 use waljet_fault::{Action, Fault};
 
 use crate::connect::dial::{HANDSHAKE_TIMEOUT, Stream, open_session, resolve};
+use crate::connect::fence::INCARNATION;
 use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
@@ -213,6 +214,12 @@ impl Control {
             _connection: task,
         };
         control.prepare_session(options).await?;
+        if let Some(fence) = &options.fence {
+            fence.admit(
+                text(&control.row("identify the database", INCARNATION).await?, "incarnation"),
+                control.standby,
+            )?;
+        }
         Ok(control)
     }
 

@@ -12,6 +12,7 @@ use tokio_postgres::config::{ChannelBinding, TargetSessionAttrs};
 use waljet_fault::Fault;
 
 use crate::connect::conninfo::Conninfo;
+use crate::connect::fence::Fence;
 use crate::error::invalid;
 
 /// How long one address may take to answer. libpq has no limit, but a relay needs one.
@@ -63,6 +64,8 @@ pub struct ConnectOptions {
     /// Whether a pooler may give each transaction another session. Then nothing is left in a session, and only SQL is
     /// used.
     pub(crate) pooled: bool,
+    /// What each new session for SQL has to pass.
+    pub fence: Option<Fence>,
     /// The connection that all clones of these options use for short requests; `None` if each part has its own.
     /// Only the module `reopening` knows its type, since connections depend on these options and not the reverse.
     pub(super) common: Option<Arc<dyn Any + Send + Sync>>,
@@ -204,6 +207,7 @@ impl ConnectOptions {
             ssl_negotiation: SslNegotiation::Postgres,
             channel_binding: ChannelBinding::Prefer,
             pooled: false,
+            fence: None,
             common: None,
             // The purpose of a list of hosts is to find the primary. A standby has no slot and accepts no writes.
             target: if several { TargetSessionAttrs::ReadWrite } else { TargetSessionAttrs::Any },

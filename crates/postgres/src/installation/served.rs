@@ -11,6 +11,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::poll::POLLED;
 
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
+use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
 use crate::options::SourceOptions;
@@ -180,6 +181,14 @@ impl Served {
             Source::Polling(format!("database {:?} has the slot {:?}", text(row, "database"), with_slot.slot))
         };
         Ok(self.rows(CONTEXT, &sql).await?.first().map_or(Source::Slot, taken))
+    }
+
+    /// Returns a fence that admits sessions until the database is restarted or replaced.
+    pub async fn fence(&self) -> Result<Fence, Fault> {
+        // An old session may still lead to a server that has been replaced.
+        self.session.close().await;
+        let rows = self.rows("identify the database", INCARNATION).await?;
+        Ok(Fence::new(rows.first().map_or("", |row| text(row, "incarnation"))))
     }
 
     /// Returns whether a process has a lease for another store.

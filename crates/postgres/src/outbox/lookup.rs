@@ -3,8 +3,10 @@
 //! One query joins the list of ids with all outbox tables. So each row of its result has the columns of every table,
 //! and those of the tables that lack the event are NULL.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::pin::Pin;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
@@ -19,6 +21,9 @@ use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::sql::{quote_ident, quote_literal};
 
 const CONTEXT: &str = "read the rows of the events";
+
+/// How long the search for ids may take. Without an index, the whole table is read.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The server waits while the stream is slow. An index is always the right way, whatever the statistics say.
 const SETTINGS: &[(&str, &str)] = &[("statement_timeout", "0"), ("enable_seqscan", "off"), ("jit", "off")];
@@ -99,6 +104,28 @@ impl RowLookup {
             self.rows = Some(Box::pin(self.control.stream(CONTEXT, &self.query(ids)).await?));
         }
         Ok(())
+    }
+
+    /// Returns for each of these ids whether a table has its row. No payload is read.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn exist(&mut self, ids: &[&str]) -> Result<Vec<bool>, Fault> {
+        (self.rows, self.next) = (None, None);
+        let mut found = HashSet::new();
+        for table in &self.tables {
+            let sql = format!(
+                "SELECT wanted.number FROM unnest({}) WITH ORDINALITY wanted (id, number) {} WHERE t.{} IS NOT NULL",
+                table.array(ids),
+                table.join("t", "wanted.id"),
+                table.id_column()
+            );
+            for row in self.control.rows_within("look for the rows of events", &sql, SCAN_TIMEOUT).await? {
+                found.insert(parsed::<usize>(&row, "number")?);
+            }
+        }
+        Ok((1..=ids.len()).map(|number| found.contains(&number)).collect())
     }
 
     fn query(&self, ids: &[&str]) -> String {
@@ -190,6 +217,10 @@ impl Table {
         Ok(Self { name: name.clone(), layout, ids, id, columns })
     }
 
+    fn id_column(&self) -> String {
+        quote_ident(&self.layout.columns[self.id.index].name)
+    }
+
     fn column_names(&self) -> impl Iterator<Item = String> {
         self.layout.columns.iter().map(|column| quote_ident(&column.name))
     }
@@ -212,7 +243,7 @@ impl Table {
 
     /// Returns the join of the table with the list of ids.
     fn join(&self, alias: &str, wanted: &str) -> String {
-        let (table, id) = (self.name.quoted(), quote_ident(&self.layout.columns[self.id.index].name));
+        let (table, id) = (self.name.quoted(), self.id_column());
         if self.id.is_indexed {
             // OFFSET makes the server look up each id, so that it needs no sort.
             let columns = self.column_names().collect::<Vec<_>>().join(", ");

@@ -1,0 +1,41 @@
+//! Writes the end of the journal before its stream is discarded.
+//!
+//! Readers are up to a second ahead of the journal, and know finished events by their sequences and positions. After a
+//! failover, only a catch-up could bring these events back, with other positions, and they would take effect again.
+
+use waljet_fault::Fault;
+
+use super::comparison::{Relation, compare};
+use super::recorder::PAGE;
+use super::{Journal, JournaledStream, OutboxRows, PageWriter, Source};
+
+/// Adds the events after the journal's end, up to the first one that the database has lost. The stream has the order of
+/// the commits, so the database has no effect of a later one. No relay may publish meanwhile.
+///
+/// # Errors
+///
+/// Any fault of a server. The call can then be repeated.
+pub async fn complete(
+    journal: &dyn Journal,
+    stream: &dyn JournaledStream,
+    rows: &mut dyn OutboxRows,
+) -> Result<(), Fault> {
+    let state = stream.state().await?;
+    let head = journal.head().await?.filter(|head| (state.first..=state.last).contains(&(head.end + 1)));
+    let Some(head) = head else { return Ok(()) };
+    if compare(journal, &head, stream, &state).await? != Relation::Same {
+        return Ok(());
+    }
+    for first in (head.end + 1..=state.last).step_by(PAGE as usize) {
+        let last = state.last.min(first + PAGE - 1);
+        let (entries, row_times): (Vec<_>, Vec<_>) = stream.entries(first..=last).await?.into_iter().unzip();
+        let kept = rows.exist(&entries).await?.into_iter().take_while(|exists| *exists).count();
+        let mut writer = PageWriter::new(first, Source::ReadBack);
+        entries.iter().zip(row_times).take(kept).for_each(|(entry, row_time)| writer.push(entry, row_time));
+        let page = writer.finish(entries.get(kept).map_or(last, |lost| lost.sequence - 1));
+        if page.range.is_empty() || !journal.add(&page, &head.created).await? || page.last() < last {
+            break;
+        }
+    }
+    Ok(())
+}
