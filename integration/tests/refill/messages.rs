@@ -7,7 +7,7 @@ use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, STREAM, wait_for};
 use super::losses::{by_sequence, cut_power, lose_disk, until_journaled};
 
 /// Takes the store of NATS away, and waits until the relay has refilled a new stream up to a sequence.
-async fn refill_new_stream(rig: &mut Rig, last: u64) -> Result<()> {
+pub(super) async fn refill_new_stream(rig: &mut Rig, last: u64) -> Result<()> {
     ensure!(rig.relay()?.terminate(LIMIT)?.0.success(), "{}", rig.log());
     lose_disk(&rig.nats).await?;
     rig.init().await?;

@@ -5,4 +5,5 @@ mod journal;
 mod losses;
 mod messages;
 mod readers;
+mod rows;
 mod shop;

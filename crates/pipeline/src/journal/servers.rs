@@ -35,6 +35,8 @@ pub struct Head {
     pub refilled_to: u64,
     /// Entries that were written before their messages were sent. They count only after the end of the pages.
     pub plan: Option<Page>,
+    /// Whether the database has the checkpoint of another relay that publishes to this stream.
+    pub is_shared: bool,
 }
 
 impl Head {

@@ -219,7 +219,8 @@ impl Journal for JournalTable {
             self.check_access().await?;
             let sql = format!(
                 "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, {END} AS last, \
-                 (extract(epoch FROM below_floor_at) * 1000000)::bigint AS below_floor_at \
+                 (extract(epoch FROM below_floor_at) * 1000000)::bigint AS below_floor_at, \
+                 EXISTS (SELECT FROM waljet.checkpoint WHERE slot <> j.slot AND stream = j.stream) AS is_shared \
                  FROM waljet.journal j WHERE slot = {}",
                 self.slot
             );
@@ -310,6 +311,7 @@ fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
         deleted: ranges(text(row, "deleted"))?,
         refilled_to: parsed(row, "refilled_to")?,
         plan: Page::from_plan(&read_bytea(row, "plan")?),
+        is_shared: flag(row, "is_shared"),
     })
 }
 

@@ -120,7 +120,6 @@ impl<'a> Walk<'a> {
             self.counts.missing += if self.begins_at_floor { 0 } else { self.floor - 1 - self.decided };
             self.decided = self.floor - 1;
         }
-        let is_shared = self.attempt.terms.consent != Consent::OwnBroker;
         while self.decided < end {
             let mut pages = journal.pages(self.decided + 1, LOOKED_UP).await?;
             if pages.is_empty() {
@@ -141,7 +140,7 @@ impl<'a> Walk<'a> {
                 let message = originals.message(index, entry).await?;
                 match message.filter(|_| self.attempt.unstorable != Some(entry.sequence)) {
                     Some(message) => self.store(entry, message).await,
-                    None if source == Source::ReadBack && is_shared && !self.source_has(entry.sequence) => {
+                    None if self.may_be_of_another_relay(entry, source) && !self.source_has(entry.sequence) => {
                         return Err(Stop::Obstacle(Obstacle::MayBeOfAnotherRelay(entry.sequence)));
                     }
                     None => self.pass_over(entry.sequence)?,
@@ -213,6 +212,13 @@ impl<'a> Walk<'a> {
             // The publisher ends earlier only if it has failed. Then this future is dropped, too.
             let _ = steps.send(std::mem::take(&mut self.batch)).await;
         }
+    }
+
+    /// Returns whether there is evidence of another relay: its checkpoint, or its subjects, whose entries have no id.
+    /// That a message was read back is none, since each crash and each upgrade leaves such pages.
+    fn may_be_of_another_relay(&self, entry: &Entry, source: Source) -> bool {
+        let is_shared = self.head.is_shared || entry.id.is_empty();
+        is_shared && source == Source::ReadBack && self.attempt.terms.consent != Consent::OwnBroker
     }
 
     /// Returns whether the relay's source sends the event of a sequence again.

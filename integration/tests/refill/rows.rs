@@ -1,0 +1,44 @@
+//! Refills in an installation that is old enough to have removed rows.
+
+use anyhow::{Result, ensure};
+use waljet_integration::{LIMIT, insert, newest, sql_on, until_true};
+use waljet_testbed::Rig;
+
+use super::losses::{by_sequence, until_journaled};
+use super::messages::refill_new_stream;
+
+/// Stores ten events, which the journal reads back from the stream, and deletes the rows of the first four.
+async fn with_events_from_before_the_journal() -> Result<Rig> {
+    let mut rig = newest().await?;
+    rig.set_raw("checkpoint.journal", "false")?;
+    rig.up().await?;
+    insert(&rig, 1..=9).await?;
+    until_journaled(&rig, 9).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.set_raw("checkpoint.journal", "true")?;
+    rig.up().await?;
+    insert(&rig, 10..=10).await?;
+    until_true(&rig, "SELECT max(last_sequence) = 10 FROM waljet.journal_page").await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE (payload ->> 'version')::int <= 4").await?;
+    Ok(rig)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_were_read_back_count_as_the_relays_own() -> Result<()> {
+    let mut rig = with_events_from_before_the_journal().await?;
+    let with_rows = by_sequence(&rig.nats.url()).await?.split_off(&5);
+    refill_new_stream(&mut rig, 6).await?;
+    assert_eq!(by_sequence(&rig.nats.url()).await?, with_rows, "{}", rig.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn beside_another_relay_their_sequences_are_not_given_up() -> Result<()> {
+    let mut rig = with_events_from_before_the_journal().await?;
+    let other = "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn, stream)
+        SELECT 'other', system_id, timeline, confirmed_lsn, stream FROM waljet.checkpoint";
+    sql_on(&rig, other).await?;
+    refill_new_stream(&mut rig, 6).await?;
+    ensure!(rig.log().contains("which another relay may have published"), "{}", rig.log());
+    Ok(())
+}
