@@ -9,7 +9,7 @@ use waljet_pipeline::Checkpoint;
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
 use waljet_postgres::{Cleaner, slot, timeline_start};
 use waljet_relay::error::RETENTION;
-use waljet_relay::journal::cleaning_up;
+use waljet_relay::journal;
 use waljet_relay::readers::Readers;
 use waljet_relay::retention::{check_broker, clean_up, dead_letter_ids, old_partitions};
 use waljet_relay::source::is_read;
@@ -76,18 +76,18 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             let estimate = cleaner.estimate(&clean_up).await?;
             let (deleted, partitions) = match created.get(index).cloned() {
                 Some(partitions_created) => {
-                    let removal = Box::pin(cleaner.remove_partitions(&clean_up, old_partitions(relay)));
-                    let changes = cleaning_up(relay, last, removal).await?;
+                    let changes = Box::pin(cleaner.remove_partitions(&clean_up, old_partitions(relay))).await?;
                     let (partitions_dropped, partitions_detached) = (changes.dropped, changes.detached);
                     (changes.deleted, Some(Partitions { partitions_created, partitions_dropped, partitions_detached }))
                 }
-                None if effect.is_confirmed() => {
-                    (cleaning_up(relay, last, Box::pin(cleaner.delete(&clean_up))).await?, None)
-                }
+                None if effect.is_confirmed() => (Box::pin(cleaner.delete(&clean_up)).await?, None),
                 None => (0, None),
             };
             let (rows, due, bytes, partitions_due) = (estimate.rows, estimate.due, estimate.bytes, estimate.partitions);
             all.push(TableCleanUp { table: name.to_string(), rows, due, bytes, partitions_due, deleted, partitions });
+        }
+        if effect.is_confirmed() {
+            journal::trim(relay, last).await?;
         }
         Ok(Outcome::of(all).remarks(remarks))
     })

@@ -10,6 +10,7 @@
 //! - [`Recorder`] writes the journal while the relay publishes. A checkpoint is stored only after the journal has
 //!   reached its sequence.
 //! - [`upkeep`] follows what the stream removes, and builds the pages that are missing from its messages.
+//! - [`trim`] follows the rows that the database removes.
 //! - [`Refill`] stores lost messages again.
 //! - [`Reader`] gives the message at any kept sequence.
 //!
@@ -25,6 +26,7 @@ mod recorder;
 mod refill;
 mod repair;
 mod servers;
+mod trimming;
 pub mod upkeep;
 
 pub use self::completion::complete;
@@ -34,3 +36,4 @@ pub use self::recorder::Recorder;
 pub(crate) use self::recorder::{Mismatch, Status};
 pub use self::refill::{Consent, Obstacle, Progress, Refill};
 pub use self::servers::{Call, Change, Head, Journal, JournaledStream, Originals, OutboxRows, StreamState};
+pub use self::trimming::trim;

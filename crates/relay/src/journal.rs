@@ -55,26 +55,15 @@ pub(crate) async fn note_accepted_gap(config: &RelayOptions) -> Result<(), Fault
     journal.note_given_up(&format!("{}-{}", gap.code, stored.confirmed.lsn), None, Some(stored.at)).await
 }
 
-/// Runs a clean-up of the outbox. The floor of the journal rises above the rows that it removes, whose
-/// events have sequences up to `last`.
-///
-/// # Errors
-///
-/// The fault of the clean-up, or of the database.
-pub async fn cleaning_up<T>(
-    config: &RelayOptions,
-    last: u64,
-    clean_up: impl Future<Output = Result<T, Fault>>,
-) -> Result<T, Fault> {
-    let journal = match table(config, None) {
-        Some(journal) if usable_head(&journal).await?.is_some() => journal,
-        _ => return clean_up.await,
-    };
-    upkeep::give_up_rows(&journal, config.retention.keep, last).await?;
-    let result = clean_up.await;
-    // More rows have become old enough while the clean-up ran.
-    upkeep::give_up_rows(&journal, config.retention.keep, last).await?;
-    result
+/// Removes the first events from the journal if their rows are gone, up to the sequence `last`.
+pub fn trim(config: &RelayOptions, last: u64) -> Call<'_, Result<(), Fault>> {
+    Box::pin(async move {
+        let Some(journal) = table(config, None) else { return Ok(()) };
+        if usable_head(&journal).await?.is_none() {
+            return Ok(());
+        }
+        waljet_pipeline::journal::trim(&journal, &mut Tables::new(config), config.retention.keep, last).await
+    })
 }
 
 /// Removes the events that are older than `retention.keep` from the journal and the stream, up to the sequence `last`.

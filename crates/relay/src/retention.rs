@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
@@ -19,6 +20,9 @@ use crate::dead_letters::RelayDeadLetters;
 use crate::readers::{Passed, Readers};
 use crate::{Call, CheckpointStore, RelayOptions, RetentionMode};
 use crate::{checkpoint, journal};
+
+/// The longest pause between two looks for rows that others have deleted.
+const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
 /// Returns how the relay removes stored rows, which decides the privileges that it needs.
 pub fn cleans_up(config: &RelayOptions) -> CleansUp {
@@ -37,7 +41,7 @@ pub fn old_partitions(config: &RelayOptions) -> OldPartitions {
 /// Cleans up at each interval, if `retention.mode` or `retention.stream` is set.
 pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
     if !config.retention.stream && (config.retention.mode.is_none() || config.outbox.tables.is_empty()) {
-        return pending().await;
+        return follow_deletions(config, views).await;
     }
     let (mut cleaner, mut deletes) = (None, Deletes::default());
     let (mut stored, mut passed) = (Snapshots::default(), Passed::default());
@@ -68,6 +72,27 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
                     return pending().await;
                 }
             }
+        }
+    }
+}
+
+/// Keeps the journal from growing without a bound if the service, or a job of its own, deletes the rows.
+async fn follow_deletions(config: &RelayOptions, views: &Views) -> Infallible {
+    if config.against_journal().is_some() {
+        return pending().await;
+    }
+    let trim = async || {
+        let stored = checkpoint::load(config).await?.filter(|checkpoint| checkpoint.gap.is_none());
+        let Some(mark) = stored.and_then(|checkpoint| checkpoint.stream) else { return Ok(()) };
+        journal::trim(config, mark.last_sequence).await
+    };
+    loop {
+        sleep(config.retention.keep.min(LONGEST_PAUSE).max(config.retention.interval)).await;
+        // The relay reports a server that is away, and `waljet check` a table that the role may not read.
+        if views.is_reading()
+            && let Err(fault) = trim().await
+        {
+            debug!(code = %fault.code, error = fault.summary(), "the journal is not trimmed");
         }
     }
 }
@@ -112,8 +137,8 @@ async fn clean(
     let dead = dead_letter_ids(config).await?;
     check_broker(config, &checkpoint).await?;
     if config.retention.mode.is_some() {
-        journal::cleaning_up(config, passed.sequence, Box::pin(remove(config, cleaner, (stored, &dead), views)))
-            .await?;
+        Box::pin(remove(config, cleaner, (stored, &dead), views)).await?;
+        journal::trim(config, passed.sequence).await?;
     }
     if config.retention.stream {
         Box::pin(journal::expire(config, passed.sequence)).await?;

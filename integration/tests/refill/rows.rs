@@ -1,8 +1,8 @@
 //! Refills in an installation that is old enough to have removed rows.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, insert, newest, sql_on, until_true};
-use waljet_testbed::Rig;
+use waljet_integration::{LIMIT, insert, newest, run_cli, sql_on, until_true};
+use waljet_testbed::{Rig, wait_for};
 
 use super::losses::{by_sequence, until_journaled};
 use super::messages::refill_new_stream;
@@ -41,4 +41,38 @@ async fn beside_another_relay_their_sequences_are_not_given_up() -> Result<()> {
     refill_new_stream(&mut rig, 6).await?;
     ensure!(rig.log().contains("which another relay may have published"), "{}", rig.log());
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_rows_come_back_until_their_partition_is_dropped() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("retention.mode", "partitions")?;
+    rig.set("retention.keep", "0s")?;
+    rig.set("retention.interval", "1d")?;
+    ensure!(run_cli(&rig, &["init", "--partitioned"]).await?.code == 0);
+    // So the rows are in a partition that does not end during the test.
+    sql_on(&rig, "ALTER TABLE outbox ALTER created_at SET DEFAULT now() + interval '1 hour'").await?;
+    rig.start_relay()?;
+    let clean_up = async || anyhow::Ok(run_cli(&rig, &["retention", "--yes"]).await?.code == 0);
+    wait_for("the partitions", LIMIT, clean_up).await?;
+    insert(&rig, 1..=5).await?;
+    until_journaled(&rig, 5).await?;
+    ensure!(clean_up().await?);
+    refill_new_stream(&mut rig, 5).await?;
+    assert_eq!(rig.stored().await?, 5, "{}", rig.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_journal_shrinks_when_a_job_of_the_user_deletes_rows() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("retention.keep", "0s")?;
+    rig.set("retention.interval", "500ms")?;
+    rig.up().await?;
+    insert(&rig, 1..=10).await?;
+    until_journaled(&rig, 10).await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE payload ->> 'version' <> '5'").await?;
+    until_true(&rig, "SELECT floor = 5 FROM waljet.journal").await?;
+    sql_on(&rig, "DELETE FROM outbox").await?;
+    until_true(&rig, "NOT EXISTS (TABLE waljet.journal_page)").await
 }

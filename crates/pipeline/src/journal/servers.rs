@@ -97,9 +97,8 @@ pub trait Journal: Debug + Send + Sync {
     /// Returns the last sequences between the floor and `up_to` for which there is no page.
     fn last_missing(&self, up_to: u64) -> Call<'_, Option<RangeInclusive<u64>>>;
 
-    /// Reads the last page that has an event whose row is older than this, by the database's clock, and returns it with
-    /// the time that this age means now.
-    fn last_page_older_than(&self, age: Duration) -> Call<'_, Option<(Page, Timestamp)>>;
+    /// Returns where the last page ends that has an event whose row is older than this, by the database's clock.
+    fn end_of_pages_older_than(&self, age: Duration) -> Call<'_, Option<u64>>;
 }
 
 /// The state of a stream.

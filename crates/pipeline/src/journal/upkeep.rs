@@ -1,4 +1,4 @@
-//! Keeps the journal in step with what the stream and the clean-up remove, and builds the pages that it lacks.
+//! Keeps the journal in step with what the stream removes, and builds the pages that it lacks.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::recorder::PAGE;
-use super::{Change, Entry, Head, Journal, JournaledStream, Mismatch, Origin, Recorder, Status, StreamState};
+use super::{Change, Head, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState};
 
 /// How often the stream is looked at.
 const EVERY: Duration = Duration::from_secs(3);
 /// After so many looks, a relay checks whether its missing tables or privileges have come.
 const LOOKS_UNTIL_RETRY: u32 = 5;
 /// How many bytes of pages are read at once.
-const READ_BYTES: usize = 256 * 1024;
+pub(super) const READ_BYTES: usize = 256 * 1024;
 /// The broker lists up to so many deleted messages in one answer. For more, the whole stream has to be read.
 pub const LISTED: u64 = 50_000;
 
@@ -117,21 +117,6 @@ impl Recorder {
     }
 }
 
-/// Raises the floor above all events up to the sequence `last` whose rows are older than `keep`. Clean-up does this
-/// before it removes rows.
-///
-/// # Errors
-///
-/// Any fault of the journal's store.
-pub async fn give_up_rows(journal: &dyn Journal, keep: Duration, last: u64) -> Result<(), Fault> {
-    let Some((page, limit)) = journal.last_page_older_than(keep).await? else { return Ok(()) };
-    // The row of an event from a catch-up is older than its commit time.
-    let is_old =
-        |entry: &Entry| entry.origin == Origin::Row && (entry.commit_time < limit || entry.position.is_from_table());
-    let last_old = page.entries().unwrap_or_default().into_iter().rfind(is_old);
-    raise_floor(journal, last_old.map_or(page.last(), |entry| entry.sequence).min(last) + 1).await
-}
-
 /// Removes the events that were first stored longer ago than `age` from the journal, and then all below its floor from
 /// the stream. The events after the sequence `last` stay.
 ///
@@ -157,7 +142,7 @@ pub async fn expire(
     Ok(())
 }
 
-async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(), Fault> {
+pub(super) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(), Fault> {
     let entries = journal.pages(floor - 1, 0).await?.pop().and_then(|page| page.entries()).unwrap_or_default();
     let below = entries.iter().find(|entry| entry.sequence == floor - 1);
     journal.change(Change::RaiseFloor(floor, below.map(|entry| entry.stored_at))).await

@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use waljet_event::Timestamp;
 use waljet_fault::{Code, Fault};
 
 use super::database::{OUTBOX, layout, row};
 use super::{Database, MemoryCheckpoints, options};
-use crate::journal::{Call, Change, Entry, Head, Journal, Originals, Page};
+use crate::journal::{Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page};
 use crate::{Checkpoints, MessageOptions, OutboundMessage, Replace, Restorer};
 
 /// The time that a request and its answer each take, so that a crash can come before and after a write.
@@ -185,10 +184,10 @@ impl Journal for MemoryJournal {
         })
     }
 
-    fn last_page_older_than(&self, age: Duration) -> Call<'_, Option<(Page, Timestamp)>> {
+    fn end_of_pages_older_than(&self, age: Duration) -> Call<'_, Option<u64>> {
         self.request(move |state| {
             let is_old = |page: &&Page| page.oldest_row_at.is_some() && state.added[&page.last()].elapsed() >= age;
-            Some((state.pages.iter().rfind(is_old)?.clone(), Timestamp(i64::MAX)))
+            state.pages.iter().rfind(is_old).map(Page::last)
         })
     }
 }
@@ -226,5 +225,14 @@ impl Originals for SimulatedRows {
     async fn message(&mut self, _: usize, entry: &Entry) -> Result<Option<OutboundMessage>, Fault> {
         let found = self.ids.get(&*entry.id).map(|id| row(id, "created"));
         Ok(found.and_then(|row| self.restorer.of_row(0, &row, entry)))
+    }
+}
+
+impl OutboxRows for SimulatedRows {
+    fn exist<'a>(&'a mut self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+        Box::pin(async move {
+            self.look_up(entries).await?;
+            Ok(entries.iter().map(|entry| self.ids.contains(&*entry.id)).collect())
+        })
     }
 }

@@ -15,7 +15,7 @@ use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
 use waljet_pipeline::error::CATCH_UP_BLIND;
 use waljet_pipeline::gap::{self, SlotView};
-use waljet_pipeline::journal::{Consent, Recorder, Refill, upkeep};
+use waljet_pipeline::journal::{Consent, Recorder, Refill, trim};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Policy, after_lost_checkpoint};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Repair, SourceFaults,
@@ -66,6 +66,7 @@ struct Findings {
     lost: Vec<String>,
     duplicated: Vec<String>,
     reordered: Vec<String>,
+    forgotten: HashSet<String>,
 }
 
 struct World {
@@ -274,7 +275,7 @@ impl World {
     async fn raise_floor(&mut self, last: u64) {
         let Repair { database, journal: Some(journal), .. } = &self.servers else { return };
         let (entries, before) = (journal.entries(), journal.floor());
-        upkeep::give_up_rows(journal, self.keep, last).await.unwrap();
+        trim(journal, &mut database.originals(), self.keep, last).await.unwrap();
         let (passed, ledger, deleted) = (before..journal.floor(), database.ledger(), database.deleted_rows());
         let given_up = entries.iter().filter(|entry| passed.contains(&entry.sequence));
         let is_needed = |id: &String| ledger.contains(id) && !deleted.contains(id) && !self.removed.contains(id);
@@ -384,10 +385,10 @@ impl World {
     fn findings(&self) -> Findings {
         let (ledger, stored, open) =
             (self.servers.database.ledger(), self.servers.broker.stored(), self.open_dead_letters());
-        let mut findings = Findings::default();
+        let mut findings = Findings { forgotten: self.forgotten.clone(), ..Findings::default() };
         for id in &ledger {
             match stored.iter().filter(|stored| *stored == id).count() + usize::from(open.contains(id)) {
-                0 if self.removed.contains(id) || self.forgotten.contains(id) => {}
+                0 if self.removed.contains(id) => {}
                 0 if !self.is_blind && !self.reported.contains(id) => findings.lost.push(id.clone()),
                 0 | 1 => {}
                 _ if self.is_blind && open.contains(id) => {}
@@ -450,13 +451,6 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
     println!("{runs} runs; in {blind}, the stream no longer had what a catch-up needed");
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures[..failures.len().min(8)].join("\n"));
     assert!(runs < SEEDS || blind < runs / 4, "too many runs ended early: {blind}");
-}
-
-/// A known fault: the floor follows `retention.keep`, and not the rows. When it is fixed, make `forgotten` a finding.
-#[test]
-#[should_panic = "the journal has given up existing rows"]
-fn the_journal_keeps_each_event_whose_row_exists() {
-    assert!((0..SEEDS).all(|seed| run(seed, None).forgotten.is_empty()), "the journal has given up existing rows");
 }
 
 #[test]

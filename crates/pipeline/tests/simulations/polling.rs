@@ -17,7 +17,7 @@ use fastrand::Rng;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
-use waljet_pipeline::journal::{Recorder, upkeep};
+use waljet_pipeline::journal::{Call, Entry, OutboxRows, Recorder, trim};
 use waljet_pipeline::poll::{PollOptions, PollSource};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, monitor, options,
@@ -151,7 +151,17 @@ impl World {
         let noted: Vec<_> = entries.map(|entry| (entry.sequence, entry.id.to_string())).collect();
         assert_eq!(noted, needed.map(|at| (at, stream[at as usize - 1].clone())).collect::<Vec<_>>());
         // The next clean-up repeats a request that has failed.
-        let _ = upkeep::give_up_rows(journal, Duration::ZERO, last).await;
+        let _ = trim(journal, &mut self.clone(), Duration::ZERO, last).await;
+        let rows = self.rows();
+        assert_eq!(
+            stream[..journal.floor() as usize - 1].iter().find(|id| rows.contains(*id)),
+            None,
+            "below the floor"
+        );
+    }
+
+    fn rows(&self) -> HashSet<String> {
+        self.server.lock().unwrap().committed.iter().filter(|row| !row.deleted).map(|row| row.id.clone()).collect()
     }
 
     /// Deletes the rows that the checkpoint shows. Returns whether these are all.
@@ -166,6 +176,13 @@ impl World {
             row.deleted = true;
         }
         server.committed.iter().all(|row| row.deleted)
+    }
+}
+
+impl OutboxRows for World {
+    fn exist<'a>(&'a mut self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+        let rows = self.rows();
+        Box::pin(async move { Ok(entries.iter().map(|entry| rows.contains(&*entry.id)).collect()) })
     }
 }
 

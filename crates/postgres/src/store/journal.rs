@@ -59,7 +59,7 @@ impl JournalTable {
     /// Makes a store for the journal of a slot; connects to nothing.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: &str, shared: Option<SharedConnection>) -> Self {
-        Self { connect, slot: quote_literal(slot), shared, own: Reopening::default() }
+        Self { own: Reopening::common(&connect), connect, slot: quote_literal(slot), shared }
     }
 
     /// Notes that the relay continues after a gap without some events, so that `waljet status` shows it. `since` is the
@@ -285,17 +285,16 @@ impl Journal for JournalTable {
         })
     }
 
-    fn last_page_older_than(&self, age: Duration) -> Call<'_, Option<(Page, Timestamp)>> {
+    fn end_of_pages_older_than(&self, age: Duration) -> Call<'_, Option<u64>> {
         Box::pin(async move {
-            let (slot, limit) = (&self.slot, format!("now() - {} * interval '1 second'", age.as_secs_f64()));
-            // With "+ 0", the server reads the few old pages by their age, and not all younger ones by their sequence.
+            // With "+ 0", the server reads the old pages by their age, and not all younger ones by their sequence.
             let sql = format!(
-                "SELECT {PAGE}, (extract(epoch FROM {limit}) * 1000000)::bigint AS time FROM waljet.journal_page \
-                 WHERE slot = {slot} AND last_sequence = (SELECT max(last_sequence + 0) FROM waljet.journal_page \
-                   WHERE slot = {slot} AND oldest_row_at < {limit})"
+                "SELECT max(last_sequence + 0) AS last FROM waljet.journal_page \
+                 WHERE slot = {} AND oldest_row_at < now() - {} * interval '1 second' HAVING count(*) > 0",
+                self.slot,
+                age.as_secs_f64()
             );
-            let found = self.rows("read the journal", &sql).await?;
-            found.first().map(|row| Ok((page(row)?, Timestamp::from_unix_micros(parsed(row, "time")?)))).transpose()
+            self.rows("read the journal", &sql).await?.first().map(|row| parsed(row, "last")).transpose()
         })
     }
 }
