@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_pipeline::journal::upkeep::LISTED;
-use waljet_pipeline::journal::{Call, Entry, JournaledStream, Origin, StreamState};
+use waljet_pipeline::journal::{Call, Entry, JournaledStream, Messages, Origin, StreamState};
 use waljet_stream::{Message, RefillNote};
 
 use crate::connect::api::{Api, StreamInfo, nanos};
@@ -107,19 +107,20 @@ impl JournaledStream for StreamOfJournal {
         })
     }
 
-    fn entries(&self, range: RangeInclusive<u64>) -> Call<'_, Vec<(Entry, Option<Timestamp>)>> {
+    fn messages(&self, range: RangeInclusive<u64>) -> Call<'_, Messages> {
         Box::pin(async move {
             let api = self.api()?;
             let info = api.state(self.name()).await?;
-            let (own, mut entries) = (self.own_subjects(&info), Vec::new());
+            let (own, mut found) = (self.own_subjects(&info), Messages::default());
             let mut take = |head: Head| {
                 let message = Message::from(head);
                 let row_time = message.headers.get(headers::ROW_TIME).and_then(headers::parse_commit_time);
-                entries.extend(entry(&message, &own).map(|entry| (entry, row_time)));
+                found.copies.extend(message.headers.get(headers::REPLAY).map(|_| message.position.sequence));
+                found.events.extend(entry(&message, &own).map(|entry| (entry, row_time)));
                 ControlFlow::Continue(())
             };
             Scan::of_all_subjects(&api, self.name(), &info).read_heads(range, &mut take).await?;
-            Ok(entries)
+            Ok(found)
         })
     }
 

@@ -194,3 +194,26 @@ async fn a_replicated_stream_is_refilled() -> Result<()> {
     assert_eq!(by_sequence(&cluster.url()).await?, before);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_event_gets_the_sequence_of_a_lost_copy() -> Result<()> {
+    for source in ["wal", "poll"] {
+        let mut rig = newest().await?;
+        rig.set("postgres.source", source)?;
+        rig.up().await?;
+        insert(&rig, 1..=5).await?;
+        until_journaled(&rig, 5).await?;
+        let replay = run_cli(&rig, &["replay", "--since", "1h", "--yes"]).await?;
+        ensure!(replay.code == 0, "{}", replay.err);
+        until_true(&rig, "SELECT deleted = '{[6,10]}' FROM waljet.journal").await.with_context(|| rig.log())?;
+        cut_power(&rig.nats, 0.8).await?;
+        insert(&rig, 6..=6).await?;
+        until_journaled(&rig, 11).await?;
+        assert_eq!(
+            by_sequence(&rig.nats.url()).await?.into_keys().collect::<Vec<_>>(),
+            [1, 2, 3, 4, 5, 11],
+            "{source}"
+        );
+    }
+    Ok(())
+}

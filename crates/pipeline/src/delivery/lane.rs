@@ -35,7 +35,7 @@ enum End {
     Finished,
     /// More of the stream must be read back.
     ReadOn,
-    /// The generation is invalid: another relay had the slot.
+    /// The generation is invalid: another relay had the slot, or a replay has published.
     Void,
     /// A failure.
     Failed(Fault),
@@ -205,6 +205,10 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     queue.mark_alive();
                     queue.skipped.tick();
                     queue.check_silent_batch();
+                    // The next generation learns where the stream ends, and so do the checkpoint and the journal.
+                    if queue.window.is_empty() && queue.recorder.as_ref().is_some_and(|recorder| recorder.take_new_copies()) {
+                        return Ok(End::Void);
+                    }
                 }
             }
         }

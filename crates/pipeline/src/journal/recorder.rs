@@ -13,7 +13,9 @@ use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
-use super::{Change, Entry, Head, Journal, JournaledStream, Page, PageWriter, Source, StreamState};
+use super::{
+    Change, Entry, Head, Journal, JournaledStream, Messages, Page, PageWriter, Source, StreamState, sequences,
+};
 use crate::error::JOURNAL;
 use crate::stream_mark::stream_went_back;
 
@@ -51,6 +53,7 @@ struct Notes {
     pages: VecDeque<PageWriter>,
     /// The last sequence of the stored plan.
     planned_to: u64,
+    has_new_copies: bool,
 }
 
 /// Whether the journal is written.
@@ -112,7 +115,7 @@ impl Recorder {
             let head = self.continue_or_begin(stored, &state, mismatch).await?;
             let up_to = if state.last > head.end + READ_AT_START { state.last } else { head.end };
             *written = Written { created: state.created, up_to };
-            *self.notes() = Notes { status: Status::On, pages: VecDeque::new(), planned_to: head.reach() };
+            *self.notes() = Notes { status: Status::On, planned_to: head.reach(), ..Notes::default() };
             Ok(())
         };
         attach.await.or_else(|fault| self.do_without(fault))
@@ -209,6 +212,11 @@ impl Recorder {
         self.written.lock().await.up_to
     }
 
+    /// Returns whether the lane has stored events since the last page was written.
+    pub(super) fn has_notes(&self) -> bool {
+        !self.notes().pages.is_empty()
+    }
+
     /// Writes all that is noted.
     pub(crate) async fn write_notes(&self) -> Result<(), Fault> {
         let last = self.notes().pages.back().map_or(0, |writer| writer.page().last());
@@ -217,12 +225,12 @@ impl Recorder {
 
     async fn write_page(&self, written: &mut Written, wanted: u64) -> Result<(), Fault> {
         let next = written.up_to + 1;
-        let page = match self.noted_page(next, wanted) {
-            Ok(page) => page,
-            Err(last) => self.read_back(next..=last, &written.created).await?,
+        let (is_added, last) = match self.noted_page(next, wanted) {
+            Ok(page) => (self.journal.add(&page, &written.created).await?, page.last()),
+            Err(last) => (self.add_from_stream(next..=last, &written.created).await?, last),
         };
-        if self.journal.add(&page, &written.created).await? {
-            written.up_to = page.last();
+        if is_added {
+            written.up_to = last;
         } else {
             // The answer to an earlier write was lost, or another relay has written meanwhile.
             match self.journal.head().await?.filter(|head| head.created == written.created && head.end >= next) {
@@ -252,9 +260,9 @@ impl Recorder {
         if page.range.is_empty() { Err(wanted.min(first + PAGE - 1)) } else { Ok(page) }
     }
 
-    /// Makes a page from the messages of the stream that was created at this time.
-    pub(super) async fn read_back(&self, range: RangeInclusive<u64>, created: &str) -> Result<Page, Fault> {
-        let entries = self.stream.entries(range.clone()).await?;
+    /// Like [`Journal::add`], for a page that is made from the messages of the stream.
+    pub(super) async fn add_from_stream(&self, range: RangeInclusive<u64>, created: &str) -> Result<bool, Fault> {
+        let Messages { events, copies } = self.stream.messages(range.clone()).await?;
         // Afterwards, so that a message that was lost meanwhile does not count as one that never existed.
         let state = self.stream.state().await?;
         if !state.has_reached(created, *range.end()) {
@@ -262,8 +270,27 @@ impl Recorder {
             return Err(Fault::new(JOURNAL, what));
         }
         let mut writer = PageWriter::new(*range.start(), Source::ReadBack);
-        entries.iter().for_each(|(entry, row_time)| writer.push(entry, *row_time));
-        Ok(writer.finish(*range.end()))
+        events.iter().for_each(|(entry, row_time)| writer.push(entry, *row_time));
+        let is_added = self.journal.add(&writer.finish(*range.end()), created).await?;
+        // After the page, which keeps these sequences from going to events. Without this note, a refill needs consent.
+        if is_added && !copies.is_empty() {
+            self.journal.change(Change::Deleted(sequences::collect(copies))).await?;
+        }
+        Ok(is_added)
+    }
+
+    /// Tells an idle lane if a replay has published the stream's last message. A busy one learns that from its
+    /// acknowledgements.
+    pub(super) async fn look_for_copies(&self, last: u64) -> Result<(), Fault> {
+        if last > self.written_up_to().await && !self.stream.messages(last..=last).await?.copies.is_empty() {
+            self.notes().has_new_copies = true;
+        }
+        Ok(())
+    }
+
+    /// Returns once that the stream ends with copies which the journal lacks.
+    pub(crate) fn take_new_copies(&self) -> bool {
+        std::mem::take(&mut self.notes().has_new_copies)
     }
 
     /// Writes the journal up to the stream's last sequence, and then the entries of the next messages, if there are any.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{Entry, Page};
+use super::{Entry, Page, sequences};
 use crate::OutboundMessage;
 
 /// A request to a server. None is made for a single event, so they are boxed, and their code is generated once.
@@ -29,7 +29,7 @@ pub struct Head {
     pub below_floor_at: Option<Timestamp>,
     /// The last sequence of the last page; the one below the floor if there is no page.
     pub end: u64,
-    /// The sequences whose messages somebody has deleted, in order.
+    /// The sequences that a refill leaves empty, in order: deleted messages, and the copies of replays.
     pub deleted: Vec<RangeInclusive<u64>>,
     /// A refill has stored messages up to this sequence, or is about to.
     pub refilled_to: u64,
@@ -47,8 +47,7 @@ impl Head {
     }
 
     pub(super) fn is_deleted(&self, sequence: u64) -> bool {
-        let next = self.deleted.partition_point(|range| *range.end() < sequence);
-        self.deleted.get(next).is_some_and(|range| range.contains(&sequence))
+        sequences::contains(&self.deleted, sequence)
     }
 }
 
@@ -65,7 +64,7 @@ pub enum Change {
     Deleted(Vec<RangeInclusive<u64>>),
     /// Says that the journal now describes the stream that was created at this time, and raises [`Head::refilled_to`].
     Continue(String, u64),
-    /// Removes the pages that end after this sequence, and replaces the plan.
+    /// Removes the pages that end after this sequence and the deletions after it, and replaces the plan.
     CutAfter(u64, Option<Page>),
     /// Lets the relay's checkpoint, which is in the same database, continue with a stream that was refilled.
     Refilled {
@@ -133,13 +132,27 @@ impl StreamState {
     }
 }
 
+/// What waljet has published in a range of sequences.
+#[derive(Clone, Debug, Default)]
+pub struct Messages {
+    /// The events of relays, each with the time of its row if the message has it.
+    pub events: Vec<(Entry, Option<Timestamp>)>,
+    /// The sequences of the copies that replays have published.
+    pub copies: Vec<u64>,
+}
+
 /// What the journal needs from a stream, beside a [`Sink`](crate::Sink).
 pub trait JournaledStream: Debug + Send + Sync {
     /// Reads its state.
     fn state(&self) -> Call<'_, StreamState>;
 
-    /// Reads the events of relays in a range of sequences, each with the time of its row if the message has it.
-    fn entries(&self, range: RangeInclusive<u64>) -> Call<'_, Vec<(Entry, Option<Timestamp>)>>;
+    /// Reads what waljet has published in a range of sequences.
+    fn messages(&self, range: RangeInclusive<u64>) -> Call<'_, Messages>;
+
+    /// Reads only the [events](Messages::events) in a range of sequences.
+    fn entries(&self, range: RangeInclusive<u64>) -> Call<'_, Vec<(Entry, Option<Timestamp>)>> {
+        Box::pin(async move { Ok(self.messages(range).await?.events) })
+    }
 
     /// Reads the message at a sequence. `None` if there is none, and `Some(None)` if it is no event of a relay.
     fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<Entry>>>;

@@ -25,6 +25,8 @@ pub const LISTED: u64 = 50_000;
 struct Known {
     state: Option<StreamState>,
     refilled_to: u64,
+    /// Up to this sequence, the stream has no copies that the lane does not know.
+    searched_to: u64,
 }
 
 impl Recorder {
@@ -55,6 +57,10 @@ impl Recorder {
 
     async fn look(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
         let state = self.stream.state().await?;
+        if state.last != known.searched_to && !self.has_notes() {
+            self.look_for_copies(state.last).await?;
+            known.searched_to = state.last;
+        }
         let before = known.state.as_ref();
         let has_removed = before.is_none_or(|before| (before.first, before.deleted) != (state.first, state.deleted));
         let may_expire = state.max_age.is_some() && known.refilled_to >= state.first;
@@ -85,7 +91,7 @@ impl Recorder {
         if before.is_none() {
             self.build(&head).await?;
         }
-        *known = Known { state: Some(state), refilled_to: head.refilled_to };
+        (known.state, known.refilled_to) = (Some(state), head.refilled_to);
         Ok(())
     }
 
@@ -103,8 +109,7 @@ impl Recorder {
             let mut last = *missing.end();
             while last >= *missing.start() {
                 let first = (*missing.start()).max(last.saturating_sub(PAGE - 1));
-                let page = self.read_back(first..=last, &head.created).await?;
-                if !self.journal.add(&page, &head.created).await? {
+                if !self.add_from_stream(first..=last, &head.created).await? {
                     return Ok(());
                 }
                 (built, last) = (built + last + 1 - first, first - 1);

@@ -136,6 +136,7 @@ impl State {
             }
             (Change::CutAfter(last, plan), Some(head)) => {
                 head.plan = plan;
+                head.deleted.retain(|range| *range.end() <= last);
                 self.pages.retain(|page| page.last() <= last);
             }
             _ => {}

@@ -258,3 +258,18 @@ async fn sequences_that_another_publisher_has_used_are_not_refilled() {
         (Some(End::Obstacle(Obstacle::SequencesAreUsed)), before)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_sequences_of_a_replay_stay_empty_without_consent_and_go_to_no_event() {
+    for lost in [5, 20, 30] {
+        let world = World { consent: Consent::None, ..World::filled().await };
+        let mut process = Box::pin(world.process());
+        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        world.servers.broker.replay(20);
+        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        let mut expected = world.stream();
+        expected[EVENTS as usize + 20 - lost.min(20)..].fill(None);
+        world.servers.broker.go_back(lost, 0);
+        assert_eq!((timeout(ENOUGH, process).await.ok(), world.stream()), (None, expected), "{lost} are lost");
+    }
+}

@@ -199,7 +199,10 @@ impl JournalTable {
                 "stream_created = {}, refilled_to = greatest(refilled_to, {refilled_to})",
                 quote_literal(created)
             )),
-            Change::CutAfter(last, plan) => format!("{}; {remove_pages} AND last_sequence > {last}", set_plan(plan)),
+            Change::CutAfter(last, plan) => {
+                let cut = set(format!("deleted = deleted * '{{(,{last}]}}'"));
+                format!("{}; {cut}; {remove_pages} AND last_sequence > {last}", set_plan(plan))
+            }
             Change::Refilled { created, closed_gap } => format!(
                 "UPDATE waljet.checkpoint SET stream_created = {}, gap = nullif(gap, {}) WHERE slot = {slot}",
                 quote_literal(created),

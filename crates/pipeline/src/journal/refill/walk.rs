@@ -170,7 +170,7 @@ impl<'a> Walk<'a> {
         while self.decided < last {
             let next = self.decided + 1;
             let is_deleted = self.head.is_deleted(next);
-            if self.source_has(next) {
+            if self.source_has(next) && !is_deleted {
                 return Err(Stop::SourceContinues);
             }
             self.counts.missing += u64::from(!is_deleted);

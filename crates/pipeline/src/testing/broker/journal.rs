@@ -4,16 +4,27 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::{Broker, State, fault};
-use crate::journal::{Call, Entry, JournaledStream, Origin, StreamState};
+use crate::journal::{Call, Entry, JournaledStream, Messages, Origin, StreamState};
 
 /// The time that a request and its answer each take, so that a crash can come before and after a change.
 const WAY: Duration = Duration::from_millis(2);
 
+/// The id of each copy of a replay.
+const COPY: &str = "copy";
+
 impl Broker {
+    /// Stores so many copies, as a replay does.
+    pub fn replay(&self, copies: usize) {
+        let mut state = self.lock();
+        for _ in 0..copies {
+            state.store_foreign();
+            state.stream.last_mut().into_iter().for_each(|record| record.id = COPY.to_owned());
+        }
+    }
+
     fn request<'a, T: Send>(&'a self, work: impl FnOnce(&mut State) -> Result<T, Fault> + Send + 'a) -> Call<'a, T> {
         Box::pin(async move {
             sleep(WAY).await;
@@ -69,8 +80,13 @@ impl JournaledStream for Broker {
         })
     }
 
-    fn entries(&self, range: RangeInclusive<u64>) -> Call<'_, Vec<(Entry, Option<Timestamp>)>> {
-        self.request(|state| Ok(range.filter_map(|sequence| Some((state.entry(sequence)?, None))).collect()))
+    fn messages(&self, range: RangeInclusive<u64>) -> Call<'_, Messages> {
+        self.request(|state| {
+            let is_copy =
+                |sequence: &u64| state.at(*sequence).is_some() && state.stream[*sequence as usize - 1].id == COPY;
+            let events = range.clone().filter_map(|sequence| Some((state.entry(sequence)?, None))).collect();
+            Ok(Messages { events, copies: range.filter(is_copy).collect() })
+        })
     }
 
     fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<Entry>>> {
