@@ -44,6 +44,7 @@ pub use read::times::StreamTimes;
 pub use setup::check::check;
 pub use setup::provision::{Done, Outcome, StreamSettings, check_init, init, plan};
 pub use setup::readers::check_for_readers;
+pub use setup::refill::check_for_refill;
 pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};
 pub use store::dead_letter::{DEAD_LETTER_BUCKET, DeadLetterBucket};
 pub use waljet_stream::RefillNote;

@@ -4,3 +4,4 @@ pub(crate) mod check;
 mod permission;
 pub(crate) mod provision;
 pub(crate) mod readers;
+pub(crate) mod refill;

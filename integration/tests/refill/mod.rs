@@ -1,6 +1,7 @@
 //! NATS loses messages, and the relay stores them again from its journal.
 
 mod between_requests;
+mod checks;
 mod journal;
 mod losses;
 mod messages;

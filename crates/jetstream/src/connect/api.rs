@@ -95,6 +95,8 @@ pub(crate) struct StreamConfig {
     /// The first sequence that the stream was created with.
     pub(crate) first_seq: u64,
     pub(crate) sealed: bool,
+    pub(crate) deny_purge: bool,
+    pub(crate) deny_delete: bool,
     pub(crate) no_ack: bool,
     pub(crate) allow_rollup_hdrs: bool,
     pub(crate) allow_batched: bool,
@@ -275,6 +277,11 @@ impl Api {
         }
         let names: Names = self.request("STREAM.NAMES", json!({ "subject": filter }).to_string().into()).await?;
         Ok(names.streams.unwrap_or_default())
+    }
+
+    /// Returns the names of the account's streams.
+    pub(crate) async fn streams(&self) -> Result<Vec<String>, ApiError> {
+        self.streams_on("").await
     }
 
     /// Reads the account's information. This fails if the account has no JetStream.

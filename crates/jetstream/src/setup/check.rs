@@ -293,7 +293,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
     }
     let replicas = config.num_replicas.max(1);
     checks.push(if replicas == 1 && info.note().is_some() && info.allows_journal() {
-        Check::good("stream replicas", "1; what a power failure destroys, the relay stores again from its journal")
+        Check::good("stream replicas", "1; after a power failure, the stream needs a refill from the journal")
     } else if replicas == 1 {
         let hint =
             "three replicas (nats stream edit --replicas=3), or sync_interval: always in the server's jetstream block";

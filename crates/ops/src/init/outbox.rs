@@ -1,6 +1,6 @@
 //! Creates what the relay needs on both servers.
 
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, Finding};
 use waljet_job::{Exit, Failure};
 use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl};
 use waljet_relay::checkpoint::Store;
@@ -56,7 +56,9 @@ pub(super) async fn create(
         is_new
     };
     for done in create_stream(relay).await? {
-        report(&done);
+        if report(&done) {
+            warn_before_refill(relay, reporter).await?;
+        }
     }
     let had_bucket = match Store::new(relay, SharedControl::default()) {
         Store::Nats(bucket) => !report(&bucket.init(&relay.stream).await?),
@@ -94,4 +96,17 @@ pub(super) async fn create(
         }
     }
     Ok(is_new_slot)
+}
+
+/// Says what the refill of a new stream will do to other streams, while the operator can still prevent it.
+async fn warn_before_refill(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<(), Fault> {
+    if relay.has_own_broker || journal::note_for_new_stream(relay).await?.is_none_or(|note| note.until == 0) {
+        return Ok(());
+    }
+    for check in waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await.unwrap_or_default() {
+        if let Finding::Warning { message, hint } = check.finding {
+            reporter.warn(&format!("{message}; {hint}"));
+        }
+    }
+    Ok(())
 }

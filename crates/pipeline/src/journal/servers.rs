@@ -46,7 +46,9 @@ impl Head {
         self.plan.as_ref().map_or(self.end, |plan| plan.last().max(self.end))
     }
 
-    pub(super) fn is_deleted(&self, sequence: u64) -> bool {
+    /// Returns whether a sequence is among the [deleted](Self::deleted) ones.
+    #[must_use]
+    pub fn is_deleted(&self, sequence: u64) -> bool {
         sequences::contains(&self.deleted, sequence)
     }
 }

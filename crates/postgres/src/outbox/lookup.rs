@@ -93,6 +93,15 @@ impl RowLookup {
         self.tables.iter().map(|table| table.layout.clone()).collect()
     }
 
+    /// Returns each table whose rows cannot be found by an index, with the statement that creates one. It is `None` if
+    /// the type of the id rules that out.
+    pub fn without_index(&self) -> impl Iterator<Item = (&TableName, Option<String>)> {
+        self.tables.iter().filter(|table| !table.id.is_indexed).map(|table| {
+            let create = || format!("CREATE INDEX ON {} ({});", table.name.quoted(), table.id_column());
+            (&table.name, (!matches!(table.id.form, IdForm::Other)).then(create))
+        })
+    }
+
     /// Begins to read the rows of the events with these ids.
     ///
     /// # Errors

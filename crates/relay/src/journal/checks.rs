@@ -3,12 +3,17 @@
 use waljet_fault::{Action, Check, Fault, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::units::format_duration;
-use waljet_pipeline::journal::{Journal, JournaledStream, StreamState};
+use waljet_pipeline::journal::{Entry, Journal, JournaledStream, Origin, Page, Source, StreamState};
+use waljet_postgres::RowLookup;
+use waljet_postgres::error::PRIVILEGE;
 
 use super::{table, usable_head};
 use crate::{Call, RelayOptions};
 
 const NAME: &str = "journal";
+/// For how many of the newest messages the rows are looked up, and how many bytes of pages are read for them.
+const SAMPLE: u64 = 1000;
+const SAMPLE_BYTES: usize = 512 * 1024;
 
 /// Warns if the relay lacks the tables of its journal, or the privileges for them.
 pub(crate) async fn check_access(config: &RelayOptions) -> Option<Check> {
@@ -50,6 +55,16 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         checks.push(Check::warning(NAME, message, "waljet init, as a user of NATS that may update the stream"));
     }
     checks.extend(removed_rows(config, &state));
+    checks.extend(waljet_jetstream::check_for_refill(&config.nats, &state.name).await?);
+    match Box::pin(of_rows(config, &state)).await {
+        Ok(of_rows) => checks.extend(of_rows),
+        Err(fault) if fault.code == PRIVILEGE => {
+            let message = format!("{}: if NATS loses messages, the relay cannot refill the stream", fault.message);
+            checks.push(Check::warning(NAME, message, fault.hint.unwrap_or_default()));
+        }
+        // Other checks report a missing table or column.
+        Err(_) => {}
+    }
     Ok(checks)
 }
 
@@ -67,6 +82,46 @@ async fn extent(config: &RelayOptions, state: &StreamState) -> Result<Check, Fau
         None => format!("it has messages {floor} to {end}"),
     };
     Ok(Check::good(NAME, format!("on; {extent}")))
+}
+
+/// Looks for the rows of the newest messages, as a refill after a power cut would.
+async fn of_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check>, Fault> {
+    let mut lookup = RowLookup::open(&config.source, &config.outbox).await?;
+    let mut checks = Vec::new();
+    for (table, create) in lookup.without_index() {
+        let message = format!(
+            "no index finds the rows of table {table} by their ids: a refill reads the whole table again and again"
+        );
+        let hint = create.unwrap_or_else(|| "give the id the type uuid, bigint or text, and an index".to_owned());
+        checks.push(Check::warning(NAME, message, hint));
+    }
+    let entries = newest_entries(config, state).await?;
+    let ids: Vec<_> = entries.iter().map(|entry| &*entry.id).collect();
+    let gone = lookup.exist(&ids).await?.into_iter().filter(|exists| !exists).count();
+    if gone > 0 {
+        let message = format!(
+            "the outbox has no rows for {gone} of the newest {} events in stream {:?}: if NATS loses them, a refill \
+             cannot bring them back",
+            ids.len(),
+            state.name
+        );
+        let hint = "keep each row until all readers have processed its event, for example with retention.mode = \
+                    \"delete\"; or give the stream three replicas, and back up NATS";
+        checks.push(Check::warning(NAME, message, hint));
+    }
+    Ok(checks)
+}
+
+/// Reads the entries of this relay's last messages that the stream still has.
+async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Vec<Entry>, Fault> {
+    let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
+    let Some(head) = journal.head().await?.filter(|head| head.stream == state.name) else { return Ok(Vec::new()) };
+    let from = head.end.saturating_sub(SAMPLE - 1).max(head.floor).max(state.first);
+    let pages = journal.pages(from, SAMPLE_BYTES).await?;
+    let own = pages.iter().filter(|page| !head.is_shared || page.source() == Source::Sent);
+    let needs_row =
+        |entry: &Entry| entry.origin == Origin::Row && !entry.id.is_empty() && !head.is_deleted(entry.sequence);
+    Ok(own.filter_map(Page::entries).flatten().filter(|entry| entry.sequence >= from && needs_row(entry)).collect())
 }
 
 /// Warns if clean-up removes the rows of messages that the stream still has.
