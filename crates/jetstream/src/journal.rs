@@ -10,7 +10,7 @@ use waljet_pipeline::journal::upkeep::LISTED;
 use waljet_pipeline::journal::{Call, Entry, JournaledStream, Messages, Origin, StreamState};
 use waljet_stream::{Message, RefillNote};
 
-use crate::connect::api::{Api, StreamInfo, nanos};
+use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::read::placed::places;
@@ -88,7 +88,9 @@ impl StreamOfJournal {
 impl JournaledStream for StreamOfJournal {
     fn state(&self) -> Call<'_, StreamState> {
         Box::pin(async move {
-            let info = self.api()?.state(self.name()).await?;
+            let api = self.api()?;
+            let (info, server) = (api.state(self.name()).await?, api.server());
+            let ClusterInfo { leader, leader_since } = info.cluster.clone().unwrap_or_default();
             let (config, state) = (&info.config, &info.state);
             let unsuitable = (!info.allows_journal()).then(|| match info.removes_consumed() {
                 true => format!("the retention {}", config.retention),
@@ -102,6 +104,8 @@ impl JournaledStream for StreamOfJournal {
                 last: state.last_seq,
                 deleted: state.num_deleted,
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
+                is_full: is_full(&info, server.max_payload as u64),
+                servers: [server.server_id, leader.unwrap_or_default(), leader_since.unwrap_or_default()].join(" "),
                 unsuitable,
             })
         })
@@ -212,6 +216,13 @@ impl JournaledStream for StreamOfJournal {
             noted.map_err(self.failed("change the note of the stream"))
         })
     }
+}
+
+/// Returns whether a limit of size or count may have removed the last message that is gone, of at most this size.
+fn is_full(StreamInfo { config, state, .. }: &StreamInfo, largest: u64) -> bool {
+    let reaches = |value: u64, limit: i64| limit > 0 && value >= limit.cast_unsigned();
+    config.discard != "new"
+        && (reaches(state.messages, config.max_msgs) || reaches(state.bytes + largest, config.max_bytes))
 }
 
 /// Describes a message, if it is an event of any relay. `own` are the subjects of this relay.

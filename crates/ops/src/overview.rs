@@ -13,7 +13,7 @@ use waljet_event::Timestamp;
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 
-pub(crate) use self::judge::{of_companion, of_dead_letters, of_durable, of_target};
+pub(crate) use self::judge::{of_companion, of_dead_letters, of_durable, of_holes, of_target};
 pub(crate) use self::readings::{Readings, RelayReading, durable_consumers};
 use crate::consumers::ConsumerState;
 use crate::consumers::monitor::AllConsumers;

@@ -116,10 +116,13 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             Ok((relay, listen)) => {
                 let letters = &relay.details.dead_letter_store;
                 let of_companions = relay.details.parts.iter().filter_map(overview::of_companion);
-                let problems =
-                    overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_companions).collect();
+                let mut problems = Vec::from_iter(relay.details.holes.as_ref().map(overview::of_holes));
+                let has_gap = !problems.is_empty();
+                problems
+                    .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_companions));
                 let (from, answer) = (format!("the relay at {listen}"), Answer::Relay(Box::new(relay)));
-                return Ok(Outcome::of(Status { from, answer, problems, given_up: Vec::new() }));
+                let outcome = Outcome::of(Status { from, answer, problems, given_up: Vec::new() });
+                return Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome });
             }
             Err(why) => why,
         };

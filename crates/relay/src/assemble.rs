@@ -13,7 +13,7 @@ use waljet_fault::{Code, Fault};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Progress, Recorder};
+use waljet_pipeline::journal::{Holes, Progress, Recorder};
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
     Pipeline, PipelineOptions, ReplayWindow, Republish, Source, Status,
@@ -137,6 +137,12 @@ fn assemble_with<S: Source>(
     let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
     let lane = LaneOptions { matching: parts.run.matching(), ..config.lane };
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).beside(parts.replays);
+    let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
+    // A replay writes no journal. The relay notes its copies.
+    let recorder = journal::table(config, parts.shared).filter(|_| endless || by_id).map(|journal| {
+        let recorder = Recorder::new(journal, sink.stream_of_journal());
+        if config.has_own_broker { recorder.without_disk() } else { recorder }
+    });
     let views = Views {
         monitor: Arc::clone(&monitor),
         source: parts.watch,
@@ -147,13 +153,13 @@ fn assemble_with<S: Source>(
         refill: Mutex::new(None),
         idle: Mutex::new(None),
         hold: Mutex::new(None),
+        holes: recorder.as_ref().map(Recorder::holes),
         metrics: relay_metrics,
         registry,
         process: process.clone(),
         stalled: AtomicBool::new(false),
         has_timers: AtomicBool::new(false),
     };
-    let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     let (republish, dead_letters) = match parts.run {
         Run::Copy { republish, .. } => (Some(*republish), RelayDeadLetters::None(NoDeadLetters)),
         Run::Endless | Run::UpToEnd => (None, RelayDeadLetters::new(config)),
@@ -175,9 +181,6 @@ fn assemble_with<S: Source>(
         pause: process.pause.clone(),
         clock: now,
     };
-    // The copies of a replay are no events of the journal.
-    let journal = journal::table(config, parts.shared).filter(|_| endless || by_id);
-    let recorder = journal.map(|journal| Recorder::new(journal, sink.stream_of_journal()));
     let parts = waljet_pipeline::PipelineParts { source: parts.source, sink, checkpoints: parts.store, dead_letters };
     let mut pipeline = Pipeline::new(parts, options, monitor, fastrand::u64(..));
     if let Some(recorder) = recorder {
@@ -202,6 +205,7 @@ pub struct Views {
     idle: Mutex<Option<Idle>>,
     /// Who holds the clean-up back.
     hold: Mutex<Option<Hold>>,
+    holes: Option<watch::Receiver<Option<Holes>>>,
     metrics: RelayMetrics,
     /// Holds all metrics.
     pub registry: Registry,
@@ -229,6 +233,9 @@ pub struct RelayStatus {
     stands_by: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     clean_up_waits_for: Option<Hold>,
+    /// The events that the stream lacks without a known reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holes: Option<Holes>,
 }
 
 impl RelayStatus {
@@ -357,6 +364,11 @@ impl Views {
             self.process.changes.note(Part::Relay, Some(RETENTION.name()), hold.describe());
         }
         *shown = hold;
+    }
+
+    /// Returns the events that the stream lacks without a known reason.
+    pub(crate) fn holes(&self) -> Option<Holes> {
+        self.holes.as_ref()?.borrow().clone()
     }
 
     /// Marks the relay as refilling the stream.
@@ -498,6 +510,7 @@ impl Views {
             dead_letters,
             refill: self.refilling().map(|refill| refill.progress),
             stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
+            holes: self.holes(),
             clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }

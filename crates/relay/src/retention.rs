@@ -90,6 +90,7 @@ async fn follow_deletions(config: &RelayOptions, views: &Views) -> Infallible {
         sleep(config.retention.keep.min(LONGEST_PAUSE).max(config.retention.interval)).await;
         // The relay reports a server that is away, and `waljet check` a table that the role may not read.
         if views.is_reading()
+            && views.holes().is_none()
             && let Err(fault) = trim().await
         {
             debug!(code = %fault.code, error = fault.summary(), "the journal is not trimmed");
@@ -126,7 +127,7 @@ async fn clean(
             "the checkpoint belongs to another cluster or timeline",
         ));
     }
-    if checkpoint.stream.is_none() || checkpoint.gap.is_some() {
+    if checkpoint.stream.is_none() || checkpoint.gap.is_some() || views.holes().is_some() {
         return Ok(());
     }
     let readers = Readers::read(config).await?;

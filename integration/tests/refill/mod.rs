@@ -2,6 +2,7 @@
 
 mod between_requests;
 mod checks;
+mod holes;
 mod journal;
 mod losses;
 mod messages;

@@ -129,6 +129,7 @@ pub(crate) struct StreamState {
 #[serde(default)]
 pub(crate) struct ClusterInfo {
     pub(crate) leader: Option<String>,
+    pub(crate) leader_since: Option<String>,
 }
 
 impl Api {
@@ -262,6 +263,11 @@ impl Api {
         let mut info: Value = self.request(&format!("STREAM.INFO.{stream}"), Bytes::new()).await?;
         RefillNote::set(note, &mut info["config"], self.has_metadata());
         self.command(&format!("STREAM.UPDATE.{stream}"), info["config"].to_string().into()).await
+    }
+
+    /// Returns what the server has said about itself. Its id is another one after each start.
+    pub(crate) fn server(&self) -> async_nats::ServerInfo {
+        self.client.server_info()
     }
 
     /// Returns whether the server's streams have `metadata`.

@@ -8,6 +8,7 @@ use waljet_fault::{shell_operand, shell_option};
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 use waljet_job::units::format_duration;
+use waljet_pipeline::journal::Holes;
 
 use super::Condition::{Attention, Stuck, Unknown};
 use super::readings::RelayReading;
@@ -37,8 +38,14 @@ pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
     } else if let Some(what) = late(relay.lag_seconds) {
         problems.push(problem(Attention, "late", what).hint("waljet status"));
     }
+    problems.extend(relay.holes.as_ref().map(of_holes));
     problems.extend(of_dead_letters(relay.dead_letters, relay.parked));
     problems
+}
+
+/// Judges the events that the stream lacks without a known reason.
+pub(crate) fn of_holes(holes: &Holes) -> Problem {
+    Problem::new(Part::Relay, "", Stuck, "missing events", holes.describe()).hint(holes.hint())
 }
 
 /// Judges the dead letters of the relay.

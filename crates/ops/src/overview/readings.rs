@@ -8,6 +8,7 @@ use waljet_jetstream::{Client, DurableConsumers, NatsOptions};
 use waljet_job::now;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::journal::Holes;
 use waljet_postgres::ConnectOptions;
 use waljet_relay::assemble::RelayStatus;
 use waljet_relay::dead_letters::RelayDeadLetters;
@@ -61,6 +62,7 @@ pub(crate) struct RelayReading {
     pub(super) lag_seconds: Option<f64>,
     pub(super) dead_letters: u64,
     pub(super) parked: u64,
+    pub(super) holes: Option<Holes>,
 }
 
 impl RelayReading {
@@ -74,6 +76,7 @@ impl RelayReading {
             lag_seconds: status.lag_seconds,
             dead_letters: status.dead_letters.dead as u64,
             parked: status.dead_letters.parked as u64,
+            holes: relay.holes,
         })
     }
 }
@@ -103,6 +106,7 @@ impl Reader for OtherRelay {
             && relay.details.nats.stream == config.relay.stream.stream
         {
             return Ok(RelayReading {
+                holes: relay.details.holes,
                 settled: Some(relay.details.events.settled()),
                 lag_seconds: relay.details.lag_seconds,
                 dead_letters: relay.details.dead_letter_store.dead,

@@ -53,6 +53,8 @@ pub(super) struct Publisher<'a, K> {
     is_empty: bool,
     /// `None` while the sink has no generation that begins at the right sequence.
     generation: Option<Generation>,
+    /// The sequences that it has left empty.
+    pub(super) left_empty: Vec<RangeInclusive<u64>>,
 }
 
 struct Generation {
@@ -66,7 +68,7 @@ struct Generation {
 
 impl<'a, K: Sink> Publisher<'a, K> {
     pub(super) fn new(sink: &'a mut K, stream: &'a dyn JournaledStream, last: u64, is_empty: bool) -> Self {
-        Self { sink, stream, reached: last, is_empty, generation: None }
+        Self { sink, stream, reached: last, is_empty, generation: None, left_empty: Vec::new() }
     }
 
     /// Takes steps until no more come, and all are done. `on_progress` gets the last sequence that is done.
@@ -142,9 +144,10 @@ impl<'a, K: Sink> Publisher<'a, K> {
         if self.is_empty {
             self.stream.begin_at(last + 1).await?;
         } else {
-            self.stream.leave_empty(range).await?;
+            self.stream.leave_empty(range.clone()).await?;
         }
         self.reached = last;
+        self.left_empty.push(range);
         Ok(())
     }
 

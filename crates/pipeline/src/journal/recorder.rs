@@ -7,14 +7,14 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tracing::{debug, info, warn};
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
 use super::{
-    Change, Entry, Head, Journal, JournaledStream, Messages, Page, PageWriter, Source, StreamState, sequences,
+    Change, Entry, Head, Holes, Journal, JournaledStream, Messages, Page, PageWriter, Source, StreamState, sequences,
 };
 use crate::error::JOURNAL;
 use crate::stream_mark::stream_went_back;
@@ -37,6 +37,10 @@ pub struct Recorder {
     written: tokio::sync::Mutex<Written>,
     notes: Mutex<Notes>,
     page_is_full: Notify,
+    pub(super) is_attached: Notify,
+    pub(super) holes: watch::Sender<Option<Holes>>,
+    /// Whether the broker's store can outlive a power cut, and so can have holes.
+    pub(super) has_disk: bool,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +85,28 @@ impl Recorder {
     #[must_use]
     pub fn new(journal: impl Journal + 'static, stream: impl JournaledStream + 'static) -> Self {
         let (journal, stream) = (Box::new(journal), Box::new(stream));
-        Self { journal, stream, written: Default::default(), notes: Mutex::default(), page_is_full: Notify::new() }
+        Self {
+            journal,
+            stream,
+            written: Default::default(),
+            notes: Mutex::default(),
+            page_is_full: Notify::new(),
+            is_attached: Notify::new(),
+            holes: watch::Sender::new(None),
+            has_disk: true,
+        }
+    }
+
+    /// Says that each start of the process fills a new store, so that no power cut can leave holes in it.
+    #[must_use]
+    pub fn without_disk(self) -> Self {
+        Self { has_disk: false, ..self }
+    }
+
+    /// Returns a view of the events that the stream lacks without a known reason.
+    #[must_use]
+    pub fn holes(&self) -> watch::Receiver<Option<Holes>> {
+        self.holes.subscribe()
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -116,6 +141,7 @@ impl Recorder {
             let up_to = if state.last > head.end + READ_AT_START { state.last } else { head.end };
             *written = Written { created: state.created, up_to };
             *self.notes() = Notes { status: Status::On, planned_to: head.reach(), ..Notes::default() };
+            self.is_attached.notify_one();
             Ok(())
         };
         attach.await.or_else(|fault| self.do_without(fault))

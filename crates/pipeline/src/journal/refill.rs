@@ -226,7 +226,13 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         };
         let mut publisher = Publisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
         let walked = async { Ok(walk.run(self.journal, &mut self.originals, plan, end).await?) };
-        let (obstacle, ()) = tokio::try_join!(walked, publisher.run(taken, show))?;
+        let ended = tokio::try_join!(walked, publisher.run(taken, show));
+        // Otherwise, the relay would report these sequences as holes.
+        publisher.left_empty.retain(|range| writes && *range.end() >= head.floor);
+        if !publisher.left_empty.is_empty() {
+            self.journal.change(Change::Deleted(publisher.left_empty)).await?;
+        }
+        let (obstacle, ()) = ended?;
         refilled.events += walk.counts.events;
         refilled.missing += walk.counts.missing;
         refilled.different += walk.counts.different;

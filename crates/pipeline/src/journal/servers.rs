@@ -119,6 +119,10 @@ pub struct StreamState {
     pub deleted: u64,
     /// How long it keeps a message.
     pub max_age: Option<Duration>,
+    /// Whether it is at a limit of size or count, at which it removes its oldest messages.
+    pub is_full: bool,
+    /// Names the server that answers, and the stream's leader. It changes when one of them restarts.
+    pub servers: String,
     /// The setting by which it removes messages that a refill would bring back, if it has one.
     pub unsuitable: Option<String>,
 }

@@ -1,15 +1,18 @@
 //! Keeps the journal in step with what the stream removes, and builds the pages that it lacks.
 
 use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::timeout;
 use tracing::{debug, info, warn};
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::recorder::PAGE;
-use super::{Change, Head, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState};
+use super::{
+    Change, Head, Holes, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState, removals, sequences,
+};
 
 /// How often the stream is looked at.
 const EVERY: Duration = Duration::from_secs(3);
@@ -27,21 +30,26 @@ struct Known {
     refilled_to: u64,
     /// Up to this sequence, the stream has no copies that the lane does not know.
     searched_to: u64,
+    /// Whether the stream has failed to answer since then. A server behind the connected one may have restarted.
+    was_away: bool,
+    /// The events that the stream lacks without a known reason.
+    holes: Vec<RangeInclusive<u64>>,
+    /// Whether the operator has accepted the holes that the first look finds.
+    accepts_holes: bool,
 }
 
 impl Recorder {
     /// Looks after the journal, beside the relay's work.
-    pub(crate) async fn keep_up(&self, clock: fn() -> Timestamp) -> Infallible {
-        let (mut known, mut has_warned) = (Known::default(), false);
+    pub(crate) async fn keep_up(&self, clock: fn() -> Timestamp, accepts_holes: bool) -> Infallible {
+        let (mut known, mut has_warned) = (Known { accepts_holes, ..Known::default() }, false);
         for look in (1..=LOOKS_UNTIL_RETRY).cycle() {
-            sleep(EVERY).await;
+            if timeout(EVERY, self.is_attached.notified()).await.is_ok() {
+                known.state = None;
+            }
             let result = match self.status() {
                 Status::On => self.look(&mut known, clock()).await,
                 Status::Unavailable if look == LOOKS_UNTIL_RETRY => self.attach(Mismatch::IsAccepted).await,
-                Status::Unavailable | Status::Off => {
-                    known = Known::default();
-                    continue;
-                }
+                Status::Unavailable | Status::Off => continue,
             };
             match result {
                 // A server that is away is reported by the parts that publish.
@@ -56,15 +64,16 @@ impl Recorder {
     }
 
     async fn look(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
-        let state = self.stream.state().await?;
+        let state = self.stream.state().await.inspect_err(|_| known.was_away = true)?;
         if state.last != known.searched_to && !self.has_notes() {
             self.look_for_copies(state.last).await?;
             known.searched_to = state.last;
         }
-        let before = known.state.as_ref();
+        let before = known.state.clone().filter(|before| before.servers == state.servers && !known.was_away);
+        let before = before.as_ref();
         let has_removed = before.is_none_or(|before| (before.first, before.deleted) != (state.first, state.deleted));
         let may_expire = state.max_age.is_some() && known.refilled_to >= state.first;
-        if !has_removed && !may_expire {
+        if !has_removed && !may_expire && known.holes.is_empty() {
             return Ok(());
         }
         // If it is another stream, or a shorter one, the lane is about to find the gap.
@@ -77,22 +86,63 @@ impl Recorder {
                 self.stream.begin_at(first).await?;
             }
         }
-        if state.first > head.floor {
-            raise_floor(&*self.journal, state.first).await?;
-        }
+        let mut deleted = Vec::new();
         if state.deleted > before.filter(|_| state.deleted > LISTED).map_or(0, |before| before.deleted) && has_removed {
-            let mut deleted = self.stream.deleted().await?;
-            deleted
-                .retain(|range| *range.end() >= head.floor && !range.clone().all(|sequence| head.is_deleted(sequence)));
-            if !deleted.is_empty() {
-                self.journal.change(Change::Deleted(deleted)).await?;
+            let is_new = |sequence: &u64| *sequence >= head.floor && !head.is_deleted(*sequence);
+            deleted = sequences::collect(self.stream.deleted().await?.into_iter().flatten().filter(is_new));
+            // The list may be that of a server which has restarted meanwhile.
+            if !deleted.is_empty() && self.stream.state().await?.servers != state.servers {
+                return Ok(());
             }
         }
-        if before.is_none() {
+        match before {
+            // A purge or a limit has passed a hole, or another relay has accepted it.
+            Some(before) => {
+                let first = if state.first > before.first { state.first } else { head.floor };
+                known.holes.retain(|hole| *hole.end() >= first && !head.is_deleted(*hole.end()));
+            }
+            None if self.has_disk && (state.first > head.floor || !deleted.is_empty()) => {
+                self.write_notes().await?;
+                known.holes = removals::unexplained(&*self.journal, (&head, &state), &deleted, now).await?;
+            }
+            None => known.holes.clear(),
+        }
+        self.report_holes(known, &state.name);
+        self.record_removals((&head, &state), deleted, &known.holes).await?;
+        known.accepts_holes = false;
+        if known.state.is_none() {
             self.build(&head).await?;
         }
-        (known.state, known.refilled_to) = (Some(state), head.refilled_to);
+        (known.state, known.refilled_to, known.was_away) = (Some(state), head.refilled_to, false);
         Ok(())
+    }
+
+    fn report_holes(&self, known: &mut Known, stream: &str) {
+        let mut holes = Holes::of(stream, &known.holes);
+        if let Some(accepted) = holes.take_if(|_| known.accepts_holes) {
+            warn!(error = accepted.describe(), "gap accepted by the operator");
+            known.holes.clear();
+        }
+        if self.holes.send_replace(holes.clone()) != holes
+            && let Some(holes) = holes
+        {
+            warn!(error = holes.describe(), hint = holes.hint(), "the stream has holes, so the clean-up waits");
+        }
+    }
+
+    /// Notes all that the stream lacks as removed on purpose, except the holes.
+    async fn record_removals(
+        &self,
+        (head, state): (&Head, &StreamState),
+        deleted: Vec<RangeInclusive<u64>>,
+        holes: &[RangeInclusive<u64>],
+    ) -> Result<(), Fault> {
+        let floor = holes.first().map_or(state.first, |hole| state.first.min(*hole.start()));
+        if floor > head.floor {
+            raise_floor(&*self.journal, floor).await?;
+        }
+        let deleted = sequences::collect(deleted.into_iter().flatten().filter(|at| !sequences::contains(holes, *at)));
+        if deleted.is_empty() { Ok(()) } else { self.journal.change(Change::Deleted(deleted)).await }
     }
 
     /// Makes the missing pages from the stream, the newest first: those messages are the most likely to be lost.

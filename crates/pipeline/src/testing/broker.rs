@@ -79,6 +79,8 @@ struct State {
     lost: HashSet<String>,
     /// The last generation before the broker was restarted.
     ended: u64,
+    /// How often it was restarted.
+    restarts: u32,
     /// How often the stream was recreated.
     made: u32,
     /// The events that are too large for the client to send.
@@ -153,6 +155,7 @@ impl Broker {
             sent: 0,
             lost: HashSet::new(),
             ended: 0,
+            restarts: 0,
             made: 1,
             too_large: HashSet::new(),
             refused: HashSet::new(),
@@ -346,6 +349,7 @@ impl State {
             self.store_foreign();
         }
         self.ended = self.generations;
+        self.restarts += 1;
     }
 
     /// Stores a message of another publisher.

@@ -240,9 +240,11 @@ async fn the_sequences_of_missing_rows_stay_empty_only_with_consent() {
 #[tokio::test(start_paused = true)]
 async fn messages_that_were_purged_or_deleted_do_not_come_back() {
     let world = World::filled().await;
+    let mut process = Box::pin(world.process());
+    assert!(timeout(ENOUGH, &mut process).await.is_err());
     world.servers.broker.remove(1..=40);
     world.servers.broker.remove(100..=102);
-    assert_eq!(world.run_for(ENOUGH).await, None);
+    assert!(timeout(ENOUGH, process).await.is_err());
     let before = world.stream();
     world.servers.broker.recreate(0);
     assert_eq!((world.run_for(ENOUGH).await, world.stream()), (None, before));
@@ -271,5 +273,27 @@ async fn the_sequences_of_a_replay_stay_empty_without_consent_and_go_to_no_event
         expected[EVENTS as usize + 20 - lost.min(20)..].fill(None);
         world.servers.broker.go_back(lost, 0);
         assert_eq!((timeout(ENOUGH, process).await.ok(), world.stream()), (None, expected), "{lost} are lost");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_restart_of_the_broker_has_lost_comes_back_in_a_new_stream_and_what_was_deleted_does_not() {
+    for (lost, relay_survives) in
+        [1..=40, 100..=140, 280..=300].into_iter().flat_map(|lost| [(lost.clone(), true), (lost, false)])
+    {
+        let world = World::filled().await;
+        let (broker, mut expected, mut process) = (&world.servers.broker, world.stream(), Box::pin(world.process()));
+        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        broker.remove(lost.clone());
+        broker.go_back(0, 0);
+        if !relay_survives {
+            process = Box::pin(world.process());
+        }
+        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        broker.remove(141..=141);
+        expected[140] = None;
+        assert!(timeout(ENOUGH, process).await.is_err());
+        broker.recreate(0);
+        assert_eq!((world.run_for(ENOUGH).await, world.stream()), (None, expected), "{lost:?}, {relay_survives}");
     }
 }

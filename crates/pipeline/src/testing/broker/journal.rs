@@ -75,6 +75,7 @@ impl JournaledStream for Broker {
                 first: state.first(),
                 last: mark.last_sequence,
                 deleted: state.deleted().count() as u64,
+                servers: state.restarts.to_string(),
                 ..StreamState::default()
             })
         })

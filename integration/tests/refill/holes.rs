@@ -1,0 +1,86 @@
+//! Messages that are absent before the stream's end count as removed only with evidence.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use async_nats::jetstream::stream::Config;
+use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, run_cli, until_true};
+use waljet_testbed::{Rig, STREAM, wait_for};
+
+use super::losses::{by_sequence, cut_power, until_journaled};
+
+async fn with_ten_events() -> Result<Rig> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=10).await?;
+    until_journaled(&rig, 10).await?;
+    Ok(rig)
+}
+
+async fn until_status_says(rig: &Rig, text: &str) -> Result<()> {
+    let says = async || {
+        let status = run_cli(rig, &["status"]).await?;
+        ensure!(status.code == 4 && status.out.contains(text), "{}", status.out);
+        Ok(true)
+    };
+    wait_for("the holes", LIMIT, says).await.with_context(|| rig.log())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_loss_that_nats_shows_as_deletions_is_reported_and_the_printed_repair_brings_all_back() -> Result<()> {
+    let mut rig = with_ten_events().await?;
+    let before = by_sequence(&rig.nats.url()).await?;
+    // This writes the index, which then counts messages that the power cut takes.
+    rig.nats.stop().await?;
+    rig.nats.start_again().await?;
+    cut_power(&rig.nats, 0.45).await?;
+    until_status_says(&rig, "nats stream rm OUTBOX && waljet init && waljet run --catch-up").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    broker(&rig).await?.delete_stream(STREAM).await?;
+    rig.init().await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    until_journaled(&rig, 10).await?;
+    assert_eq!(by_sequence(&rig.nats.url()).await?, before);
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removals_that_no_relay_has_seen_are_reported_until_they_are_accepted() -> Result<()> {
+    let mut rig = with_ten_events().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    let stream = broker(&rig).await?.get_stream(STREAM).await?;
+    stream.purge().sequence(3).await?;
+    stream.delete_message(5).await?;
+    rig.start_relay()?;
+    until_status_says(&rig, "lacks 3 of the events from sequence 1 to 5").await?;
+    insert(&rig, 11..=11).await?;
+    until_journaled(&rig, 11).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.start_relay_with(&["run", "--accept-gap"])?;
+    until_true(&rig, "SELECT floor = 3 AND deleted = '{[5,5]}' FROM waljet.journal").await?;
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_limits_of_the_stream_explain_what_it_has_removed_while_no_relay_ran() -> Result<()> {
+    const AGE: Duration = Duration::from_millis(200);
+    let mut rig = with_ten_events().await?;
+    let limits: [fn(&mut Config); 3] = [
+        |config| config.max_messages = 8,
+        |config| config.max_bytes = 2000,
+        |config| (config.max_bytes, config.max_age, config.duplicate_window) = (-1, AGE, AGE),
+    ];
+    for limit in limits {
+        rig.relay()?.terminate(LIMIT)?;
+        let before = rig.stored().await?;
+        edit_stream(&rig.nats.url(), limit).await?;
+        wait_for("the removal", LIMIT, async || anyhow::Ok(rig.stored().await? < before)).await?;
+        rig.start_relay()?;
+        until_true(&rig, &format!("SELECT floor >= 11 - {} FROM waljet.journal", rig.stored().await?)).await?;
+        rig.ready().await?;
+    }
+    ensure!(!rig.log().contains("has holes"), "{}", rig.log());
+    Ok(())
+}
