@@ -11,6 +11,8 @@ from rig.proxy import Mode, Proxy
 from rig.servers import Postgres
 from rig.service import ROLE, Service
 
+pytestmark = pytest.mark.slow
+
 CONCURRENCY = 2
 
 

@@ -19,6 +19,8 @@ from rig.process import Process, wait_for
 from rig.programs import CLIENTS
 from rig.service import Service, Setup, running
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = CLIENTS.parent / "examples"
 PARTITIONS = 3
 

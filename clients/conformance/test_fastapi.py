@@ -20,6 +20,8 @@ from rig.service import Service
 
 import waljet
 
+pytestmark = pytest.mark.slow
+
 PAGE = (CLIENTS.parent / "docs/build/fastapi.md").read_text()
 
 

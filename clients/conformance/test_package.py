@@ -16,6 +16,8 @@ from rig.service import Service
 
 import waljet
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def variables(service: Service) -> Iterator[dict[str, str]]:

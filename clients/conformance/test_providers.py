@@ -169,7 +169,9 @@ class BacklogWasMoved(Exception):
     """An expected failure accepts only this one, so it hides no lost or repeated effect."""
 
 
-MOVES_BACKLOG = pytest.mark.xfail(raises=BacklogWasMoved, reason="the dispatcher moves the backlog of two slow handlers")
+MOVES_BACKLOG = pytest.mark.xfail(
+    raises=BacklogWasMoved, reason="the dispatcher moves the backlog of two slow handlers"
+)
 
 
 @pytest.mark.parametrize(

@@ -46,10 +46,13 @@ def leaves_nothing(instance: Instance) -> None:
 @contextlib.contextmanager
 def orders(shop: Installation) -> Iterator[None]:
     def place(*_: object) -> None:
+        began = time.monotonic()
         with contextlib.suppress(psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
             shop.place(3)
+        # A busy machine gets fewer orders. With a fixed rate, its backlog would grow with each deployment.
+        time.sleep(min(max(0.05, 6 * (time.monotonic() - began)), 1))
 
-    with repeating(shop.variables["DATABASE_URL"], place, pause=0.05):
+    with repeating(shop.variables["DATABASE_URL"], place, pause=0):
         yield
 
 
@@ -115,12 +118,14 @@ def connections_during_work(shop: Installation, end_of_round: Callable[[], objec
     return samples
 
 
+@pytest.mark.slow
 def test_it_keeps_six_connections_for_two_consumers_with_timers_and_webhooks(either: Installation) -> None:
     either.lead()
     samples = connections_during_work(either, lambda: None)
     assert 0 < statistics.median(samples) <= 6, Counter(samples)
 
 
+@pytest.mark.slow
 def test_a_clean_up_takes_two_more_connections_and_gives_them_back(either: Installation) -> None:
     either.lead(WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="1s")
     samples = connections_during_work(either, lambda: wait_for("the clean-up", lambda: either.count("outbox") == 0))
@@ -154,6 +159,7 @@ def test_the_steps_of_the_manual_erase_a_person(either: Installation) -> None:
     assert new.payload_at(1) == {}
 
 
+@pytest.mark.slow
 def test_two_that_start_at_the_same_moment_both_come_up(either: Installation) -> None:
     both = [either.serve(), either.serve()]
     for instance in both:
@@ -181,6 +187,7 @@ def test_it_ends_with_the_exit_code_of_its_command(shop: Installation) -> None:
     assert "start it: waljet serve" in shop.waljet("status", code=1, variables=nowhere)
 
 
+@pytest.mark.slow
 def test_a_new_process_gets_the_address_of_the_page_when_it_takes_over(shop: Installation) -> None:
     old = shop.lead()
     new = shop.serve(WALJET_ADMIN__LISTEN=f"127.0.0.1:{old.port}")
@@ -219,6 +226,7 @@ def fail_over(shop: Installation, standby: Postgres) -> None:
 
 
 @pytest.mark.parametrize("count", [8, pytest.param(30, marks=pytest.mark.long)])
+@pytest.mark.slow
 def test_deployments_on_empty_disks_lose_and_repeat_nothing(either: Installation, count: int) -> None:
     shop, seed = either, int(os.environ.get("WALJET_SEED", random.randrange(1 << 32)))
     print(f"WALJET_SEED={seed}")
@@ -270,6 +278,7 @@ def test_deployments_on_empty_disks_lose_and_repeat_nothing(either: Installation
     assert "new timeline" in "".join(log.read_text() for log in shop.folder.glob("serve-*.log"))
 
 
+@pytest.mark.slow
 def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothing(either: Installation) -> None:
     shop = either
     shop.variables |= {"WALJET_RETENTION__KEEP": "1s", "WALJET_RETENTION__INTERVAL": "200ms"}
@@ -330,6 +339,7 @@ def test_it_moves_to_a_shared_server_or_cluster_and_back(either: Installation, s
         assert shop.check_webhooks() == 0
 
 
+@pytest.mark.slow
 def test_an_installation_of_run_moves_to_serve(either: Installation) -> None:
     shop, nats = either, Nats(either.folder, program("WALJET_NATS_SERVER"))
     source = "wal" if shop.sql("SHOW wal_level") == [("logical",)] else "poll"
@@ -393,6 +403,7 @@ def test_its_own_server_is_refused_what_a_refill_cannot_bring_back(
         pytest.param("dump", ("serve", "--is-original"), None, marks=pytest.mark.long),
     ],
 )
+@pytest.mark.slow
 def test_a_database_that_may_be_a_copy_waits_for_an_answer(
     either: Installation, kind: str, answer: tuple[str, str], slot: str | None
 ) -> None:

@@ -5,6 +5,8 @@ import pytest
 from rig.serve import installed
 from rig.servers import Postgres
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("source", ["slot", "polling"])
 @pytest.mark.parametrize("lost", [0, 15])

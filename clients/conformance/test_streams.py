@@ -12,6 +12,8 @@ from rig.fleet import Member, started, working
 from rig.programs import Program
 from rig.service import ROLE, Service
 
+pytestmark = pytest.mark.slow
+
 DECLARED = "SELECT waljet.add_consumer('tracking', '{a.b}', 'first', 15, 'ORDERS');"
 
 # For each refusal, the statements that cause it, and regular expressions for the words that a worker has to say.

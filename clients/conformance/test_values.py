@@ -9,6 +9,8 @@ from rig.consumer import Consumer
 from rig.process import Process
 from rig.programs import Program, registered, search_path
 
+pytestmark = pytest.mark.slow
+
 # For each language, an adapter that prepares its folder, and the command of the program with the generated values.
 GENERATORS = {
     "python": ("psycopg", ["python", "values.py"]),

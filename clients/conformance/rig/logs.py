@@ -19,4 +19,6 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
         for log in logs[-MOST_LOGS:]:
             lines = log.read_text(errors="replace").splitlines()[-MOST_LINES:]
             report.sections.append((f"the last lines of {log.name}", "\n".join(lines)))
+    # Some tests log half characters on purpose, and pytest-xdist cannot send those to its main process.
+    report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
     return report

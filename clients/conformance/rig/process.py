@@ -57,7 +57,8 @@ class Process:
                 cwd=self._folder,
                 user=user.pw_uid if user else None,
                 group=user.pw_gid if user else None,
-                start_new_session=True,
+                # Not a new session: Linux gives each session an equal share of the CPU, which starves other tests.
+                process_group=0,
                 preexec_fn=lambda: LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
             )
 

@@ -25,6 +25,7 @@ def manage(url: str, *arguments: str, status: int = 0, **variables: str) -> str:
     return result.stdout + result.stderr
 
 
+@pytest.mark.slow
 def test_the_app_migrates_and_then_has_no_changes(empty_url: str) -> None:
     assert "hint: run the service's migrations" in manage(empty_url, "waljet_worker", status=1)
     assert "waljet.0001_initial... OK" in manage(empty_url, "migrate")
