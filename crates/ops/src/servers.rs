@@ -83,7 +83,7 @@ impl Choice {
         Box::pin(async move {
             if let (Access::Deletes, [first, second, ..]) = (access, self.config.servers.found.as_slice()) {
                 let what =
-                    format!("nothing was deleted: waljet runs in this folder with {first}, and also with {second}");
+                    format!("nothing was deleted: one process in this folder has {first}, and another one {second}");
                 let hint = "name the database: put DATABASE_URL=URL before the command";
                 return Err(Failure::usage([halt(TWO_SERVERS, what).hint(hint)]));
             }

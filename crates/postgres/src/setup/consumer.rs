@@ -11,7 +11,7 @@ use crate::setup::check::pooler::shares_sessions;
 use crate::setup::grant::holders::{Duty, Holders};
 use crate::setup::grant::{dispatcher_grants, signal_grant};
 use crate::setup::install::{Done, Outcome};
-use crate::setup::part::{hint_refusal, init_part};
+use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 
 /// The name of the dispatcher's check.
 const CHECK: &str = "dispatcher";
@@ -28,7 +28,7 @@ const FOR_WORKERS: &str = "the tables of consumers, functions waljet.add_consume
 /// Any fault of the connection, or the role may not create them or grant the privileges.
 pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<Done>, Fault> {
     let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
-    let hint = format!("let the owner of the database run what waljet init --consumer {flags} prints");
+    let hint = format!("as {INSTALLER}, run what waljet init --consumer {flags} prints");
     let inbox = Box::pin(init_part(connect, INBOX, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))?;
     let others = match Box::pin(init_part(connect, CONSUMERS, FOR_WORKERS, &[])).await {
         // The inbox alone is enough for consumers without workers.

@@ -7,7 +7,7 @@ use waljet_schema::WEBHOOKS;
 use crate::connect::options::ConnectOptions;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::install::Done;
-use crate::setup::part::{hint_refusal, init_part};
+use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 
 /// The statements, for reading or for another tool. They are one transaction.
 pub const DELIVER_SQL: &str = WEBHOOKS.sql;
@@ -25,8 +25,10 @@ pub fn init_deliver<'a>(
     grantees: &'a [Grantee<'a>],
 ) -> BoxFuture<'a, Result<Done, Fault>> {
     Box::pin(async move {
-        let flag = shell_option("--grant-to", connect.user());
-        let hint = format!("as the owner of the database: waljet init --deliver {flag}");
+        let hint = match grantees {
+            [] => format!("as {INSTALLER}: waljet init --deliver {}", shell_option("--grant-to", connect.user())),
+            _ => format!("repeat this command as {INSTALLER}"),
+        };
         Box::pin(init_part(connect, WEBHOOKS, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))
     })
 }

@@ -12,6 +12,9 @@ use crate::setup::init_lock::wait_for_others;
 use crate::setup::install::{Done, install};
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 
+/// Who may install a part. If a superuser has created the schema, the owner of the database may not.
+pub(super) const INSTALLER: &str = "the owner of waljet's schema (or of the database, if it has no such schema)";
+
 /// Installs or upgrades a part, whose objects are `what`. First checks that the roles can then get their privileges.
 pub(super) async fn init_part(
     connect: &ConnectOptions,

@@ -108,9 +108,8 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         };
         if !args.yes || replay.plan.events == 0 {
             // Without --run, the real replay gets another name.
-            return print(replay.dry_run(), args.json, |plan| {
-                text(plan, args.run.as_deref().unwrap_or("gets its name with --yes"))
-            });
+            let unnamed = if args.yes { "none" } else { "gets its name with --yes" };
+            return print(replay.dry_run(), args.json, |plan| text(plan, args.run.as_deref().unwrap_or(unnamed)));
         }
         // A person reads the plan while it is carried out.
         if !args.json {
@@ -121,7 +120,12 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
 }
 
 fn text(plan: &Plan, run: &str) -> String {
-    let size = plan.bytes.map(|bytes| format!(" ({})", human_bytes(bytes))).unwrap_or_default();
+    let size = match plan.bytes {
+        Some(bytes) => format!(" ({})", human_bytes(bytes)),
+        // The rows are read only when they are published.
+        None if plan.from == From::Journal && plan.events > 0 => " (fewer if rows are gone)".to_owned(),
+        None => String::new(),
+    };
     let source = match plan.from {
         From::Journal => "the journal",
         From::Wal => "the WAL",
