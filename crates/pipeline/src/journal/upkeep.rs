@@ -30,6 +30,8 @@ struct Known {
     refilled_to: u64,
     /// Up to this sequence, the stream has no copies that the lane does not know.
     searched_to: u64,
+    /// The stream's last sequence.
+    end: u64,
     /// Whether the stream has failed to answer since then. A server behind the connected one may have restarted.
     was_away: bool,
     /// The events that the stream lacks without a known reason.
@@ -65,7 +67,9 @@ impl Recorder {
 
     async fn look(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
         let state = self.stream.state().await.inspect_err(|_| known.was_away = true)?;
-        if state.last != known.searched_to && !self.has_notes() {
+        // Reading the copies back would slow down a replay that still runs.
+        let stands_still = std::mem::replace(&mut known.end, state.last) == state.last;
+        if stands_still && state.last != known.searched_to && !self.has_notes() {
             self.look_for_copies(state.last).await?;
             known.searched_to = state.last;
         }
