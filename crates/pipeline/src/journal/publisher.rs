@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use waljet_event::{Lsn, Position, headers};
 use waljet_fault::{Action, Fault};
 
-use super::JournaledStream;
+use super::{Change, Head, Journal, JournaledStream};
 use crate::{Ack, Opened, OutboundMessage, Placement, PublisherMode, Sink};
 
 /// The most bytes of messages in flight, beside the last one.
@@ -53,8 +53,8 @@ pub(super) struct Publisher<'a, K> {
     is_empty: bool,
     /// `None` while the sink has no generation that begins at the right sequence.
     generation: Option<Generation>,
-    /// The sequences that it has left empty.
-    pub(super) left_empty: Vec<RangeInclusive<u64>>,
+    /// The journal that learns which sequences stay empty, unless another relay writes it.
+    pub(super) journal: Option<(&'a dyn Journal, &'a Head)>,
 }
 
 struct Generation {
@@ -68,7 +68,7 @@ struct Generation {
 
 impl<'a, K: Sink> Publisher<'a, K> {
     pub(super) fn new(sink: &'a mut K, stream: &'a dyn JournaledStream, last: u64, is_empty: bool) -> Self {
-        Self { sink, stream, reached: last, is_empty, generation: None, left_empty: Vec::new() }
+        Self { sink, stream, reached: last, is_empty, generation: None, journal: None }
     }
 
     /// Takes steps until no more come, and all are done. `on_progress` gets the last sequence that is done.
@@ -141,13 +141,19 @@ impl<'a, K: Sink> Publisher<'a, K> {
         self.drain().await?;
         self.generation = None;
         let last = *range.end();
+        // First, so that the relay does not take these sequences for holes if the refill is killed.
+        if let Some((journal, head)) = self.journal {
+            let kept = head.floor.max(*range.start())..=last;
+            if !kept.clone().all(|sequence| head.is_deleted(sequence)) {
+                journal.change(Change::Deleted(vec![kept])).await?;
+            }
+        }
         if self.is_empty {
             self.stream.begin_at(last + 1).await?;
         } else {
-            self.stream.leave_empty(range.clone()).await?;
+            self.stream.leave_empty(range).await?;
         }
         self.reached = last;
-        self.left_empty.push(range);
         Ok(())
     }
 

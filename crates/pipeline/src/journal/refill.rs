@@ -225,14 +225,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             on_progress(Progress { done: reached.saturating_sub(first), total: end.saturating_sub(first) });
         };
         let mut publisher = Publisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
+        publisher.journal = writes.then_some((self.journal, head));
         let walked = async { Ok(walk.run(self.journal, &mut self.originals, plan, end).await?) };
-        let ended = tokio::try_join!(walked, publisher.run(taken, show));
-        // Otherwise, the relay would report these sequences as holes.
-        publisher.left_empty.retain(|range| writes && *range.end() >= head.floor);
-        if !publisher.left_empty.is_empty() {
-            self.journal.change(Change::Deleted(publisher.left_empty)).await?;
-        }
-        let (obstacle, ()) = ended?;
+        let (obstacle, ()) = tokio::try_join!(walked, publisher.run(taken, show))?;
         refilled.events += walk.counts.events;
         refilled.missing += walk.counts.missing;
         refilled.different += walk.counts.different;

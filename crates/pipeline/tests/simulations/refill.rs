@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::journal::{Consent, Obstacle, Recorder, Refill};
+use waljet_pipeline::journal::{Consent, Journal, Obstacle, Recorder, Refill};
 use waljet_pipeline::recovery::CatchUps;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryJournal, Repair, SourceFaults, Transaction, key,
@@ -296,4 +296,17 @@ async fn what_a_restart_of_the_broker_has_lost_comes_back_in_a_new_stream_and_wh
         broker.recreate(0);
         assert_eq!((world.run_for(ENOUGH).await, world.stream()), (None, expected), "{lost:?}, {relay_survives}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_killed_refill_has_noted_the_sequences_that_it_has_left_empty() {
+    let world = World::filled().await;
+    world.servers.database.set_deleted_rows(world.stream()[210].take().into_iter().collect::<HashSet<_>>());
+    world.servers.broker.go_back(100, 0);
+    let mut process = Box::pin(world.process());
+    while world.stream().len() < 211 {
+        assert!(timeout(Duration::from_millis(1), &mut process).await.is_err());
+    }
+    drop(process);
+    assert!(world.journal.head().await.unwrap().unwrap().is_deleted(211));
 }
