@@ -16,7 +16,7 @@ pub use self::checks::checks;
 pub(crate) use self::originals::Outbox;
 use self::rows::Tables;
 pub use self::spare::{Filled, Spare};
-use crate::{Call, RelayOptions, checkpoint, gap};
+use crate::{Call, RelayOptions, checkpoint};
 
 /// Returns the store of the journal, unless the configuration allows none.
 pub(crate) fn table(config: &RelayOptions, shared: Option<SharedConnection>) -> Option<JournalTable> {
@@ -43,13 +43,13 @@ pub fn note_for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Refi
     })
 }
 
-/// Notes the gap that `--accept-gap` is about to accept, if there is one. Without a journal, only the log has it.
-pub(crate) async fn note_accepted_gap(config: &RelayOptions) -> Result<(), Fault> {
+/// Notes the gap that `--accept-gap` is about to accept. Without a journal, only the log has it.
+pub(crate) async fn note_accepted_gap(config: &RelayOptions, gap: &Fault) -> Result<(), Fault> {
     let Some(journal) = table(config, None) else { return Ok(()) };
     if usable_head(&journal).await?.is_none() {
         return Ok(());
     }
-    let (Some(gap), Some(stored)) = (gap::pending(config).await, checkpoint::load(config).await?) else {
+    let Some(stored) = checkpoint::load(config).await? else {
         return Ok(());
     };
     journal.note_given_up(&format!("{}-{}", gap.code, stored.confirmed.lsn), None, Some(stored.at)).await

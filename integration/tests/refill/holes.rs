@@ -17,6 +17,17 @@ async fn with_ten_events() -> Result<Rig> {
     Ok(rig)
 }
 
+/// Replaces the slot of a stopped relay, which so misses one event.
+async fn lose_slot(rig: &Rig) -> Result<()> {
+    until_true(rig, "SELECT NOT active FROM pg_replication_slots").await?;
+    insert(rig, 100..=100).await?;
+    for command in [&["slot", "drop", "--yes"][..], &["slot", "create"]] {
+        let output = run_cli(rig, command).await?;
+        ensure!(output.code == 0, "{}", output.err);
+    }
+    Ok(())
+}
+
 async fn until_status_says(rig: &Rig, text: &str) -> Result<()> {
     let says = async || {
         let status = run_cli(rig, &["status"]).await?;
@@ -52,14 +63,17 @@ async fn removals_that_no_relay_has_seen_are_reported_until_they_are_accepted() 
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
     stream.purge().sequence(3).await?;
     stream.delete_message(5).await?;
-    rig.start_relay()?;
+    // This start accepts only the loss of the slot.
+    lose_slot(&rig).await?;
+    rig.start_relay_with(&["run", "--accept-gap"])?;
     until_status_says(&rig, "lacks 3 of the events from sequence 1 to 5").await?;
     insert(&rig, 11..=11).await?;
     until_journaled(&rig, 11).await?;
     rig.relay()?.terminate(LIMIT)?;
     rig.start_relay_with(&["run", "--accept-gap"])?;
     until_true(&rig, "SELECT floor = 3 AND deleted = '{[5,5]}' FROM waljet.journal").await?;
-    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    let status = run_cli(&rig, &["status"]).await?;
+    ensure!(status.code == 0 && status.out.contains("without up to 3 events"), "{}", status.out);
     Ok(())
 }
 

@@ -43,7 +43,6 @@ pub(crate) struct Keeper<C> {
     /// Writes the journal, if the relay has one.
     pub(crate) recorder: OnceLock<Arc<Recorder>>,
     interval: Duration,
-    accepts_gap: bool,
     clock: fn() -> Timestamp,
     monitor: Arc<Monitor>,
     progress: watch::Receiver<Progress>,
@@ -64,18 +63,7 @@ impl<C: Checkpoints> Keeper<C> {
         monitor.checkpoint_store(store.name());
         let (interval, clock, released) = (options.checkpoint_interval, options.clock, watch::Sender::new(None));
         let (state, changed) = (Mutex::new(State::new()), Notify::new());
-        Self {
-            store,
-            recorder: OnceLock::new(),
-            interval,
-            accepts_gap: options.accept_gap,
-            clock,
-            monitor,
-            progress,
-            released,
-            state,
-            changed,
-        }
+        Self { store, recorder: OnceLock::new(), interval, clock, monitor, progress, released, state, changed }
     }
 
     /// Stores new positions, at most one in each interval. Ends if another relay has stored a gap.
@@ -153,7 +141,7 @@ impl<C: Checkpoints> Keeper<C> {
         tokio::select! {
             biased;
             never = write_pages => never,
-            never = recorder.keep_up(self.clock, self.accepts_gap) => never,
+            never = recorder.keep_up(self.clock) => never,
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
@@ -39,6 +40,8 @@ pub struct Recorder {
     page_is_full: Notify,
     pub(super) is_attached: Notify,
     pub(super) holes: watch::Sender<Option<Holes>>,
+    /// Whether the operator has accepted the holes that the next look finds.
+    pub(super) accepts_holes: AtomicBool,
     /// Whether the broker's store can outlive a power cut, and so can have holes.
     pub(super) has_disk: bool,
 }
@@ -93,6 +96,7 @@ impl Recorder {
             page_is_full: Notify::new(),
             is_attached: Notify::new(),
             holes: watch::Sender::new(None),
+            accepts_holes: AtomicBool::new(false),
             has_disk: true,
         }
     }
@@ -107,6 +111,10 @@ impl Recorder {
     #[must_use]
     pub fn holes(&self) -> watch::Receiver<Option<Holes>> {
         self.holes.subscribe()
+    }
+
+    pub(crate) fn accept_holes(&self) {
+        self.accepts_holes.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn status(&self) -> Status {

@@ -53,7 +53,10 @@ impl Holes {
         format!(
             "if they were removed on purpose, start the relay once with --accept-gap; otherwise the stream has to be \
              replaced, which loses its durable consumers, the settings that you have changed, and all messages \
-             without a row: stop the relay, and run: nats stream rm {} && waljet init && waljet run --catch-up",
+             without a row: stop the relay, and run: nats stream rm {} && waljet init && waljet run --catch-up \
+             (add your usual flags, such as --with; if you use waljet serve, start that instead of the last command); \
+             webhooks have passed over these events, so then run for each target, with a time before the loss: \
+             waljet targets resend NAME --since TIME",
             shell_word(&self.stream)
         )
     }

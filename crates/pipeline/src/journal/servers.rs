@@ -8,7 +8,7 @@ use std::time::Duration;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{Entry, Page, sequences};
+use super::{Entry, Holes, Page, sequences};
 use crate::OutboundMessage;
 
 /// A request to a server. None is made for a single event, so they are boxed, and their code is generated once.
@@ -64,6 +64,8 @@ pub enum Change {
     RaiseFloor(u64, Option<Timestamp>),
     /// Adds to [`Head::deleted`].
     Deleted(Vec<RangeInclusive<u64>>),
+    /// Notes for `waljet status` that the operator has accepted these holes.
+    GiveUp(Holes),
     /// Says that the journal now describes the stream that was created at this time, and raises [`Head::refilled_to`].
     Continue(String, u64),
     /// Removes the pages that end after this sequence and the deletions after it, and replaces the plan.

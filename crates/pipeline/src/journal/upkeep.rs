@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -36,14 +37,12 @@ struct Known {
     was_away: bool,
     /// The events that the stream lacks without a known reason.
     holes: Vec<RangeInclusive<u64>>,
-    /// Whether the operator has accepted the holes that the first look finds.
-    accepts_holes: bool,
 }
 
 impl Recorder {
     /// Looks after the journal, beside the relay's work.
-    pub(crate) async fn keep_up(&self, clock: fn() -> Timestamp, accepts_holes: bool) -> Infallible {
-        let (mut known, mut has_warned) = (Known { accepts_holes, ..Known::default() }, false);
+    pub(crate) async fn keep_up(&self, clock: fn() -> Timestamp) -> Infallible {
+        let (mut known, mut has_warned) = (Known::default(), false);
         for look in (1..=LOOKS_UNTIL_RETRY).cycle() {
             if timeout(EVERY, self.is_attached.notified()).await.is_ok() {
                 known.state = None;
@@ -111,9 +110,9 @@ impl Recorder {
             }
             None => known.holes.clear(),
         }
-        self.report_holes(known, &state.name);
+        self.report_holes(known, &state.name).await?;
         self.record_removals((&head, &state), deleted, &known.holes).await?;
-        known.accepts_holes = false;
+        self.accepts_holes.store(false, Ordering::Relaxed);
         if known.state.is_none() {
             self.build(&head).await?;
         }
@@ -121,10 +120,11 @@ impl Recorder {
         Ok(())
     }
 
-    fn report_holes(&self, known: &mut Known, stream: &str) {
+    async fn report_holes(&self, known: &mut Known, stream: &str) -> Result<(), Fault> {
         let mut holes = Holes::of(stream, &known.holes);
-        if let Some(accepted) = holes.take_if(|_| known.accepts_holes) {
+        if let Some(accepted) = holes.take_if(|_| self.accepts_holes.load(Ordering::Relaxed)) {
             warn!(error = accepted.describe(), "gap accepted by the operator");
+            self.journal.change(Change::GiveUp(accepted)).await?;
             known.holes.clear();
         }
         if self.holes.send_replace(holes.clone()) != holes
@@ -132,6 +132,7 @@ impl Recorder {
         {
             warn!(error = holes.describe(), hint = holes.hint(), "the stream has holes, so the clean-up waits");
         }
+        Ok(())
     }
 
     /// Notes all that the stream lacks as removed on purpose, except the holes.

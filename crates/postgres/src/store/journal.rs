@@ -195,6 +195,9 @@ impl JournalTable {
                     ranges.iter().map(|range| format!("[{},{}]", range.start(), range.end())).collect();
                 set(format!("deleted = deleted + '{{{}}}'", ranges.join(",")))
             }
+            Change::GiveUp(holes) => {
+                set(add_given_up(&format!("holes-{}", holes.last_sequence), Some(holes.events), &time(None)))
+            }
             Change::Continue(created, refilled_to) => set(format!(
                 "stream_created = {}, refilled_to = greatest(refilled_to, {refilled_to})",
                 quote_literal(created)
