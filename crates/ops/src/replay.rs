@@ -108,7 +108,7 @@ impl Replay {
         let conflict = self.prepared.conflict.map(|fault| {
             format!("not possible while the relay runs: {}; {}", fault.message, fault.hint.unwrap_or_default())
         });
-        let what = format!("{events} events would be published to stream {stream:?} once more");
+        let what = format!("{} would be published to stream {stream:?} once more", counted(*events, "event"));
         Outcome::of(self.plan).remarks(conflict).and(Effect::DryRun.confirm(&what))
     }
 
@@ -135,8 +135,10 @@ impl Replay {
             let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
             let (published, there) = (counts.stored, counts.duplicate + counts.skipped);
             let done = format!(
-                "run {}: published {published} events in {seconds:.1} s; {there} were published already",
-                plan.run
+                "run {}: published {} in {seconds:.1} s; {there} {} published already",
+                plan.run,
+                counted(published, "event"),
+                if there == 1 { "was" } else { "were" }
             );
             plan.result = Some(Counts { published, already_published: there, seconds });
             let unfinished = match (ended, plan.events.saturating_sub(views.settled())) {
@@ -156,7 +158,7 @@ impl Replay {
 impl Plan {
     /// Says which events of the range are not included, and how to get them.
     pub fn omissions(&self) -> Vec<String> {
-        let Omitted { expired, unknown, dead_letters, relay_at, .. } = self.omitted;
+        let Omitted { expired, unknown, gaps, gaps_since, dead_letters, relay_at, .. } = self.omitted;
         let mut all = Vec::from_iter(self.rows_removed.then(|| self.without_rows()));
         all.extend((expired > 0).then(|| {
             let (messages, hint) = (counted(expired, "message"), self.for_expired());
@@ -166,6 +168,13 @@ impl Plan {
             let messages = counted(unknown, "message");
             format!(
                 "{messages} that neither the journal nor the stream has; waljet replay --since TIME reads the table"
+            )
+        }));
+        all.extend(gaps_since.and_then(headers::commit_time).map(|since| {
+            format!(
+                "any events of {} that the relay has continued without; the table may have their rows: \
+                 waljet replay --since {since} --from table",
+                counted(gaps, "accepted gap")
             )
         }));
         all.extend((dead_letters > 0).then(|| {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, run_cli, until_true};
+use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, run_cli, until_true, wal_end};
 use waljet_testbed::{Rig, STREAM, wait_for};
 
 use super::losses::{by_sequence, cut_power, until_journaled};
@@ -96,5 +96,25 @@ async fn the_limits_of_the_stream_explain_what_it_has_removed_while_no_relay_ran
         rig.ready().await?;
     }
     ensure!(!rig.log().contains("has holes"), "{}", rig.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_across_an_accepted_gap_names_the_command_for_its_events() -> Result<()> {
+    let mut rig = with_ten_events().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    lose_slot(&rig).await?;
+    rig.start_relay_with(&["run", "--accept-gap"])?;
+    rig.ready().await?;
+    insert(&rig, 11..=11).await?;
+    let after_gap = wal_end(&rig).await?;
+    insert(&rig, 12..=12).await?;
+    until_journaled(&rig, 12).await?;
+    let across = run_cli(&rig, &["replay", "--from-lsn", "0/0"]).await?.out;
+    let hint = across.lines().find_map(|line| line.split_once("their rows: waljet ")).context(across.clone())?.1;
+    let from_table = run_cli(&rig, &hint.split(' ').collect::<Vec<_>>()).await?.err;
+    ensure!(from_table.contains("13 events would be"), "{from_table}");
+    let later = run_cli(&rig, &["replay", "--from-lsn", &after_gap, "--yes"]).await?.err;
+    ensure!(later.contains("published 1 event in") && !later.contains("accepted gap"), "{later}");
     Ok(())
 }

@@ -74,6 +74,22 @@ impl JournalTable {
         self.rows("note that events are given up", &sql).await.map(drop)
     }
 
+    /// Returns, for each accepted gap whose events the journal never had, the period in which their rows were inserted.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn periods_given_up(&self) -> Result<Vec<RangeInclusive<Timestamp>>, Fault> {
+        // The table of an older release lacks the column.
+        let sql = format!(
+            "SELECT note #>> '{{rows,0}}' AS first, note #>> '{{rows,1}}' AS last \
+             FROM waljet.journal j, jsonb_array_elements(to_jsonb(j) -> 'given_up') note WHERE slot = {}",
+            self.slot
+        );
+        let rows = self.rows("read which events were given up", &sql).await?;
+        Ok(rows.iter().filter_map(|row| Some(read_time(row, "first")?..=read_time(row, "last")?)).collect())
+    }
+
     /// Returns, for each journal of a stream, when the first stream with its sequences was created, and a sequence that
     /// the stream had reached at a time.
     ///

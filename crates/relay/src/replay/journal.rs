@@ -37,6 +37,10 @@ pub struct Omitted {
     pub expired_before: Option<Timestamp>,
     /// The sequences within the range of which neither knows the event.
     pub unknown: u64,
+    /// The accepted gaps that may be within the range. The relay has never published their events.
+    pub gaps: u64,
+    /// The rows of those events were inserted after this time.
+    pub gaps_since: Option<Timestamp>,
     /// The events of the range that wait among the relay's dead letters.
     pub dead_letters: u64,
     /// The relay has come only to this LSN, so it may have more events of the range to publish.
@@ -132,7 +136,17 @@ impl Kept {
         };
         let has_end = is_current || end.is_some_and(|end| end.next.is_some());
         let expired = if has_beginning { 0 } else { first - 1 };
+        let mut gaps = self.journal.periods_given_up().await?;
+        if !gaps.is_empty() {
+            // A gap has no sequences, so it is compared with the times of the events around the range.
+            let before = self.first_commit_time(begin.previous..=begin.previous).await?.max(request.since);
+            let after = self.first_commit_time(end.map_or(last, |end| end.previous) + 1..=last).await?;
+            let after = after.into_iter().chain(request.until).min();
+            gaps.retain(|gap| before.is_none_or(|at| at <= *gap.end()) && after.is_none_or(|at| at >= *gap.start()));
+        }
         let omitted = Omitted {
+            gaps: gaps.len() as u64,
+            gaps_since: gaps.iter().map(|gap| *gap.start()).min(),
             expired,
             expired_before: from.first().map(|oldest| oldest.commit_time).filter(|_| expired > 0),
             relay_at: (!has_end).then(|| stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)),
@@ -162,6 +176,11 @@ impl Kept {
         };
         let found = super::seek(relay, target).await?;
         Ok(found.sequence.saturating_sub(LOOK_BACK).clamp(state.first, first))
+    }
+
+    async fn first_commit_time(&self, sequences: RangeInclusive<u64>) -> Result<Option<Timestamp>, Fault> {
+        let entries = self.reader(&sequences).next_entries().await?.unwrap_or_default();
+        Ok(entries.iter().find(|entry| entry.origin == Origin::Row).map(|entry| entry.commit_time))
     }
 
     async fn scan(
