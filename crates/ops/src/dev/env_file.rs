@@ -2,9 +2,11 @@
 //!
 //! They have no standard, and other programs read them, too. So a line that we do not understand is passed over, and only
 //! the variables that we ask for can cause an error. They do so if their form means more to a shell or to another
-//! reader than it does here, since we would then use another server than the project does.
+//! reader than it does here, since we would then use another server than the project does. In the password of a URL,
+//! such a form causes only a warning: a password can have any characters, and chooses no server.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use waljet_config::error::{CONFIG_FILE, CONFIG_VALUE};
@@ -39,6 +41,8 @@ struct Assignment {
     text: Result<String, &'static str>,
     /// Whether the text was in single quotes, in which `$` has no meaning.
     is_literal: bool,
+    /// Whether other readers would see more in the text.
+    is_ambiguous: bool,
 }
 
 impl EnvFile {
@@ -65,14 +69,25 @@ impl EnvFile {
             let mut end = line_end(rest);
             if let Some(name) = name_in_other_form(&rest[..end]) {
                 let text = Err("is set or removed in a form that waljet does not read");
-                assignments.push(Assignment { file, line, name: name.to_owned(), text, is_literal: false });
+                assignments.push(Assignment {
+                    file,
+                    line,
+                    name: name.to_owned(),
+                    text,
+                    is_literal: false,
+                    is_ambiguous: false,
+                });
             } else if let Some((name, value)) = name_and_value(&rest[..end]) {
                 let start = end - value.len();
                 let (text, length) = unquote(&rest[start..]);
                 let text = text.ok_or("has no closing quote at the end of its value");
-                let text = text.and_then(|text| other_meaning(value, text).map_or(Ok(text.to_owned()), Err));
+                let is_ambiguous = text.is_ok_and(|text| other_meaning(value, text).is_some());
+                let text = text.and_then(|text| {
+                    let Range { start, end } = password(text).unwrap_or_default();
+                    other_meaning(value, &[&text[..start], &text[end..]].concat()).map_or(Ok(text.to_owned()), Err)
+                });
                 let is_literal = value.starts_with(['\'', '‘']);
-                assignments.push(Assignment { file, line, name: name.to_owned(), text, is_literal });
+                assignments.push(Assignment { file, line, name: name.to_owned(), text, is_literal, is_ambiguous });
                 end = start + length;
             }
             line += 1 + rest[..end].matches('\n').count();
@@ -91,8 +106,13 @@ impl EnvFile {
     }
 
     /// Returns the last value of a variable, unless it is empty.
-    pub(super) fn get(&self, name: &str, environment: Environment<'_>) -> Result<Option<String>, Fault> {
-        let value = Expansion { environment, file: self, references: 0 }.last_value(name, &self.0)?;
+    pub(super) fn get(
+        &self,
+        name: &str,
+        environment: Environment<'_>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<String>, Fault> {
+        let value = Expansion { environment, file: self, references: 0, warnings }.last_value(name, &self.0)?;
         Ok(value.filter(|value| !value.trim().is_empty()))
     }
 }
@@ -126,6 +146,12 @@ fn name_in_other_form(line: &str) -> Option<&str> {
         is_operator.then(|| first.trim_end_matches(['+', '?', ':']))?
     };
     (!name.is_empty() && name.chars().all(is_in_name)).then_some(name)
+}
+
+/// Returns where the password of a URL is.
+fn password(url: &str) -> Option<Range<usize>> {
+    let (user, end) = (url.find("://")? + "://".len(), url.rfind('@')?);
+    Some(user + url.get(user..end)?.find(':')? + 1..end)
 }
 
 /// Says what other readers would see in a value. `written` begins with its quote, and `text` is without the quotes.
@@ -191,6 +217,7 @@ struct Expansion<'a> {
     environment: Environment<'a>,
     file: &'a EnvFile,
     references: usize,
+    warnings: &'a mut Vec<String>,
 }
 
 impl Expansion<'_> {
@@ -201,10 +228,11 @@ impl Expansion<'_> {
 
     fn value(&mut self, assignment: &Assignment, earlier: &[Assignment]) -> Result<String, Fault> {
         // No message has the value, which may be a password.
-        let Assignment { file, line, name, text, is_literal } = assignment;
+        let Assignment { file, line, name, text, is_literal, is_ambiguous } = assignment;
         let wrong = |what: &str| halt(CONFIG_VALUE, format!("{name} ({file}:{line}) {what}"));
         let mut rest = text.as_deref().map_err(|why| wrong(why).hint(WRITE_PLAINLY))?;
-        let mut value = String::new();
+        let (length, password) = (rest.len(), password(rest).unwrap_or_default());
+        let (mut value, mut is_ambiguous) = (String::new(), *is_ambiguous);
         while let Some((before, after)) = rest.split_once('$').filter(|_| !is_literal) {
             self.references += 1;
             if self.references > MAX_REFERENCES {
@@ -221,9 +249,12 @@ impl Expansion<'_> {
                 if reference.has_braces {
                     return Err(wrong(&format!("refers to ${{{}}}, which is not set", reference.name)).hint(hint));
                 } else if reference.is_part_of_url(before) || self.file.names().any(|name| name == reference.name) {
-                    // The name is not repeated, since it may be a password after all.
-                    let hint = format!("{hint}; if the $ is a part of the value, write \\$");
-                    return Err(wrong("refers with $ to a variable that is not set").hint(hint));
+                    if !password.contains(&(length - after.len() - 1)) {
+                        // The name is not repeated, since it may be a password after all.
+                        let hint = format!("{hint}; if the $ is a part of the value, write \\$");
+                        return Err(wrong("refers with $ to a variable that is not set").hint(hint));
+                    }
+                    is_ambiguous = true;
                 }
             }
             // A `$` that names no variable is a part of the text, as in many passwords.
@@ -231,6 +262,12 @@ impl Expansion<'_> {
             value.push_str(found.as_deref().unwrap_or("$"));
         }
         value.push_str(rest);
+        if is_ambiguous {
+            self.warnings.push(format!(
+                "warning: the password in {name} ({file}:{line}) is taken as it is written, but a shell would replace \
+                 a part of it; {WRITE_PLAINLY}"
+            ));
+        }
         if value.len() > MAX_BYTES {
             return Err(wrong(&format!("has more than {MAX_BYTES} bytes")));
         }
@@ -304,7 +341,7 @@ mod tests {
 
     fn url_in(text: &str) -> Result<Option<String>, String> {
         let environment = |name: &str| (name == "EXPORTED").then(|| "outer".to_owned());
-        EnvFile::parse(".env", text).get("URL", &environment).map_err(|fault| fault.summary())
+        EnvFile::parse(".env", text).get("URL", &environment, &mut Vec::new()).map_err(|fault| fault.summary())
     }
 
     #[test]
@@ -361,7 +398,7 @@ mod tests {
             ("URL=hunter2${B:?set it}", "refers to ${B}"),
             ("URL=a://hunter2@$HOST/b", "refers with $"),
             ("URL=hunter2$later\nlater=1", "refers with $"),
-            ("URL=\"a://u:$(cat hunter2)@b\"", "has a command"),
+            ("URL=\"a://u:hunter2@$(hostname)\"", "has a command"),
             ("URL=a://`whoami`:hunter2@b", "has a command"),
             ("URL=\"hunter2\\\"x\"", "has an escape"),
             ("URL=\"hunter2\\\\x\"", "has an escape"),
@@ -384,6 +421,16 @@ mod tests {
             assert!(read.as_ref().is_err_and(is_right), "{line}: {read:?}");
             // The same form is no obstacle in a variable that nobody asks for.
             assert_eq!(url_in(&format!("URL=a\n{}", line.replace("URL", "OTHER"))), Ok(Some("a".to_owned())));
+        }
+    }
+
+    #[test]
+    fn such_a_form_in_a_password_causes_a_warning() {
+        for (password, expected) in [("$ABC", 1), ("a`b`c", 1), ("a$(b)", 1), ("pa$word", 0)] {
+            let (url, mut warnings) = (format!("a://u:{password}@b"), Vec::new());
+            let read = EnvFile::parse(".env", &format!("URL={url}")).get("URL", &|_| None, &mut warnings);
+            assert_eq!((read.ok().flatten(), warnings.len()), (Some(url), expected));
+            assert!(!warnings.concat().contains(password));
         }
     }
 

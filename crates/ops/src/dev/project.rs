@@ -79,7 +79,7 @@ impl Project {
     }
 
     fn take(&mut self, name: &str, file: &EnvFile) -> Result<Option<String>, Fault> {
-        let value = file.get(name, &exported)?;
+        let value = file.get(name, &exported, &mut self.remarks)?;
         self.remarks.extend(value.as_ref().map(|_| format!("{name} is read from {}", file.file_of(name))));
         Ok(value)
     }
