@@ -15,6 +15,7 @@ use waljet_relay::retention::{check_broker, clean_up, dead_letter_ids, old_parti
 use waljet_relay::source::is_read;
 use waljet_relay::{CheckpointStore, RelayOptions, RetentionMode, checkpoint};
 
+use crate::problem::why_unread;
 use crate::{Effect, Operation, Outcome};
 
 /// What can be removed from one table, and what was.
@@ -86,8 +87,10 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             let (rows, due, bytes, partitions_due) = (estimate.rows, estimate.due, estimate.bytes, estimate.partitions);
             all.push(TableCleanUp { table: name.to_string(), rows, due, bytes, partitions_due, deleted, partitions });
         }
-        if effect.is_confirmed() {
-            journal::trim(relay, last).await?;
+        if effect.is_confirmed()
+            && let Err(fault) = journal::trim(relay, last).await
+        {
+            remarks.push(format!("warning: the journal is not trimmed: {}", why_unread(&fault)));
         }
         Ok(Outcome::of(all).remarks(remarks))
     })

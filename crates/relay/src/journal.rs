@@ -56,13 +56,16 @@ pub(crate) async fn note_accepted_gap(config: &RelayOptions, gap: &Fault) -> Res
 }
 
 /// Removes the first events from the journal if their rows are gone, up to the sequence `last`.
-pub fn trim(config: &RelayOptions, last: u64) -> Call<'_, Result<(), Fault>> {
+/// Returns whether that has read a whole table, for lack of an index.
+pub fn trim(config: &RelayOptions, last: u64) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
-        let Some(journal) = table(config, None) else { return Ok(()) };
-        if usable_head(&journal).await?.is_none() {
-            return Ok(());
+        let mut tables = Tables::new(config);
+        if let Some(journal) = table(config, None)
+            && usable_head(&journal).await?.is_some()
+        {
+            waljet_pipeline::journal::trim(&journal, &mut tables, config.retention.keep, last).await?;
         }
-        waljet_pipeline::journal::trim(&journal, &mut Tables::new(config), config.retention.keep, last).await
+        Ok(tables.were_scanned())
     })
 }
 

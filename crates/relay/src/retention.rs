@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Action, Code, Fault};
 use waljet_pipeline::clean_up::{self, Snapshots};
 use waljet_pipeline::dead_letter::Scope;
 use waljet_pipeline::{Checkpoint, OutboxTable};
@@ -23,6 +23,9 @@ use crate::{checkpoint, journal};
 
 /// The longest pause between two looks for rows that others have deleted.
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+
+/// The pause after a look that has read a whole table, or whose fault only an operator can fix.
+const RARELY: Duration = Duration::from_secs(3600);
 
 /// Returns how the relay removes stored rows, which decides the privileges that it needs.
 pub fn cleans_up(config: &RelayOptions) -> CleansUp {
@@ -45,6 +48,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
     }
     let (mut cleaner, mut deletes) = (None, Deletes::default());
     let (mut stored, mut passed) = (Snapshots::default(), Passed::default());
+    let mut next_trim = Instant::now();
     let mut logged: Option<Code> = None;
     loop {
         sleep(config.retention.interval).await;
@@ -53,7 +57,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
             cleaner = None;
             continue;
         }
-        match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), views).await {
+        match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut next_trim, views).await {
             Ok(()) => {
                 logged = None;
                 // Its lock and its settings do not fit into the common connection.
@@ -83,17 +87,19 @@ async fn follow_deletions(config: &RelayOptions, views: &Views) -> Infallible {
     }
     let trim = async || {
         let stored = checkpoint::load(config).await?.filter(|checkpoint| checkpoint.gap.is_none());
-        let Some(mark) = stored.and_then(|checkpoint| checkpoint.stream) else { return Ok(()) };
+        let Some(mark) = stored.and_then(|checkpoint| checkpoint.stream) else { return Ok(false) };
         journal::trim(config, mark.last_sequence).await
     };
     loop {
         sleep(config.retention.keep.min(LONGEST_PAUSE).max(config.retention.interval)).await;
-        // The relay reports a server that is away, and `waljet check` a table that the role may not read.
-        if views.is_reading()
-            && views.holes().is_none()
-            && let Err(fault) = trim().await
-        {
-            debug!(code = %fault.code, error = fault.summary(), "the journal is not trimmed");
+        if !views.is_reading() || views.holes().is_some() {
+            continue;
+        }
+        match trim().await {
+            Ok(true) => sleep(RARELY).await,
+            Ok(false) => {}
+            // The relay reports a server that is away, and `waljet check` a table that the role may not read.
+            Err(fault) => debug!(code = %fault.code, error = fault.summary(), "the journal is not trimmed"),
         }
     }
 }
@@ -103,6 +109,7 @@ async fn clean(
     config: &RelayOptions,
     (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes),
     (stored, passed): (&mut Snapshots, &mut Passed),
+    next_trim: &mut Instant,
     views: &Views,
 ) -> Result<(), Fault> {
     if cleaner.is_none() {
@@ -139,7 +146,15 @@ async fn clean(
     check_broker(config, &checkpoint).await?;
     if config.retention.mode.is_some() {
         Box::pin(remove(config, cleaner, (stored, &dead), views)).await?;
-        journal::trim(config, passed.sequence).await?;
+        if Instant::now() >= *next_trim {
+            let pauses = journal::trim(config, passed.sequence).await.unwrap_or_else(|fault| {
+                warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the journal is not trimmed");
+                fault.action != Action::Retry
+            });
+            if pauses {
+                *next_trim = Instant::now() + RARELY;
+            }
+        }
     }
     if config.retention.stream {
         Box::pin(journal::expire(config, passed.sequence)).await?;

@@ -76,3 +76,29 @@ async fn the_journal_shrinks_when_a_job_of_the_user_deletes_rows() -> Result<()>
     sql_on(&rig, "DELETE FROM outbox").await?;
     until_true(&rig, "NOT EXISTS (TABLE waljet.journal_page)").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trimming_reads_only_ids_and_keeps_those_that_it_cannot_look_for() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=5).await?;
+    until_journaled(&rig, 5).await?;
+    // The clean-up takes these rows for young, while their pages are old enough.
+    let prepare = "UPDATE outbox SET created_at = now() + interval '1 day';
+        DELETE FROM outbox WHERE payload ->> 'version' = '1';
+        CREATE ROLE cleaner LOGIN REPLICATION PASSWORD 'cleaner';
+        GRANT USAGE ON SCHEMA waljet TO cleaner;
+        GRANT ALL ON ALL TABLES IN SCHEMA waljet TO cleaner;
+        GRANT DELETE, SELECT (id, seq, created_at, xid, ctid, xmin, tableoid) ON outbox TO cleaner";
+    sql_on(&rig, prepare).await?;
+    let url = rig.postgres.url();
+    rig.set("postgres.url", &format!("postgres://cleaner:cleaner@{}", url.rsplit('@').next().unwrap_or_default()))?;
+    rig.set("retention.keep", "0s")?;
+    for _ in ["as published", "with a prefix"] {
+        let output = run_cli(&rig, &["retention", "--yes"]).await?;
+        ensure!(output.code == 0 && !output.err.contains("not trimmed"), "{}", output.err);
+        until_true(&rig, "SELECT floor = 2 FROM waljet.journal").await?;
+        rig.set("outbox.id_prefix", "shop-")?;
+    }
+    Ok(())
+}

@@ -43,6 +43,12 @@ impl std::fmt::Debug for RowLookup {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reads {
+    Rows,
+    Ids,
+}
+
 struct Table {
     name: TableName,
     layout: TableLayout,
@@ -76,12 +82,26 @@ impl RowLookup {
     ///
     /// A table or its column of the id does not exist, or any fault of the connection.
     pub async fn open(source: &SourceOptions, outbox: &OutboxOptions) -> Result<Self, Fault> {
+        Self::open_for(source, outbox, Reads::Rows).await
+    }
+
+    /// Like [`open`](Self::open), but only for [`exist`](Self::exist). The role need not read other columns than the id.
+    ///
+    /// # Errors
+    ///
+    /// The same.
+    pub async fn open_for_ids(source: &SourceOptions, outbox: &OutboxOptions) -> Result<Self, Fault> {
+        Self::open_for(source, outbox, Reads::Ids).await
+    }
+
+    async fn open_for(source: &SourceOptions, outbox: &OutboxOptions, reads: Reads) -> Result<Self, Fault> {
         let control = Control::connect(&source.connect).await?;
         let mut tables: Vec<Table> = Vec::new();
         for (table, options) in source.tables.iter().zip(&outbox.tables) {
             // The first column of the result is the number of the id.
             let first = tables.last().map_or(1, |before| before.columns.end);
-            tables.push(Table::read(&control, (table, &options.columns), outbox.event_ids(options), first).await?);
+            tables
+                .push(Table::read(&control, (table, &options.columns), outbox.event_ids(options), first, reads).await?);
         }
         control.set(SETTINGS).await?;
         Ok(Self { control, tables, rows: None, next: None })
@@ -137,6 +157,12 @@ impl RowLookup {
         Ok((1..=ids.len()).map(|number| found.contains(&number)).collect())
     }
 
+    /// Returns whether a row of any table can give its event this id, with the present settings.
+    #[must_use]
+    pub fn can_find(&self, id: &str) -> bool {
+        self.tables.iter().any(|table| table.row_id(id).is_some())
+    }
+
     fn query(&self, ids: &[&str]) -> String {
         let (mut arrays, mut names, mut columns, mut joins) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (number, table) in self.tables.iter().enumerate() {
@@ -187,6 +213,7 @@ impl Table {
         (table, names): (&SourceTable, &Columns),
         ids: EventIds,
         first: usize,
+        reads: Reads,
     ) -> Result<Self, Fault> {
         let name = &table.name;
         let sql = format!(
@@ -207,11 +234,12 @@ impl Table {
             table.mapped().chain(&names.created_at).chain(&names.xid).chain(names.earlier.iter().map(|(_, name)| name))
         };
         rows.retain(|row| wanted().any(|column| column == text(row, "attname")));
+        let is_id = |row: &SimpleQueryRow| text(row, "attname") == names.id;
+        rows.retain(|row| reads == Reads::Rows || is_id(row));
         if !rows.iter().all(|row| flag(row, "is_granted")) {
             let fault = Fault::new(error::PRIVILEGE, format!("the role {:?} may not read table {name}", control.role));
             return Err(error::hint_grant(fault, "SELECT", &name.quoted(), &control.role));
         }
-        let is_id = |row: &SimpleQueryRow| text(row, "attname") == names.id;
         let no_id = || Fault::new(COLUMN_MISSING, format!("table {name} has no column for the id of an event"));
         let index = rows.iter().position(is_id).ok_or_else(no_id)?;
         let form = match (text(&rows[index], "typname"), text(&rows[index], "typcategory")) {
@@ -226,6 +254,10 @@ impl Table {
         Ok(Self { name: name.clone(), layout, ids, id, columns })
     }
 
+    fn row_id<'a>(&self, event_id: &'a str) -> Option<&'a str> {
+        self.ids.row_id(event_id).filter(|id| self.id.form.takes(id))
+    }
+
     fn id_column(&self) -> String {
         quote_ident(&self.layout.columns[self.id.index].name)
     }
@@ -238,7 +270,7 @@ impl Table {
     fn array(&self, ids: &[&str]) -> String {
         let mut items = String::new();
         for id in ids {
-            match self.ids.row_id(id).filter(|id| self.id.form.takes(id)) {
+            match self.row_id(id) {
                 Some(id) if id.contains(['\\', '"']) => {
                     items.extend(["\"", &id.replace('\\', "\\\\").replace('"', "\\\""), "\","]);
                 }

@@ -16,6 +16,11 @@ impl<'a> Tables<'a> {
     pub(super) fn new(config: &'a RelayOptions) -> Self {
         Self { config, lookup: None }
     }
+
+    /// Returns whether a question has read a whole table.
+    pub(super) fn were_scanned(&self) -> bool {
+        self.lookup.as_ref().is_some_and(|lookup| lookup.without_index().next().is_some())
+    }
 }
 
 impl OutboxRows for Tables<'_> {
@@ -23,10 +28,15 @@ impl OutboxRows for Tables<'_> {
         Box::pin(async move {
             let lookup = match &mut self.lookup {
                 Some(lookup) => lookup,
-                None => self.lookup.insert(RowLookup::open(&self.config.source, &self.config.outbox).await?),
+                None => self.lookup.insert(RowLookup::open_for_ids(&self.config.source, &self.config.outbox).await?),
             };
             let ids: Vec<_> = entries.iter().map(|entry| &*entry.id).collect();
-            lookup.exist(&ids).await
+            let found = lookup.exist(&ids).await?;
+            // After a change of `outbox.id_prefix`, the database cannot be asked for the older rows. But the events of
+            // logical messages and of other relays never had one.
+            let has_only_rows = self.config.outbox.message_prefix.is_none();
+            let may_exist = |id: &str| has_only_rows && !id.is_empty() && !lookup.can_find(id);
+            Ok(ids.into_iter().zip(found).map(|(id, is_found)| is_found || may_exist(id)).collect())
         })
     }
 }
