@@ -235,6 +235,7 @@ impl Service {
         flow: Flow<Event>,
         outlet: impl Outlet,
     ) -> Result<End, Halt> {
+        self.broker.ignores_copies = self.replays.is_empty();
         let session = Session::new(self, ownership, takeover, (flow, outlet));
         match Box::pin(session.run(self)).await? {
             End::Gap(gap) => Err(self.halt(gap, None)),

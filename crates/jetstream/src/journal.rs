@@ -8,7 +8,7 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_pipeline::journal::upkeep::LISTED;
 use waljet_pipeline::journal::{Call, Entry, JournaledStream, Messages, Origin, StreamState};
-use waljet_stream::{Message, RefillNote};
+use waljet_stream::{Message, RefillNote, note_copies};
 
 use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
@@ -206,6 +206,17 @@ impl JournaledStream for StreamOfJournal {
                 fillers.extend(self.is_filler(&api, sequence).await?.then_some(sequence));
             }
             self.delete_fillers(&api, &fillers).await
+        })
+    }
+
+    fn announce_copies(&self, copies: Vec<RangeInclusive<u64>>) -> Call<'_, ()> {
+        Box::pin(async move {
+            let api = self.api()?;
+            if !api.has_metadata() {
+                return Ok(());
+            }
+            let noted = api.edit(self.name(), |settings| note_copies(&copies, settings)).await;
+            noted.map_err(self.failed("note the copies of replays in the stream"))
         })
     }
 

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use waljet_event::filter::{of_destination, overlap};
 use waljet_fault::Fault;
 
+use crate::copies::Copies;
 use crate::gap::Seen;
 use crate::refill::{is_refilled, may_be_older_than};
 use crate::requests::micros;
@@ -28,6 +29,8 @@ pub struct Broker {
     pub stream: String,
     /// Filters for the subjects.
     pub subjects: Vec<String>,
+    /// Whether the reader accepts no replay, and so misses nothing if a refill leaves copies out.
+    pub ignores_copies: bool,
     /// Why readers cannot read. Each keeps its own text alive while it is stuck.
     obstacles: Arc<Mutex<Vec<Weak<String>>>>,
     /// Whether the stream had a [`RefillNote`] when it was last seen. Then it comes back after it was lost.
@@ -125,7 +128,7 @@ impl Broker {
     /// There is none, or it cannot be read by position.
     pub async fn find(requests: Requests, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
         let (stream, obstacles, can_be_refilled) = (stream.unwrap_or_default(), Arc::default(), Arc::default());
-        let mut broker = Self { requests, stream, subjects, obstacles, can_be_refilled };
+        let mut broker = Self { requests, stream, subjects, ignores_copies: false, obstacles, can_be_refilled };
         if broker.stream.is_empty() {
             let subject = broker.subjects.first().map_or(">", String::as_str);
             let names: Names = broker
@@ -348,22 +351,23 @@ impl Broker {
             }
             (info.state.first_seq, info.state.num_deleted) = (later.state.first_seq, later.state.num_deleted);
         }
-        let removed = Box::pin(self.removed(&info.state, checked)).await;
+        let removed = Box::pin(self.removed(&info, checked)).await;
         let removed = removed.map_err(|refused| self.unless_it_comes_back(refused))?;
         Ok(Seen { first: info.state.first_seq.max(1), removed, ..seen })
     }
 
     /// Returns the ranges after a sequence in which messages were removed behind an older one that stays.
-    async fn removed(&self, state: &State, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
+    async fn removed(&self, Info { state, config, .. }: &Info, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let (from, to) = ((after + 1).max(state.first_seq), state.last_seq);
         if state.num_deleted == 0 || from > to {
             return Ok(Vec::new());
         }
+        let copies = if self.ignores_copies { Copies::find(&config.metadata) } else { Copies::default() };
         if state.num_deleted <= LISTED {
             let subject = format!("STREAM.INFO.{}", self.stream);
             let info: Info = self.requests.send(&subject, &json!({ "deleted_details": true })).await?;
             let listed = info.state.deleted.into_iter().flatten().filter(|sequence| (from..=to).contains(sequence));
-            return Ok(listed.map(|sequence| (sequence, sequence)).collect());
+            return Ok(listed.filter(|at| copies.among(*at, *at) == 0).map(|sequence| (sequence, sequence)).collect());
         }
         // A new consumer tells how many messages there are from its start on.
         let all = [">".to_owned()];
@@ -377,7 +381,7 @@ impl Broker {
             Err(Refused::Answered(..)) => 0,
             Err(refused) => return Err(refused),
         };
-        Ok(if present > to - from { Vec::new() } else { vec![(from, to)] })
+        Ok(if present + copies.among(from, to) > to - from { Vec::new() } else { vec![(from, to)] })
     }
 
     /// Returns the position after which the messages are that were stored after this one.

@@ -19,6 +19,7 @@
 
 pub mod answer;
 mod broker;
+mod copies;
 mod cursor;
 mod event;
 mod follow;
@@ -32,6 +33,7 @@ mod requests;
 mod selection;
 
 pub use broker::Broker;
+pub use copies::note_copies;
 pub use cursor::Cursor;
 pub use event::{Event, EventKey, StoredHead, WrittenRow};
 pub use message::{Message, Receipt, StreamPosition};

@@ -260,8 +260,13 @@ impl Api {
 
     /// Writes the note about refills into the settings of a stream, or removes it. All other settings stay.
     pub(crate) async fn set_note(&self, stream: &str, note: Option<&RefillNote>) -> Result<(), ApiError> {
+        self.edit(stream, |settings| RefillNote::set(note, settings, self.has_metadata())).await
+    }
+
+    /// Changes some settings of a stream.
+    pub(crate) async fn edit(&self, stream: &str, change: impl FnOnce(&mut Value)) -> Result<(), ApiError> {
         let mut info: Value = self.request(&format!("STREAM.INFO.{stream}"), Bytes::new()).await?;
-        RefillNote::set(note, &mut info["config"], self.has_metadata());
+        change(&mut info["config"]);
         self.command(&format!("STREAM.UPDATE.{stream}"), info["config"].to_string().into()).await
     }
 

@@ -19,7 +19,7 @@ use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
 use super::publisher::{Interruption, Publisher, open};
 use super::upkeep::first_younger;
-use super::{Change, Head, Journal, JournaledStream, Originals, StreamState};
+use super::{Change, Head, Journal, JournaledStream, Originals, StreamState, removals};
 use crate::error::REFILL;
 use crate::{PublisherMode, Sink};
 
@@ -217,6 +217,12 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         }
         if writes && (end > state.last || head.created != state.created) {
             self.journal.change(Change::Continue(state.created.clone(), end)).await?;
+        }
+        // In a shared stream, such a sequence may have had an event that was deleted before the journal had it.
+        if attempt.terms.consent == Consent::OwnBroker
+            && head.deleted.last().is_some_and(|last| *last.end() > state.last)
+        {
+            self.stream.announce_copies(removals::without_entries(self.journal, head).await?).await?;
         }
         let (steps, taken) = mpsc::channel(BATCHES);
         let mut walk = Walk::new(head, (floor, state), attempt, steps);

@@ -90,3 +90,16 @@ pub(super) async fn unexplained(
     }
     Ok(holes)
 }
+
+/// Returns the [deleted](Head::deleted) sequences at which the journal has no event.
+pub(super) async fn without_entries(journal: &dyn Journal, head: &Head) -> Result<Vec<RangeInclusive<u64>>, Fault> {
+    let (mut found, mut next) = (Vec::new(), head.floor);
+    while let Some(from) = sequences::next(&head.deleted, next) {
+        let Some(page) = journal.pages(from, 0).await?.into_iter().next() else { break };
+        next = page.last() + 1;
+        let Some(entries) = page.entries() else { continue };
+        let has_event = |at: &u64| entries.binary_search_by_key(at, |entry| entry.sequence).is_ok();
+        sequences::extend(&mut found, page.range.filter(|at| head.is_deleted(*at) && !has_event(at)));
+    }
+    Ok(found)
+}

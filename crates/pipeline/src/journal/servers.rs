@@ -177,6 +177,9 @@ pub trait JournaledStream: Debug + Send + Sync {
     /// Deletes what an interrupted call of [`leave_empty`](Self::leave_empty) has left.
     fn remove_fillers(&self) -> Call<'_, ()>;
 
+    /// Tells readers that these sequences had only the copies of replays, and stay empty.
+    fn announce_copies(&self, copies: Vec<RangeInclusive<u64>>) -> Call<'_, ()>;
+
     /// Tells readers that the stream continues a history, and is being refilled up to a sequence. With `None`, it has
     /// its own history.
     fn announce<'a>(&'a self, continues: Option<(&'a str, u64)>) -> Call<'a, ()>;

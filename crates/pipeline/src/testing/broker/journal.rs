@@ -117,6 +117,10 @@ impl JournaledStream for Broker {
         self.request(|_| Ok(()))
     }
 
+    fn announce_copies(&self, _: Vec<RangeInclusive<u64>>) -> Call<'_, ()> {
+        self.request(|_| Ok(()))
+    }
+
     fn announce<'a>(&'a self, _: Option<(&'a str, u64)>) -> Call<'a, ()> {
         self.request(|_| Ok(()))
     }
