@@ -19,6 +19,7 @@
 
 mod comparison;
 mod completion;
+mod floor;
 mod page;
 mod publisher;
 mod reader;

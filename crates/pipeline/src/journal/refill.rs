@@ -17,8 +17,8 @@ use waljet_fault::Fault;
 
 use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
+use super::floor::first_younger;
 use super::publisher::{Interruption, Publisher, open};
-use super::upkeep::first_younger;
 use super::{Change, Head, Journal, JournaledStream, Originals, StreamState, removals};
 use crate::error::REFILL;
 use crate::{PublisherMode, Sink};

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, shell_word};
 
-use super::upkeep::{READ_BYTES, first_younger};
+use super::floor::{READ_BYTES, first_younger};
 use super::{Head, Journal, Page, StreamState, sequences};
 
 /// How far the broker's clock may be ahead of the relay's.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use waljet_fault::Fault;
 
-use super::upkeep::{READ_BYTES, raise_floor};
+use super::floor::{READ_BYTES, raise_floor};
 use super::{Entry, Journal, OutboxRows, Page};
 
 /// Raises the floor above the first events whose rows are gone, whoever has removed them. The events after the sequence

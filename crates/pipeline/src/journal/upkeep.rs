@@ -10,6 +10,7 @@ use tracing::{debug, info, warn};
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
+use super::floor::{first_younger, raise_floor};
 use super::recorder::PAGE;
 use super::{
     Change, Head, Holes, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState, removals, sequences,
@@ -19,8 +20,6 @@ use super::{
 const EVERY: Duration = Duration::from_secs(3);
 /// After so many looks, a relay checks whether its missing tables or privileges have come.
 const LOOKS_UNTIL_RETRY: u32 = 5;
-/// How many bytes of pages are read at once.
-pub(super) const READ_BYTES: usize = 256 * 1024;
 /// The broker lists up to so many deleted messages in one answer. For more, the whole stream has to be read.
 pub const LISTED: u64 = 50_000;
 
@@ -200,36 +199,4 @@ pub async fn expire(
         stream.begin_at(floor).await?;
     }
     Ok(())
-}
-
-pub(super) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(), Fault> {
-    let entries = journal.pages(floor - 1, 0).await?.pop().and_then(|page| page.entries()).unwrap_or_default();
-    let below = entries.iter().find(|entry| entry.sequence == floor - 1);
-    journal.change(Change::RaiseFloor(floor, below.map(|entry| entry.stored_at))).await
-}
-
-/// Returns the sequence after the last event that was first stored longer ago than `age`, or the floor.
-pub(super) async fn first_younger(
-    journal: &dyn Journal,
-    head: &Head,
-    age: Duration,
-    now: Timestamp,
-) -> Result<u64, Fault> {
-    let limit = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
-    let (mut first, mut from, mut bytes) = (head.floor, head.floor, 0);
-    loop {
-        let pages = journal.pages(from, std::mem::replace(&mut bytes, READ_BYTES)).await?;
-        if pages.is_empty() {
-            return Ok(first);
-        }
-        for page in pages {
-            from = page.last() + 1;
-            for entry in page.entries().unwrap_or_default() {
-                if entry.stored_at >= limit {
-                    return Ok(first);
-                }
-                first = first.max(entry.sequence + 1);
-            }
-        }
-    }
 }

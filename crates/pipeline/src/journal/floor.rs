@@ -1,0 +1,44 @@
+//! Finds and raises the journal's floor.
+
+use std::time::Duration;
+
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+
+use super::{Change, Head, Journal};
+
+/// How many bytes of pages are read at once.
+pub(super) const READ_BYTES: usize = 256 * 1024;
+
+/// Raises the floor, and notes when the event below it was stored.
+pub(super) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(), Fault> {
+    let entries = journal.pages(floor - 1, 0).await?.pop().and_then(|page| page.entries()).unwrap_or_default();
+    let below = entries.iter().find(|entry| entry.sequence == floor - 1);
+    journal.change(Change::RaiseFloor(floor, below.map(|entry| entry.stored_at))).await
+}
+
+/// Returns the sequence after the last event that was first stored longer ago than `age`, or the floor.
+pub(super) async fn first_younger(
+    journal: &dyn Journal,
+    head: &Head,
+    age: Duration,
+    now: Timestamp,
+) -> Result<u64, Fault> {
+    let limit = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
+    let (mut first, mut from, mut bytes) = (head.floor, head.floor, 0);
+    loop {
+        let pages = journal.pages(from, std::mem::replace(&mut bytes, READ_BYTES)).await?;
+        if pages.is_empty() {
+            return Ok(first);
+        }
+        for page in pages {
+            from = page.last() + 1;
+            for entry in page.entries().unwrap_or_default() {
+                if entry.stored_at >= limit {
+                    return Ok(first);
+                }
+                first = first.max(entry.sequence + 1);
+            }
+        }
+    }
+}
