@@ -71,6 +71,16 @@ pub fn load(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>
     Box::pin(async move { Store::new(config, SharedControl::default()).load().await })
 }
 
+/// The same for the steps of `waljet init`, which must not lend a superuser's privileges to the owner of the table.
+pub fn load_as_owner(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>> {
+    Box::pin(async move {
+        match Store::new(config, SharedControl::default()) {
+            Store::Postgres(table) => table.load_as_owner().await,
+            store => store.load().await,
+        }
+    })
+}
+
 /// Records that the operator moved the slot. If there is no store, nothing is stored.
 pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(), Fault>> {
     Box::pin(async move {

@@ -33,7 +33,7 @@ pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
     Box::pin(async move {
         let found = if relay.polls() { None } else { inspect(&relay.source).await? };
         let Some(found) = found.filter(|found| found.configured != Configured::Fits) else { return Ok(Verdict::Ready) };
-        let (has_run, known) = match checkpoint::load(relay).await {
+        let (has_run, known) = match checkpoint::load_as_owner(relay).await {
             Ok(Some(stored)) => (true, stored.publication),
             Ok(None) if relay.checkpoint.store == CheckpointStore::None => {
                 (matches!(gap::last_stored(relay).await, Ok(Some(_))), None)

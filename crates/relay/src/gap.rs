@@ -146,7 +146,7 @@ pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
         // The slot first: a relay that runs stores a position before it moves the slot.
         let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await.ok()?;
         let store = Store::new(config, SharedControl::default());
-        let stored = store.load().await.ok()??;
+        let stored = checkpoint::load_as_owner(config).await.ok()??;
         let history = waljet_postgres::identify(&config.source.connect).await.ok()?;
         // Another check reports a publication that does not send the rows at all.
         let publication = waljet_postgres::publication::fingerprint(&config.source).await.ok().flatten();

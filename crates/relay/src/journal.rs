@@ -33,11 +33,13 @@ pub(crate) async fn usable_head(journal: &JournalTable) -> Result<Option<Head>, 
 /// note says that the new one continues it.
 pub fn note_for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<RefillNote>, Fault>> {
     Box::pin(async move {
-        let Some(journal) = table(config, None) else { return Ok(None) };
+        let Some(journal) = table(config, None).map(JournalTable::reading_as_owner) else { return Ok(None) };
         let head = usable_head(&journal).await?.filter(|head| head.stream == config.stream.stream);
         let Some(head) = head else { return Ok(Some(RefillNote::default())) };
-        let until =
-            checkpoint::load(config).await?.and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
+        let until = checkpoint::load_as_owner(config)
+            .await?
+            .and_then(|stored| stored.stream)
+            .map_or(0, |mark| mark.last_sequence);
         let is_complete = journal.last_missing(until).await?.is_none();
         Ok(Some(if is_complete { RefillNote { history: Some(head.history), until } } else { RefillNote::default() }))
     })

@@ -165,6 +165,7 @@ const PLANTED: &str = "CREATE TABLE waljet.ran (role name);
     CREATE CONSTRAINT TRIGGER later AFTER INSERT ON waljet.checkpoint INITIALLY DEFERRED
         FOR EACH ROW EXECUTE FUNCTION waljet.planted();
     CREATE INDEX ON waljet.checkpoint (slot) WHERE waljet.when_planned();
+    CREATE INDEX ON waljet.journal (slot) WHERE waljet.when_planned();
     DELETE FROM waljet.checkpoint; TRUNCATE waljet.ran";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,7 +87,7 @@ async fn record(relay: &RelayOptions) -> Result<Option<Record>, Fault> {
     if !found.has_relay || relay.checkpoint.store != CheckpointStore::Postgres {
         return Ok(Some(Record::Unknown));
     }
-    match checkpoint::load(relay).await {
+    match checkpoint::load_as_owner(relay).await {
         Ok(stored) => Ok(Some(
             stored.and_then(|stored| stored.stream).map_or(Record::Unused, |stream| Record::Created(stream.created)),
         )),

@@ -1,11 +1,13 @@
 //! Uses tables of schema `waljet` without lending their owner the privileges of the caller.
 
 use futures_util::future::BoxFuture;
+use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_schema::{confined, dollar_quoted};
 
 use crate::connect::control::{Control, text};
 use crate::connect::server_error::ServerError;
+use crate::sql::quote_literal;
 
 /// The SQLSTATE of the error that carries a result.
 const RESULT: &str = "WJ001";
@@ -38,6 +40,19 @@ impl Control {
             self.rows(context, &confined(&owner, &format!("{run};"))).await?;
             Ok(Some(result))
         })
+    }
+
+    /// The same for the whole first row of a query. `columns` has their names and types, such as `a text, b boolean`.
+    pub(crate) async fn row_as_owner(
+        &self,
+        context: &str,
+        tables: &[&str],
+        (query, columns): (&str, &str),
+    ) -> Result<Option<SimpleQueryRow>, Fault> {
+        let packed = format!("SELECT to_json(found) FROM ({query}) found");
+        let Some(json) = self.value_as_owner(context, tables, &packed).await? else { return Ok(None) };
+        let unpacked = format!("SELECT * FROM json_to_record({}) AS found ({columns})", quote_literal(&json));
+        self.row(context, &unpacked).await.map(Some)
     }
 
     /// Returns an owner of the tables, as SQL, that is no superuser and whose privileges the caller has besides its

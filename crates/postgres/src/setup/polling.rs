@@ -9,7 +9,7 @@ use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::{Control, SharedControl, flag, text};
 use crate::connect::identify::identify;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY};
@@ -18,7 +18,7 @@ use crate::setup::findings::fault_of;
 use crate::setup::init_lock::wait_for_others;
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 use crate::sql::{quote_ident, quote_literal};
-use crate::store::checkpoint::checkpoint;
+use crate::store::checkpoint::CheckpointTable;
 
 /// Returns the fault for a standby.
 pub(crate) fn on_standby() -> Fault {
@@ -86,15 +86,8 @@ pub fn polling_faults<'a>(
 /// since a superuser may ask.
 pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
     Box::pin(async move {
-        let (control, context) = (Control::connect(&options.connect).await?, "read the checkpoint");
-        let sql = format!("SELECT to_json(c) FROM waljet.checkpoint c WHERE slot = {}", quote_literal(&options.slot));
-        let Some(json) = control.value_as_owner(context, &["checkpoint"], &sql).await? else { return Ok(None) };
-        let sql = format!(
-            "SELECT *, 0 AS at FROM json_to_record({}) AS c (system_id text, timeline text, confirmed_lsn text, \
-             publication text, snapshot text, snapshot_after text, gap text)",
-            quote_literal(&json)
-        );
-        let stored = checkpoint(&control.row(context, &sql).await?)?;
+        let table = CheckpointTable::new(options.connect.clone(), &options.slot, SharedControl::default());
+        let Some(stored) = table.load_as_owner().await? else { return Ok(None) };
         Ok(compare_checkpoint(&stored, identify(&options.connect).await?).err())
     })
 }

@@ -109,6 +109,27 @@ impl CheckpointTable {
         Ok(Some(found))
     }
 
+    /// Reads the checkpoint as the owner of its table. `waljet init` may run as a superuser, and even reading a table can
+    /// run code of its owner.
+    pub fn load_as_owner(&self) -> BoxFuture<'_, Result<Option<Checkpoint>, Fault>> {
+        Box::pin(async move {
+            let control = Control::connect(&self.connect).await?;
+            if control.standby {
+                return Err(read_only());
+            }
+            let query = format!(
+                "SELECT *, (extract(epoch FROM updated_at) * 1000000)::bigint AS at FROM {CHECKPOINT_TABLE} \
+                 WHERE slot = {}",
+                quote_literal(&self.slot)
+            );
+            let columns = "system_id text, timeline text, confirmed_lsn text, stream text, stream_created text, \
+                stream_sequence text, stream_event text, snapshot text, snapshot_after text, publication text, \
+                gap text, at text";
+            let row = control.row_as_owner("read the checkpoint", &["checkpoint"], (&query, columns)).await;
+            row.map_err(|fault| self.explain(fault))?.as_ref().map(checkpoint).transpose()
+        })
+    }
+
     fn seen(&self) -> Option<KnownRow> {
         *self.lock()
     }

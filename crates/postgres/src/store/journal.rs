@@ -44,6 +44,7 @@ pub struct JournalTable {
     slot: String,
     shared: Option<SharedConnection>,
     own: Reopening,
+    reads_as_owner: bool,
 }
 
 /// The connection over which a running relay stores its checkpoint. The journal uses it too, and so needs no other.
@@ -59,7 +60,13 @@ impl JournalTable {
     /// Makes a store for the journal of a slot; connects to nothing.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: &str, shared: Option<SharedConnection>) -> Self {
-        Self { own: Reopening::common(&connect), connect, slot: quote_literal(slot), shared }
+        Self { own: Reopening::common(&connect), connect, slot: quote_literal(slot), shared, reads_as_owner: false }
+    }
+
+    /// Lets it read its head and its missing pages as the owner of the tables, for a caller that may be a superuser.
+    #[must_use]
+    pub fn reading_as_owner(self) -> Self {
+        Self { reads_as_owner: true, ..self }
     }
 
     /// Notes that the relay continues after a gap without some events, so that `waljet status` shows it. `since` is the
@@ -122,6 +129,14 @@ impl JournalTable {
         );
         let rows = self.rows("read the journal", &sql).await?;
         Ok(rows.first().and_then(|row| Duration::try_from_secs_f64(parsed(row, "age").ok()?).ok()))
+    }
+
+    async fn read_row(&self, query: &str, columns: &str) -> Result<Option<SimpleQueryRow>, Fault> {
+        let context = "read the journal";
+        if !self.reads_as_owner {
+            return Ok(self.rows(context, query).await?.into_iter().next());
+        }
+        Control::connect(&self.connect).await?.row_as_owner(context, &JOURNAL_TABLES, (query, columns)).await
     }
 
     async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
@@ -246,7 +261,9 @@ impl Journal for JournalTable {
                  FROM waljet.journal j WHERE slot = {}",
                 self.slot
             );
-            self.rows("read the journal", &sql).await?.first().map(head).transpose()
+            let columns = "stream text, stream_created text, history text, floor text, deleted text, \
+                refilled_to text, plan text, last text, below_floor_at text, is_shared boolean";
+            self.read_row(&sql, columns).await?.as_ref().map(head).transpose()
         })
     }
 
@@ -302,8 +319,8 @@ impl Journal for JournalTable {
                  FROM waljet.journal j WHERE slot = {}",
                 self.slot
             );
-            let found = self.rows("read the journal", &sql).await?;
-            found.first().map_or(Ok(None), |row| Ok(ranges(text(row, "missing"))?.pop()))
+            let found = self.read_row(&sql, "missing text").await?;
+            found.as_ref().map_or(Ok(None), |row| Ok(ranges(text(row, "missing"))?.pop()))
         })
     }
 
