@@ -17,7 +17,7 @@ from rig.service import ROLE, Service
 ATTEMPTS = 2
 TOO_SLOW = {"query": "SELECT pg_sleep(5)", "within": 0.3}
 
-# These share one program, so the default run has to build nothing for them.
+# These share one program, so `./test` has to build nothing for them.
 CHEAP = ("go-pgx", "go-sql", "go-sql-pool")
 ALL = [name for name in registered() if name.startswith("go-")]
 

@@ -39,7 +39,7 @@ _numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def able(programs: list[Program], request: pytest.FixtureRequest) -> list[Program]:
-    """The default run takes one adapter of each language."""
+    """The short form takes one adapter of each language."""
     able = [program for program in programs if "stream" not in program.lacks]
     return able if request.config.getoption("--long") else list({one.folder: one for one in reversed(able)}.values())
 

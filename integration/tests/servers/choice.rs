@@ -35,7 +35,8 @@ async fn the_variables_of_libpq_only_fill_in_what_database_url_leaves_out() -> R
         let output = says(&terminal, &format!("{variables} waljet check"), 0, &[&login])?;
         ensure!(!output.contains("two-servers"), "{variables}: {output}");
     }
-    says(&terminal, "env -u WALJET_NATS__URL NATS_URL=ftp://a:b waljet config validate", 0, &["NATS_URL", "is valid"])?;
+    let wrong_scheme = format!("env -u WALJET_NATS__URL NATS_URL=ftp://127.0.0.1:{}", rig.nats.port());
+    says(&terminal, &format!("{wrong_scheme} waljet config validate"), 0, &["NATS_URL", "is valid"])?;
     says(&terminal, "PGSERVICE=other waljet slot show --sample 0s", 0, &["PGSERVICE is not read"])?;
     let closed = PortLease::take()?;
     says(&terminal, &format!("PGPORT={} waljet init", closed.port()), 1, &["[two-servers]", "unset PGHOST"]).map(drop)
