@@ -68,8 +68,8 @@ use_program() {
     [ -z "${WALJET_PROGRAM:-}" ] || return 0
     case $1 in
     release) folder=release && build "the optimized program" --release -p waljet --bin waljet ;;
-    # As in ./demo, the small test `cli` turns on the features of the tests, so that nothing is built twice.
-    *) folder=debug && build "the debug program" --workspace --bin waljet --test cli ;;
+    # With other targets than those of ./demo, cargo would build some crates a second time.
+    *) folder=debug && build "the debug program" --workspace --bin waljet --bin waljet-demo --test cli ;;
     esac
     export WALJET_PROGRAM="$target/$folder/waljet"
 }
