@@ -72,6 +72,9 @@ class Process:
 
     def signal(self, number: signal.Signals) -> None:
         self._child.send_signal(number)
+        if number == signal.SIGSTOP and self.exit_code is None:
+            # The other threads continue until one of them has taken the signal, which is late on a busy machine.
+            os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def wait(self) -> int:
         return self._child.wait(PATIENCE)
