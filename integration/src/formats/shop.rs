@@ -136,9 +136,14 @@ impl Shop {
 
     /// Stops deliverer, consumer and dispatcher.
     pub async fn stop(&mut self) -> Result<()> {
-        self.consumer.shutdown().await;
-        self.dispatcher.as_mut().map(|dispatcher| dispatcher.terminate(LIMIT)).transpose()?;
+        self.stop_consumer().await?;
         self.deliverer.as_mut().context("no deliverer runs")?.terminate(LIMIT).map(drop)
+    }
+
+    /// Stops consumer and dispatcher.
+    pub async fn stop_consumer(&mut self) -> Result<()> {
+        self.consumer.shutdown().await;
+        self.dispatcher.take().map(|mut dispatcher| dispatcher.terminate(LIMIT)).transpose().map(drop)
     }
 
     /// Lets the consumer and the endpoint accept all events from now on.

@@ -161,6 +161,13 @@ pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     let mut script = Script { rig, found };
     let later = if has_workers { LATER_COMMANDS } else { "" };
     for command in later.lines().chain(COMMANDS.lines()) {
+        if has_workers && command == "consumers remove billing --json" {
+            // The command refuses a consumer whose workers ask for events, or have just declared it.
+            shop.stop_consumer().await?;
+            let long_ago = "UPDATE waljet.consumer_declaration SET declared_at = declared_at - interval '1 hour';
+                UPDATE waljet.consumer_position SET backend = NULL";
+            shop.client.batch_execute(long_ago).await?;
+        }
         let line = command.replace("LETTER", &letter).replace("EVENT", request.header("webhook-id"));
         let out = script.run(command, &line.split(' ').collect::<Vec<_>>()).await?;
         if command.starts_with("targets secret") {
