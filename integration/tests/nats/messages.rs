@@ -221,6 +221,10 @@ async fn in_a_batch_of_thousands_each_event_that_shares_an_id_is_a_dead_letter()
     client.batch_execute(&events("acme", "1, 1000")).await?;
     stored(&rig, 1_000).await?;
     client.batch_execute(&events("bolt", "901, 11000")).await?;
+    // Each of these ids makes the relay send the rest again, which is slow without optimization. Only a standstill fails.
+    for count in (1_500..11_000).step_by(500) {
+        wait_for(&format!("{count} messages"), LIMIT, async || anyhow::Ok(rig.stored().await? >= count)).await?;
+    }
     letters(&rig, 100).await?;
     stored(&rig, 11_000).await
 }
