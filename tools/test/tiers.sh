@@ -11,7 +11,9 @@ both_tiers() {
     resumes=1
     first_tier
     resumes=
-    side_by_side second_tier_of_rust second_tier_of_libraries
+    # Each of these keeps all cores busy. Side by side, their tests would take longer, and idle servers would use up the gain.
+    second_tier_of_rust
+    second_tier_of_libraries
 }
 
 build_tests() { build "the tests" --workspace --tests --example conformance-worker; }
