@@ -72,6 +72,8 @@ impl Terminal {
 
 /// Refuses a URL whose host the test has not replaced.
 pub(super) fn only_test_servers(text: &str) -> Result<()> {
+    // The tutorial installs a library from the clone, which is a folder and no server.
+    let text = text.replace("git+file://$CLONE", "");
     for url in text.split("://").skip(1).filter_map(|rest| rest.split_whitespace().next()) {
         let port = url.rsplit('@').next().and_then(|host| host.strip_prefix("127.0.0.1:"));
         let port = port.and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next());
