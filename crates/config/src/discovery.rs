@@ -76,3 +76,23 @@ fn database_of(process: &Settings, given: &[Given]) -> Address {
 fn address(given: Vec<Given>, kept: Kept) -> Address {
     libpq::options(&combine(given, kept, &mut Vec::new())).map(|options| Address::of(&options)).unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::value::Raw;
+
+    #[test]
+    fn a_process_is_not_found_for_another_file_or_database() {
+        let values = [("postgres.url".into(), "postgres://a/dev".into())].into();
+        let running = [Settings { values, ..Settings::default() }];
+        let is_found = |file, given: &[Given]| !candidates(&running, file, given, Kept::default()).is_empty();
+        let variable = |url: &str| {
+            let origin = ValueOrigin::Environment("WALJET_POSTGRES__URL".into());
+            [Given { path: "postgres.url".into(), raw: Raw::Untyped(url.into()), origin }]
+        };
+        assert!(is_found(None, &[]) && is_found(None, &variable("postgres://a/dev")));
+        assert!(!is_found(None, &variable("postgres://a/production")));
+        assert!(!is_found(Some(Path::new("production.toml")), &[]));
+    }
+}
