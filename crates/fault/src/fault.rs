@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use crate::remedy::Remedy;
+
 /// A stable code for a kind of fault, with the action that it requires; each has a section in
 /// `docs/reference/errors.md`.
 ///
@@ -79,17 +81,6 @@ pub enum Action {
     /// Stop, because events may be missing between those that are stored and those that the source can send. Exit code
     /// 4.
     Gap,
-}
-
-/// The kinds of hints that other code has to recognize.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remedy {
-    /// Running `waljet init`.
-    Init,
-    /// Granting a privilege to the connected role.
-    Grant,
-    /// Anything else, or nothing.
-    Other,
 }
 
 /// A fault: the operation and its object, what was expected and found, and how to fix it.

@@ -1,0 +1,196 @@
+//! The commands that hints name, written for this installation.
+//!
+//! A fixed `waljet run --catch-up` would be wrong for a user of `waljet serve`, and would read another slot than the one
+//! that `--slot` has named. So hints get their commands from [`Remedy`] and [`command`]. Like the log, the [`Invocation`]
+//! belongs to the whole process: a fault is found far from the command line, and its hint is public text from then on.
+
+use std::fmt;
+use std::sync::{LazyLock, PoisonError, RwLock};
+
+use crate::text::shell_option;
+
+static CURRENT: LazyLock<RwLock<Invocation>> = LazyLock::new(RwLock::default);
+
+/// What a hint asks for. It is displayed as the command that does this in the [current](Invocation::current)
+/// installation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Running `waljet init`.
+    Init,
+    /// Granting a privilege to the connected role.
+    Grant,
+    /// Anything else, or nothing. `waljet status` may know more.
+    Other,
+    /// Publishing from the table what the stream lacks.
+    CatchUp,
+    /// Letting the relay continue without the missing events.
+    AcceptGap,
+    /// Letting the deliverer continue without the missing events.
+    AcceptWebhookGap,
+    /// Starting the relay.
+    StartRelay,
+    /// Starting the dispatcher.
+    StartDispatcher,
+    /// Starting the deliverer.
+    StartDeliverer,
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Invocation::current().remedy(*self))
+    }
+}
+
+/// Writes a command of waljet with the flags that select the current installation.
+///
+/// ```
+/// assert_eq!(waljet_fault::command("slot drop --yes"), "waljet slot drop --yes");
+/// ```
+#[must_use]
+pub fn command(arguments: impl AsRef<str>) -> String {
+    Invocation::current().command(arguments.as_ref())
+}
+
+/// How the commands of an installation are typed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Invocation {
+    /// The command that runs its relay.
+    pub runner: Runner,
+    /// The value of `--config`.
+    pub config: Option<String>,
+    /// The value of `--slot`.
+    pub slot: Option<String>,
+    /// The value of `--publication`.
+    pub publication: Option<String>,
+}
+
+/// A command that runs a relay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Runner {
+    /// `waljet run`.
+    Run {
+        /// Whether `--with` names the dispatcher.
+        dispatch: bool,
+        /// Whether `--with` names the deliverer.
+        deliver: bool,
+    },
+    /// `waljet serve`.
+    Serve {
+        /// Whether it runs a program of the user. Hints do not repeat its arguments, which may be secret.
+        has_command: bool,
+    },
+    /// `waljet dev`.
+    Dev,
+}
+
+impl Default for Runner {
+    fn default() -> Self {
+        Self::Run { dispatch: false, deliver: false }
+    }
+}
+
+impl Invocation {
+    /// Returns that of this process. In a library, it is a plain `waljet run`.
+    #[must_use]
+    pub fn current() -> Self {
+        CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Uses it for all later hints of this process.
+    pub fn make_current(self) {
+        *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = self;
+    }
+
+    /// Writes the command for a remedy.
+    #[must_use]
+    pub fn remedy(&self, remedy: Remedy) -> String {
+        let added = |runner, alone| {
+            format!("{}, or a separate {}", Self { runner, ..self.clone() }.start(""), self.command(alone))
+        };
+        match (remedy, self.runner) {
+            (Remedy::Init, _) => self.command("init"),
+            (Remedy::Grant, _) => self.command("init --grant-to ROLE"),
+            (Remedy::Other, _) => self.command("status"),
+            // It runs all parts, and gets past each gap by itself.
+            (_, Runner::Dev) => self.start(""),
+            (Remedy::CatchUp, Runner::Run { .. }) => self.start(" --catch-up"),
+            // That is its default, but the configuration may have changed it.
+            (Remedy::CatchUp, Runner::Serve { .. }) => format!("WALJET_POSTGRES__ON_GAP=catch-up {}", self.start("")),
+            (Remedy::AcceptWebhookGap, Runner::Run { deliver: false, .. }) => self.command("deliver --accept-gap"),
+            (Remedy::AcceptGap | Remedy::AcceptWebhookGap, _) => self.start(" --accept-gap"),
+            (Remedy::StartDispatcher, Runner::Run { dispatch: false, deliver }) => {
+                added(Runner::Run { dispatch: true, deliver }, "dispatch")
+            }
+            (Remedy::StartDeliverer, Runner::Run { dispatch, deliver: false }) => {
+                added(Runner::Run { dispatch, deliver: true }, "deliver")
+            }
+            (Remedy::StartRelay | Remedy::StartDispatcher | Remedy::StartDeliverer, _) => self.start(""),
+        }
+    }
+
+    /// Writes any other command. Its arguments are quoted for a shell already.
+    #[must_use]
+    pub fn command(&self, arguments: &str) -> String {
+        let (arguments, flags) = (arguments.trim_end(), self.flags());
+        // Nothing after `--` counts as a flag.
+        if arguments.contains(" -- ") {
+            format!("waljet{flags} {arguments}")
+        } else {
+            format!("waljet {arguments}{flags}")
+        }
+    }
+
+    /// Writes the flags that select the installation, each after a space.
+    #[must_use]
+    pub fn flags(&self) -> String {
+        [("--config", &self.config), ("--slot", &self.slot), ("--publication", &self.publication)]
+            .into_iter()
+            .filter_map(|(flag, value)| Some(format!(" {}", shell_option(flag, value.as_ref()?))))
+            .collect()
+    }
+
+    fn start(&self, flag: &str) -> String {
+        let (name, with, program) = match self.runner {
+            Runner::Run { dispatch: false, deliver: false } => ("run", "", ""),
+            Runner::Run { dispatch: true, deliver: false } => ("run", " --with dispatch", ""),
+            Runner::Run { dispatch: false, deliver: true } => ("run", " --with deliver", ""),
+            Runner::Run { dispatch: true, deliver: true } => ("run", " --with dispatch,deliver", ""),
+            Runner::Serve { has_command } => ("serve", "", if has_command { " -- COMMAND" } else { "" }),
+            Runner::Dev => ("dev", "", ""),
+        };
+        self.command(&format!("{name}{flag}{with}")) + program
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remedy_names_the_process_of_the_installation_with_its_flags() {
+        let (run, serve) = (Runner::Run { dispatch: false, deliver: true }, Runner::Serve { has_command: true });
+        for (runner, remedy, expected) in [
+            (run, Remedy::CatchUp, "waljet run --catch-up --with deliver --slot s"),
+            (run, Remedy::AcceptWebhookGap, "waljet run --accept-gap --with deliver --slot s"),
+            (Runner::default(), Remedy::AcceptWebhookGap, "waljet deliver --accept-gap --slot s"),
+            (
+                run,
+                Remedy::StartDispatcher,
+                "waljet run --with dispatch,deliver --slot s, or a separate waljet dispatch --slot s",
+            ),
+            (serve, Remedy::AcceptGap, "waljet serve --accept-gap --slot s -- COMMAND"),
+            (serve, Remedy::CatchUp, "WALJET_POSTGRES__ON_GAP=catch-up waljet serve --slot s -- COMMAND"),
+            (serve, Remedy::StartDispatcher, "waljet serve --slot s -- COMMAND"),
+        ] {
+            let invocation = Invocation { runner, slot: Some("s".to_owned()), ..Invocation::default() };
+            assert_eq!(invocation.remedy(remedy), expected);
+        }
+    }
+
+    #[test]
+    fn flags_are_quoted_and_never_follow_the_end_of_flags() {
+        let invocation = Invocation { config: Some("my shop.toml".to_owned()), ..Invocation::default() };
+        assert_eq!(invocation.command("trace a"), "waljet trace a --config 'my shop.toml'");
+        assert_eq!(invocation.command("trace -- -a"), "waljet --config 'my shop.toml' trace -- -a");
+    }
+}
