@@ -20,11 +20,11 @@ use waljet_job::{Failure, halt};
 use waljet_ops::consumers::{Consumers, PauseRequest};
 use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
 use waljet_ops::error::{CONSUMER, DEAD_LETTER};
-use waljet_ops::process::{self, Process};
 use waljet_ops::targets::{TABLES, TARGET, Targets};
 use waljet_ops::{Caller, Effect, ExactJson, Outcome};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
+use waljet_supervisor::process::{self, Process};
 
 use crate::error::ADMIN_TOKEN;
 use crate::guard::{self, Refused, bad_request};

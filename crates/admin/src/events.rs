@@ -13,9 +13,9 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 use waljet_event::check_pattern;
 use waljet_ops::Operation;
-use waljet_ops::process::Process;
 use waljet_ops::timers::{self, Filter};
 use waljet_ops::trace::{self, EventName, SearchRequest, TraceRequest, Wanted};
+use waljet_supervisor::process::Process;
 
 use crate::actions::{allow, in_time};
 use crate::guard::{Refused, bad_request};

@@ -26,7 +26,7 @@ use waljet_config::{Config, Listen};
 use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::halt;
-use waljet_ops::process::{CompanionHandles, MainPart, Process};
+use waljet_supervisor::process::{CompanionHandles, MainPart, Process};
 
 use crate::error::ADMIN_LISTEN;
 use crate::listener::{LIFETIME, LimitedListener, Remote};

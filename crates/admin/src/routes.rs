@@ -10,8 +10,8 @@ use axum::{Router, middleware};
 use serde_json::json;
 use waljet_fault::plain_text;
 use waljet_ops::json_text;
-use waljet_ops::process::{Health, Process, Readiness};
 use waljet_ops::status::STANDBY_TOO;
+use waljet_supervisor::process::{Health, Process, Readiness};
 
 use crate::http::{JSON, answer, parameter};
 use crate::{actions, events, guard, page, targets};

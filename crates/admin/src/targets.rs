@@ -20,9 +20,9 @@ use tracing::info;
 use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
-use waljet_ops::deliverer::DelivererHandle;
 use waljet_ops::targets::{AttemptReport, CREDENTIALS, EVENT, MASTER_KEY, TARGET};
 use waljet_ops::{Caller, Outcome, json_text};
+use waljet_supervisor::deliverer::DelivererHandle;
 
 use self::request::{TargetRequest, Verb};
 use self::turns::{Customer, LONGEST_WAIT, Turns};

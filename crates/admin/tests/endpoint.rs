@@ -11,8 +11,8 @@ use tokio::net::TcpStream;
 use waljet_admin::Admin;
 use waljet_admin::error::ADMIN_LISTEN;
 use waljet_fault::Fault;
-use waljet_ops::process::{CompanionHandles, MainPart};
 use waljet_relay::service::{OnGap, Service};
+use waljet_supervisor::process::{CompanionHandles, MainPart};
 
 fn start(listen: &str) -> Result<Option<Admin>, Fault> {
     let text = "[postgres]\nurl = \"postgres://a@127.0.0.1:1/c\"\n[admin]\ntoken = \"0123456789abcdef\"\n";

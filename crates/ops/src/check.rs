@@ -1,5 +1,7 @@
 //! Checks the configuration against both servers.
 
+mod deliverer;
+mod dispatcher;
 mod publishing;
 mod roles;
 mod second_slot;
@@ -15,7 +17,7 @@ use waljet_relay::preflight::Preflight;
 
 use crate::init::Parts;
 use crate::overview::durable_consumers;
-use crate::{Operation, Outcome, copy, deliverer, dispatcher, durable, proposed_columns, running_relay, timers};
+use crate::{Operation, Outcome, copy, durable, proposed_columns, running_relay, timers};
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -83,8 +85,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             let is_new = |check: &Check| {
                 !explained || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
             };
-            preflight.deliver =
-                deliverer::checks::check(config, duties.deliver).await.into_iter().filter(is_new).collect();
+            preflight.deliver = deliverer::check(config, duties.deliver).await.into_iter().filter(is_new).collect();
         }
         // A missing table is reported already.
         if !preflight.lacks_table() {

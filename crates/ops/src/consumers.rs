@@ -1,8 +1,9 @@
 //! The consumers of workers and of the crate `waljet-consumer`: list, rewind and remove.
 
 pub(crate) mod causes;
-pub(crate) mod cleanup;
+pub mod cleanup;
 mod gap;
+pub mod gaps_at_start;
 pub(crate) mod given_up;
 mod handlers;
 pub(crate) mod location;
@@ -35,10 +36,11 @@ pub use self::causes::Cause;
 pub use self::given_up::GivenUp;
 pub use self::handlers::{Handler, HandlerState};
 use self::location::{Location, find, locate};
+pub use self::monitor::ConsumersStatus;
 pub use self::pause::{PauseChange, PauseRequest};
 use self::problems::of_consumer;
-pub use self::reading::{ConsumerState, WorkersState};
-use self::reading::{Reader, database_name, gap, stream_of};
+pub use self::reading::{ConsumerState, WorkersState, database_name};
+use self::reading::{Reader, gap, stream_of};
 pub use self::settings::{Binding, Move, MoveRequest};
 pub use self::skip::{SkipRequest, Skipped};
 pub use self::unprocessed::Unprocessed;

@@ -4,7 +4,7 @@
 //! a process that works with the database, and a stream that is in use. Until then, it changes nothing.
 
 mod report;
-pub(crate) mod stream;
+mod stream;
 
 use waljet_config::Config;
 use waljet_fault::{Action, Code, Fault};
@@ -16,6 +16,7 @@ use waljet_postgres::installation::{Contents, Counted, Installation};
 use waljet_relay::RelayOptions;
 
 pub use self::report::{PausedConsumer, Separation};
+pub use self::stream::forget_earlier_copy;
 use crate::consumers::reading::database_name;
 use crate::error::DATABASE_IN_USE;
 use crate::init::relay_alone;
@@ -128,7 +129,7 @@ async fn inspect(relay: &RelayOptions) -> Result<(Installation, Contents), Fault
 }
 
 async fn set_up_relay(relay: &RelayOptions) -> Result<(), Failure> {
-    stream::forget_earlier_copy(relay).await?;
+    forget_earlier_copy(relay).await?;
     relay_alone::create(relay).await
 }
 

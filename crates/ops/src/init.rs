@@ -29,8 +29,8 @@ use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
 
 pub use self::backfill::backfill;
-pub(crate) use self::changes::Changes;
-pub(crate) use self::outbox::create_stream;
+pub use self::changes::Changes;
+pub use self::outbox::create_stream;
 pub use self::parts::{Parts, consumer, consumer_sql, webhooks, webhooks_sql};
 pub use self::roles::Roles;
 pub use self::warnings::warn_of_subscribers;

@@ -11,21 +11,17 @@ pub mod check;
 pub mod consumers;
 pub mod copy;
 pub mod dead_letters;
-pub mod deliverer;
-pub mod dev;
-mod dispatcher;
+pub mod dev_locks;
 pub mod durable;
 pub mod error;
-mod health;
 pub mod init;
 mod json;
-mod machine;
-mod metrics;
+pub mod metrics;
 pub mod nats_permissions;
 mod outcome;
 pub mod overview;
+mod part_status;
 mod problem;
-pub mod process;
 mod proposed_columns;
 mod redaction;
 pub mod replay;
@@ -34,7 +30,7 @@ pub mod route;
 pub mod running_relay;
 pub mod schema;
 pub mod seek;
-pub mod serve;
+pub mod served;
 pub mod servers;
 pub mod slot;
 pub mod status;
@@ -44,7 +40,7 @@ pub mod timers;
 pub mod trace;
 mod type_filter;
 pub mod wait;
-mod webhooks;
+pub mod webhooks;
 
 use std::time::Duration;
 
@@ -52,10 +48,12 @@ use waljet_event::Timestamp;
 
 pub use json::{ExactJson, json_text};
 pub use outcome::{Caller, Effect, Operation, Outcome};
+pub use part_status::PartStatus;
+pub use problem::counted;
 pub use redaction::Redaction;
 pub use type_filter::HOW_TO_ASK;
 
-/// The target of the debug lines with which dispatcher and deliverer report each result. [`dev`] shows them.
+/// The target of the debug lines with which dispatcher and deliverer report each result. `waljet dev` shows them.
 pub const RESULTS: &str = "waljet_results";
 
 /// How much earlier than a known time a search starts. The time in a row, that of its commit and that of its message

@@ -5,21 +5,22 @@
 use std::fmt::Write;
 
 /// Name, help text, and the value if there is one. A name that ends with `_total` is that of a counter.
-pub(crate) type Metric<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
+pub type Metric<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
 
 /// The series of some metrics, in Prometheus' text format.
-pub(crate) struct Families<'a, T> {
+pub struct Families<'a, T> {
     metrics: &'a [Metric<T>],
     series: Vec<String>,
 }
 
 impl<'a, T> Families<'a, T> {
-    pub(crate) fn new(metrics: &'a [Metric<T>]) -> Self {
+    /// Begins without any series.
+    pub fn new(metrics: &'a [Metric<T>]) -> Self {
         Self { metrics, series: vec![String::new(); metrics.len()] }
     }
 
     /// Adds one series to each metric that has a value for `object`.
-    pub(crate) fn add(&mut self, labels: &[(&str, &str)], object: &T) {
+    pub fn add(&mut self, labels: &[(&str, &str)], object: &T) {
         let labels = label_text(labels);
         for ((name, _, value), series) in self.metrics.iter().zip(&mut self.series) {
             if let Some(value) = value(object) {
@@ -29,7 +30,7 @@ impl<'a, T> Families<'a, T> {
     }
 
     /// Appends the metrics. One without a series has only its description.
-    pub(crate) fn write(self, text: &mut String) {
+    pub fn write(self, text: &mut String) {
         for ((name, help, _), series) in self.metrics.iter().zip(self.series) {
             let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
             let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{series}");
@@ -38,18 +39,19 @@ impl<'a, T> Families<'a, T> {
 }
 
 /// The series of one histogram.
-pub(crate) struct Histogram {
+pub struct Histogram {
     name: &'static str,
     text: String,
 }
 
 impl Histogram {
-    pub(crate) fn new(name: &'static str, help: &str) -> Self {
+    /// Begins without any series.
+    pub fn new(name: &'static str, help: &str) -> Self {
         Self { name, text: format!("# HELP {name} {help}\n# TYPE {name} histogram\n") }
     }
 
     /// Adds the series of one object. Each bucket is an upper end, with the number of all values up to it.
-    pub(crate) fn add(
+    pub fn add(
         &mut self,
         labels: &[(&str, &str)],
         buckets: impl IntoIterator<Item = (u32, u64)>,
@@ -63,7 +65,8 @@ impl Histogram {
         let _ = writeln!(text, "{name}_sum{{{labels}}} {sum}\n{name}_count{{{labels}}} {count}");
     }
 
-    pub(crate) fn write(self, text: &mut String) {
+    /// Appends the histogram.
+    pub fn write(self, text: &mut String) {
         text.push_str(&self.text);
     }
 }

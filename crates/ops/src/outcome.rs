@@ -36,7 +36,7 @@ impl Effect {
     }
 
     /// Fails in a dry run. `what` says what would have happened.
-    pub(crate) fn confirm(self, what: &str) -> Result<(), Failure> {
+    pub fn confirm(self, what: &str) -> Result<(), Failure> {
         self.confirm_with("--yes", what)
     }
 
@@ -91,7 +91,7 @@ impl<R> Outcome<R> {
     }
 
     /// Adds the result of the last step.
-    pub(crate) fn and(mut self, last: Result<(), impl Into<Failure>>) -> Self {
+    pub fn and(mut self, last: Result<(), impl Into<Failure>>) -> Self {
         if let Err(failure) = last {
             Failure { exit: self.exit, faults: self.faults } = failure.into();
         }

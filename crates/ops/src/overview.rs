@@ -12,9 +12,12 @@ use waljet_config::Config;
 use waljet_event::Timestamp;
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
+use waljet_relay::assemble::RelayStatus;
 
 pub(crate) use self::judge::{of_companion, of_dead_letters, of_durable, of_holes, of_target};
-pub(crate) use self::readings::{Readings, RelayReading, durable_consumers};
+pub use self::readings::Readings;
+pub(crate) use self::readings::{RelayReading, durable_consumers};
+use crate::PartStatus;
 use crate::consumers::ConsumerState;
 use crate::consumers::monitor::AllConsumers;
 use crate::consumers::problems::of_consumer;
@@ -67,6 +70,19 @@ pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
 }
 
 impl Readings {
+    /// Reads all parts, for a process that knows the state of its own relay and of the parts beside it.
+    pub async fn overview_of_process(
+        &self,
+        config: &Config,
+        (relay, parts): (Option<RelayStatus>, &[PartStatus]),
+        search: &str,
+    ) -> Overview {
+        self.consumers.want_counts();
+        let mut overview = self.overview(config, relay.and_then(RelayReading::of), search).await;
+        parts.iter().filter_map(of_companion).for_each(|problem| overview.add_stopped(problem));
+        overview
+    }
+
     /// Reads all parts. Only targets that match `search` are listed.
     pub(crate) async fn overview(&self, config: &Config, own_relay: Option<RelayReading>, search: &str) -> Overview {
         let relay = async {

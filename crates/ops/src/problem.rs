@@ -119,7 +119,7 @@ pub(crate) fn late_after(limit: f64, lag_seconds: f64) -> Option<String> {
 }
 
 /// Writes a number with a noun whose plural ends with an s.
-pub(crate) fn counted(count: u64, noun: &str) -> String {
+pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

@@ -6,24 +6,13 @@
 mod database;
 mod nats;
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::time::sleep;
-use tracing::{info, warn};
 use waljet_config::database_url::exported;
 use waljet_config::secret::printable_urls;
 use waljet_config::{Config, Inputs, Kept, NATS_URL, has_pghost_beside_url};
-use waljet_fault::{Action, Fault};
+use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, halt};
-use waljet_relay::assemble::Idle;
-use waljet_relay::service::{OnGap, Service};
 
 use crate::error::TWO_SERVERS;
-use crate::process::{CompanionHandles, Host, MainPart};
-
-/// The pause before a process asks the servers again.
-const AGAIN: Duration = Duration::from_secs(1);
 
 /// Reads the configuration of a command.
 pub type Load<'a> = &'a dyn Fn(&Inputs) -> Result<Config, Failure>;
@@ -98,38 +87,6 @@ impl Choice {
         })
     }
 
-    /// The same for a process, which waits for a server that does not answer. With a `host`, its probes say so.
-    pub fn settle_for_process<'a>(
-        &'a mut self,
-        load: Load<'a>,
-        reporter: &'a dyn Reporter,
-        host: Option<&'a dyn Host>,
-    ) -> Job<'a, ()> {
-        Box::pin(async move {
-            if let Some(fault) = may_heal(self.settle(Access::Writes, load, reporter).await)? {
-                warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "waiting until this is fixed");
-                let config = Arc::new(self.config.clone());
-                let relay = Service::new(&config.relay, OnGap::AsConfigured)?;
-                let waiting = relay.idle(async |views| {
-                    views.show_idle(Idle::from(&fault));
-                    // An address that is taken is reported when the work begins.
-                    let _admin = host.map(|host| {
-                        host.start_admin(&config, MainPart::Relay(relay.handle()), CompanionHandles::default())
-                    });
-                    while let Some(fault) = may_heal(self.settle(Access::Writes, load, reporter).await)? {
-                        views.show_idle(Idle::from(&fault));
-                        sleep(AGAIN).await;
-                    }
-                    Ok::<_, Failure>(())
-                });
-                Box::pin(waiting).await??;
-            }
-            let Config { relay, servers, .. } = &self.config;
-            info!(database = relay.source.connect.describe(), from = servers.database_origin, "using the database");
-            Ok(())
-        })
-    }
-
     fn with(&self, kept: Kept, load: Load<'_>) -> Result<Self, Failure> {
         let inputs = Inputs { kept, ..self.inputs.clone() };
         Ok(Self { config: load(&inputs)?, inputs })
@@ -158,17 +115,7 @@ impl Rivals {
 }
 
 /// Returns a warning about a variable with which psql would reach another database.
-pub(crate) fn unread_variable(config: &Config) -> Option<String> {
+pub fn unread_variable(config: &Config) -> Option<String> {
     let name = ["PGSERVICE", "PGHOSTADDR"].into_iter().find(|name| exported(name).is_some())?;
     Some(format!("{name} is not read; the database is {}", config.relay.source.connect.describe()))
-}
-
-/// Separates a fault for which a process waits from those that end it.
-fn may_heal(result: Result<(), Failure>) -> Result<Option<Fault>, Failure> {
-    match result {
-        Err(mut failure) if failure.faults.iter().all(|fault| fault.action == Action::Retry) => {
-            Ok(failure.faults.pop())
-        }
-        other => other.map(|()| None),
-    }
 }

@@ -16,7 +16,7 @@ use waljet_relay::{RelayOptions, gap};
 use crate::consumers::{Consumers, GivenUp, given_up};
 use crate::overview::{self, Condition, Part, Problem};
 use crate::running_relay::{self, RunningRelay};
-use crate::{Operation, Outcome, serve};
+use crate::{Operation, Outcome, served};
 
 /// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
 /// the new process.
@@ -88,9 +88,9 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         let problems = problems?.report;
         let mut relay = relay?;
         // Its NATS server ends with it, so nothing but that process can help.
-        if relay.faults.iter().any(|fault| fault.code == UNREACHABLE) && serve::has_used(config).await.unwrap_or(false)
+        if relay.faults.iter().any(|fault| fault.code == UNREACHABLE) && served::has_used(config).await.unwrap_or(false)
         {
-            return Err(serve::not_found().into());
+            return Err(served::not_found().into());
         }
         // The faults already say that a server cannot be read.
         let is_news = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;

@@ -17,6 +17,7 @@ use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::StreamTimes;
 use waljet_job::{Failure, halt};
 
+pub use self::monitor::WebhooksStatus;
 use self::patterns::of_patterns;
 pub use self::settings_page::{
     AttemptReport, Attempts, DeadLettersDiscarded, DeadLettersResent, EventResent, TargetState,
@@ -134,6 +135,16 @@ impl Target {
 }
 
 impl<'a> Targets<'a> {
+    /// Returns those that the service may manage through the connections of a running deliverer: the targets of the
+    /// table, or only those of one tenant.
+    pub fn of_service(
+        config: &'a Config,
+        (store, source): (waljet_deliver::Targets, Arc<OnceCell<Source>>),
+        (tenant, prepared): (Option<String>, Arc<Prepared>),
+    ) -> Self {
+        Self { config, store, source, viewer: Viewer::Service { tenant, prepared } }
+    }
+
     /// Connects when it is first used.
     pub fn new(config: &'a Config) -> Self {
         let store = waljet_deliver::Targets::new(&config.relay.source.connect);

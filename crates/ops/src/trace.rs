@@ -34,7 +34,7 @@ pub use self::names::Names;
 pub use self::report::{InStream, InTable, ListedTimer, Listing, Readiness, RelayAnswer, ReplayedCopy, Summary, Trace};
 use self::search::{Results, open_stream};
 pub use self::search::{SearchRequest, Searched};
-pub(crate) use self::stored::stored;
+pub use self::stored::{StoredEvents, stored};
 pub use self::wanted::Wanted;
 use crate::consumers::given_up;
 use crate::problem::why_unread;

@@ -29,7 +29,7 @@ use self::relay::Relay;
 pub use self::report::{ListedEvent, State, Unfinished, Waited};
 use self::targets::Targets;
 use crate::overview::Part;
-use crate::{Outcome, serve};
+use crate::{Outcome, served};
 
 /// The pause between two looks is this fraction of the time since the start, within these limits.
 const SLOW_DOWN: u32 = 40;
@@ -75,9 +75,9 @@ pub fn wait<'a>(config: &'a Config, request: Request, reporter: &'a dyn Reporter
         // The NATS server of `waljet serve` is only on its machine, so waiting for it would not help.
         if !config.relay.has_own_broker
             && parts.relay.client().await.is_err_and(|fault| fault.code == UNREACHABLE)
-            && serve::has_used(config).await.unwrap_or(false)
+            && served::has_used(config).await.unwrap_or(false)
         {
-            return Err(serve::not_found().into());
+            return Err(served::not_found().into());
         }
         let mut unfinished = match Box::pin(parts.rounds(request, &mut patience)).await {
             Ok(dead_letters) => dead_letters,

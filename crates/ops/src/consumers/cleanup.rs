@@ -16,7 +16,7 @@ use super::reading::{connect, database_name};
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until the process stops. Each database has its own task, so one that does not answer delays no other.
-pub(crate) async fn run(config: &Config, mut shutdown: Shutdown) {
+pub async fn run(config: &Config, mut shutdown: Shutdown) {
     let mut tasks = JoinSet::new();
     for database in &config.consumer_databases {
         tasks.spawn(keep_clean(database.clone(), config.relay.dead_letters.keep));

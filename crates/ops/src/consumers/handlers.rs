@@ -52,7 +52,7 @@ pub enum HandlerState {
 
 impl Handler {
     /// Returns the handlers in the report of a dispatcher.
-    pub(crate) fn all(report: &Report) -> Vec<Self> {
+    pub fn all(report: &Report) -> Vec<Self> {
         report.handlers.iter().map(|handler| Self::new(handler, &report.paused_types)).collect()
     }
 

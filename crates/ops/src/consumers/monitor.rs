@@ -53,7 +53,7 @@ const READABLE: [Metric<bool>; 1] =
 
 /// The consumers in the status of a process.
 #[derive(Debug, Serialize)]
-pub(crate) struct ConsumersStatus {
+pub struct ConsumersStatus {
     consumers: Vec<ConsumerState>,
     consumer_faults: Vec<DatabaseFault>,
 }

@@ -361,6 +361,6 @@ fn watch_hint(database: &ConnectOptions) -> String {
 }
 
 /// Names a database without its login.
-pub(crate) fn database_name(database: &ConnectOptions) -> String {
+pub fn database_name(database: &ConnectOptions) -> String {
     format!("{}/{}", database.addresses(), database.dbname())
 }

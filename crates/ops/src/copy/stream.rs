@@ -65,7 +65,7 @@ pub(super) async fn create(relay: &RelayOptions) -> Result<(), Fault> {
 
 /// Removes the checkpoint and the dead letters that an earlier copy has left in buckets. Their keys begin with the
 /// name of the stream, which is new, so they are not the original's.
-pub(crate) async fn forget_earlier_copy(relay: &RelayOptions) -> Result<(), Fault> {
+pub async fn forget_earlier_copy(relay: &RelayOptions) -> Result<(), Fault> {
     for store in [Store::new(relay, SharedControl::default()), Store::for_dead_letter_count(relay)] {
         if let Store::Nats(bucket) = store {
             bucket.forget().await?;

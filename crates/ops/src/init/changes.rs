@@ -6,7 +6,7 @@ use super::{Step, StepReporter};
 
 /// Passes on what was changed, and warnings. The other remarks of `init` are about typing that command.
 #[derive(Debug)]
-pub(crate) struct Changes<'a>(pub(crate) &'a dyn StepReporter);
+pub struct Changes<'a>(pub &'a dyn StepReporter);
 
 impl Reporter for Changes<'_> {
     fn begin(&self, step: &'static str) -> Box<dyn Progress> {

@@ -36,7 +36,7 @@ pub(super) async fn check(
 }
 
 /// Creates the stream unless it exists. If the journal has a lost one, the new stream says that it continues that.
-pub(crate) async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream::Done>, Fault> {
+pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream::Done>, Fault> {
     let note = journal::note_for_new_stream(relay).await?;
     waljet_jetstream::init(&relay.nats, &relay.stream, note.as_ref()).await
 }

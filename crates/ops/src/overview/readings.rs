@@ -1,7 +1,9 @@
 //! Reads the parts from their servers, with one cache for each.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_jetstream::{Client, DurableConsumers, NatsOptions};
@@ -10,18 +12,21 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::journal::Holes;
 use waljet_postgres::ConnectOptions;
-use waljet_relay::assemble::RelayStatus;
+use waljet_relay::assemble::{RelayStatus, Views};
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
 
 use crate::cache::{Cache, Reader, Schedule};
-use crate::consumers::monitor::ConsumerMonitor;
-use crate::running_relay;
-use crate::targets::monitor::TargetMonitor;
+use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
+use crate::targets::monitor::{TargetMonitor, WebhooksStatus};
 use crate::timers::TimerMonitor;
+use crate::{durable, running_relay};
+
+/// How long a scrape waits for consumers. The reading goes on, for the next one.
+const SCRAPE_WAIT: Duration = Duration::from_millis(500);
 
 /// The last readings of all parts. The overview, the status and the metrics of a process share them.
-pub(crate) struct Readings {
+pub struct Readings {
     pub(super) relay: Cache<RelayReading>,
     pub(crate) durable: Cache<DurableConsumers>,
     pub(crate) consumers: ConsumerMonitor,
@@ -31,15 +36,38 @@ pub(crate) struct Readings {
 
 impl Readings {
     /// Reads a part only when somebody asks for it.
-    pub(crate) fn on_demand(config: &Arc<Config>) -> Self {
+    pub fn on_demand(config: &Arc<Config>) -> Self {
         Self::start(config, ConsumerMonitor::start(config, &[]), TargetMonitor::on_demand(config))
     }
 
     /// Also watches consumers and targets, so that a relay's status and metrics never wait for their databases.
     /// `served` are the databases of a dispatcher in the relay's process.
-    pub(crate) fn of_relay(config: &Arc<Config>, served: &[ConnectOptions]) -> Self {
+    pub fn of_relay(config: &Arc<Config>, served: &[ConnectOptions]) -> Self {
         let watched = [&config.consumer_databases[..], served].concat();
         Self::start(config, ConsumerMonitor::start(config, &watched), TargetMonitor::of_relay(config))
+    }
+
+    /// Returns the watched consumers, from memory.
+    pub fn consumers_status(&self) -> Option<ConsumersStatus> {
+        self.consumers.status()
+    }
+
+    /// Returns the watched targets, from memory.
+    pub fn webhooks_status(&self) -> Option<WebhooksStatus> {
+        self.targets.status()
+    }
+
+    /// Writes the metrics that a relay has about consumers and timers.
+    pub async fn write_metrics(&self, relay: &Views, text: &mut String) {
+        let Self { durable, consumers, timers, .. } = self;
+        consumers.want_counts();
+        let (stream, _) =
+            tokio::join!(timeout(SCRAPE_WAIT, durable.read()), timeout(SCRAPE_WAIT, consumers.read_own()));
+        consumers.write_metrics(text);
+        timers.write_metrics(relay.has_timers(), text).await;
+        if let Ok(Ok(stream)) = stream {
+            durable::write_metrics(stream, text);
+        }
     }
 
     fn start(config: &Arc<Config>, consumers: ConsumerMonitor, targets: TargetMonitor) -> Self {

@@ -13,7 +13,7 @@ use waljet_pipeline::EventCounts;
 use waljet_pipeline::journal::Holes;
 use waljet_relay::readers::Hold;
 
-use crate::health::PartStatus;
+use crate::PartStatus;
 
 #[derive(Debug, Deserialize)]
 pub struct RunningRelay {

@@ -31,7 +31,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The member `webhooks` of a status.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct WebhooksStatus {
+pub struct WebhooksStatus {
     #[serde(flatten)]
     overview: Option<Overview>,
     targets: Vec<TargetStatus>,
@@ -136,11 +136,13 @@ impl Webhooks {
 }
 
 impl WebhooksStatus {
-    pub(crate) async fn read(store: &Targets) -> Result<Self, Fault> {
+    /// Reads the targets.
+    pub async fn read(store: &Targets) -> Result<Self, Fault> {
         Ok(Self { overview: Some(store.overview().await?), targets: store.worst(IN_STATUS).await?, fault: None })
     }
 
-    pub(crate) fn unread(fault: &Fault) -> Self {
+    /// Says why the targets could not be read.
+    pub fn unread(fault: &Fault) -> Self {
         Self { overview: None, targets: Vec::new(), fault: Some(Problem::from(fault)) }
     }
 }

@@ -14,15 +14,15 @@ use crate::Redaction;
 
 /// What has become of some messages.
 #[derive(Default)]
-pub(crate) struct StoredEvents {
+pub struct StoredEvents {
     /// It lacks the messages that the stream no longer has.
-    pub(crate) by_sequence: HashMap<u64, (Names, Effects)>,
+    pub by_sequence: HashMap<u64, (Names, Effects)>,
     /// Whether all consumers and targets could be read.
-    pub(crate) is_complete: bool,
+    pub is_complete: bool,
 }
 
 /// Follows the messages with these sequences to each consumer and target.
-pub(crate) async fn stored(config: &Config, sequences: &[u64]) -> Result<StoredEvents, Fault> {
+pub async fn stored(config: &Config, sequences: &[u64]) -> Result<StoredEvents, Fault> {
     if sequences.is_empty() {
         return Ok(StoredEvents::default());
     }

@@ -19,7 +19,7 @@ use waljet_relay::source::is_read;
 use waljet_relay::{CheckpointStore, RelayOptions};
 
 use super::report::Unfinished;
-use crate::dev::Held;
+use crate::dev_locks::Held;
 use crate::overview::Part;
 use crate::problem::counted;
 

@@ -4,9 +4,10 @@ use clap::Args;
 use waljet_config::{Inputs, typed_database};
 use waljet_job::{Exit, Failure};
 use waljet_ops::copy::{self, Scope, Separation};
-use waljet_ops::dev::Dev;
-use waljet_ops::serve::{self, Serve};
+use waljet_ops::served;
 use waljet_postgres::installation::Unfinished;
+use waljet_supervisor::dev::Dev;
+use waljet_supervisor::serve::Serve;
 
 use super::{Global, consumers, effect, wait};
 use crate::render::{lines, print};
@@ -40,7 +41,7 @@ pub(crate) fn run(global: &Global, args: &Declare) -> Result<Exit, Failure> {
         let named =
             args.database.as_deref().map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
         // A fault of the database is reported by the next step, with its hint.
-        if named.is_none() && wait(serve::has_used(&config)).unwrap_or(false) {
+        if named.is_none() && wait(served::has_used(&config)).unwrap_or(false) {
             let serve = Serve::open(Inputs { kept: config.servers.kept, ..global.inputs() })?;
             wait(copy::declare(serve.config(), &Scope::Serve { starts_nats: serve.starts_nats() }, effect))
         } else {

@@ -12,10 +12,10 @@ use waljet_config::secret::printable_urls;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Progress, Reporter};
 use waljet_ops::Redaction;
-use waljet_ops::dev::{Dev, Host, Notice};
 use waljet_ops::init::{Step, StepReporter};
-use waljet_ops::process::{self, CompanionHandles, MainPart};
 use waljet_ops::tail::Event;
+use waljet_supervisor::dev::{Dev, Host, Notice};
+use waljet_supervisor::process::{self, CompanionHandles, MainPart};
 
 use super::{Global, tail, until_stopped};
 use crate::progress::Terminal;

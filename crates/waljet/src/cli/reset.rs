@@ -2,7 +2,7 @@
 
 use clap::Args;
 use waljet_job::{Exit, Failure};
-use waljet_ops::dev::{self, Reset};
+use waljet_supervisor::dev::{self, Reset};
 
 use super::{Global, effect, wait};
 use crate::progress::Terminal;

@@ -9,12 +9,13 @@ use waljet_config::{Config, Inputs};
 use waljet_deliver::Company;
 use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
+use waljet_ops::copy;
 use waljet_ops::init::Parts;
-use waljet_ops::process::{CompanionHandles, Companions, Host, MainPart};
 use waljet_ops::servers::{Choice, Load};
-use waljet_ops::{copy, deliverer};
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
+use waljet_supervisor::process::{CompanionHandles, Companions, Host, MainPart};
+use waljet_supervisor::{deliverer, servers};
 
 use super::{Global, load, until_stopped};
 use crate::progress::Log;
@@ -33,7 +34,7 @@ pub(crate) struct Run {
     /// Also run the dispatcher, the deliverer or both (separated by a comma) in this process, each on its own thread.
     /// If such a part fails, it keeps trying, and the relay continues
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
-    with: Vec<Part>,
+    pub(super) with: Vec<Part>,
 }
 
 /// What can run in the process of a relay.
@@ -120,7 +121,7 @@ pub(super) fn process<T: Default>(
     telemetry::start(&log).map_err(|fault| Failure::usage([fault]))?;
     let mut result = until_stopped(async |mut shutdown| {
         tokio::select! {
-            settled = choice.settle_for_process(load, &Log, host) => settled?,
+            settled = servers::settle(&mut choice, load, &Log, host) => settled?,
             () = shutdown.draining() => return Ok(T::default()),
         }
         let config = Arc::new(choice.config);

@@ -10,9 +10,9 @@ use waljet_admin::Admin;
 use waljet_config::{Config, Inputs};
 use waljet_fault::Fault;
 use waljet_job::Failure;
-use waljet_ops::process::{CompanionHandles, Host, MainPart};
-use waljet_ops::serve::{Request, Serve};
 use waljet_ops::servers::{Access, Choice};
+use waljet_supervisor::process::{CompanionHandles, Host, MainPart};
+use waljet_supervisor::serve::{Request, Serve};
 
 use super::run::{self, Kind};
 use super::{Global, wait};
@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     is_original: bool,
     /// A program to run beside waljet, such as your worker. It gets the variable `NATS_URL`
     #[arg(last = true, value_name = "COMMAND")]
-    command: Vec<OsString>,
+    pub(super) command: Vec<OsString>,
 }
 
 /// Runs the command.

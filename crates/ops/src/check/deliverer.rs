@@ -1,0 +1,63 @@
+//! What `waljet check` says about webhooks.
+
+use std::time::Duration;
+
+use waljet_config::Config;
+use waljet_deliver::{Prepared, Targets};
+use waljet_fault::{Check, Fault, shell_option, shell_word};
+use waljet_job::units::format_duration;
+use waljet_postgres::{Duty, Holders, deliverer_grants};
+
+use crate::webhooks::{missing_headers, source};
+
+pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
+    let mut checks = vec![match master_key(config).await {
+        Ok(()) => Check::good("master key", "it and the files of targets can be read"),
+        Err(fault) => Check::fault("master key", fault),
+    }];
+    checks.push(targets(config, duty).await.unwrap_or_else(|fault| Check::fault(TARGETS, fault)));
+    checks.push(retention(config).await.unwrap_or_else(|fault| Check::fault(RETENTION, fault)));
+    checks.extend(missing_headers(config).map(|(what, hint)| Check::warning("headers", what, hint)));
+    checks
+}
+
+const TARGETS: &str = "targets";
+const RETENTION: &str = "waiting events";
+
+async fn master_key(config: &Config) -> Result<(), Fault> {
+    let prepared = Prepared::new(config.deliver.options.clone())?;
+    // If the tables cannot be read, the check of the targets says so.
+    let other = Targets::new(&config.relay.source.connect).other_key(&prepared).await.ok().flatten();
+    other.map_or(Ok(()), Err)
+}
+
+async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
+    let connect = &config.relay.source.connect;
+    let (role, holders) = (connect.user(), Holders::of(connect, &deliverer_grants()).await?);
+    let init = format!("waljet init --deliver {}", shell_option("--grant-to", role));
+    if let Some(check) = holders.without_grant(TARGETS, role, duty, "deliver", &init).filter(|_| holders.is_installed) {
+        return Ok(check);
+    }
+    let overview = Targets::new(connect).overview().await?;
+    let owner = overview.owner.map_or_else(|| "no deliverer runs".to_owned(), |owner| format!("{owner} delivers"));
+    Ok(Check::good(TARGETS, format!("{}; {owner}", overview.target_count)))
+}
+
+async fn retention(config: &Config) -> Result<Check, Fault> {
+    let source = source(config).await?;
+    source.check().await?;
+    let Some(kept) = source.keeps_for().await? else { return Ok(Check::good(RETENTION, "the stream has no max_age")) };
+    let outage = config.deliver.options.limits.longest_outage;
+    let (stream, time) = (&config.relay.stream.stream, format_duration(Duration::from_secs(kept.as_secs())));
+    let what =
+        format!("stream {stream:?} keeps them for {time}, and a target may fail for {}", format_duration(outage));
+    if kept >= outage {
+        return Ok(Check::good(RETENTION, what));
+    }
+    let hint = format!(
+        "raise its max_age (nats stream edit {} --max-age {}) or its size, or lower deliver.max_outage",
+        shell_word(stream),
+        format_duration(outage)
+    );
+    Ok(Check::warning(RETENTION, format!("{what}: they can expire"), hint))
+}

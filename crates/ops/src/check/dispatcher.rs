@@ -1,0 +1,31 @@
+//! What `waljet check` says about the databases of the dispatcher.
+
+use futures_util::future::join_all;
+use waljet_config::Config;
+use waljet_dispatch::error::{POOLER, TABLES};
+use waljet_fault::{Check, Fault};
+use waljet_postgres::{Duty, check_dispatcher};
+
+/// Checks each database of `dispatch.databases`, whose roles are the dispatcher's. Otherwise it checks that of
+/// `postgres.url`, whose role has this `duty`.
+pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
+    let is_named = config.dispatch.names_databases;
+    let (duty, mut checks) = (if is_named { Duty::Certain } else { duty }, Vec::new());
+    let databases = config.dispatch.options.databases.iter();
+    let results = join_all(databases.clone().map(|database| check_dispatcher(database, duty, TABLES))).await;
+    for (database, found) in databases.zip(results) {
+        checks.extend(match found {
+            Ok(check) => check,
+            // A relay that polls may use a pooler, so its checks do not report this.
+            Err(fault) if fault.code == waljet_postgres::error::POOLER && duty == Duty::Certain => {
+                let (address, name) = (database.addresses(), database.dbname());
+                let what = format!("database {address}/{name} is behind a pooler, expected a direct connection");
+                let fault = Fault::new(POOLER, what).hint("set dispatch.databases to the URL of the server itself");
+                Some(Check::fault("dispatcher", fault))
+            }
+            // The checks of the relay report the other faults of its database.
+            Err(fault) => is_named.then(|| Check::fault("dispatcher", fault)),
+        });
+    }
+    checks
+}

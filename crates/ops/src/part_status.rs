@@ -1,0 +1,19 @@
+//! What the status of a relay says about the other parts of its process.
+
+use serde::{Deserialize, Serialize};
+
+/// The health of a part beside a relay.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct PartStatus {
+    /// Its name after `--with`.
+    pub name: String,
+    /// Whether it works.
+    pub ready: bool,
+    /// Whether another process does its work.
+    pub standby: bool,
+    /// Why it does not work.
+    pub reason: Option<String>,
+    /// The code of that fault.
+    pub code: Option<String>,
+}

@@ -1,0 +1,136 @@
+//! The deliverer for the life of a process: it waits for the servers, follows the configuration, and sends webhooks.
+
+mod handle;
+mod master_key;
+mod metrics;
+mod observer;
+mod reload;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus::Registry;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+use waljet_config::{Config, Inputs};
+use waljet_deliver::error::{SETTINGS, TABLES};
+use waljet_deliver::{Company, Deliverer, Observer, OnGap, Prepared, Source, State, Targets};
+use waljet_fault::{Action, Fault};
+use waljet_job::error::{ABORTED, START};
+use waljet_job::{Failure, Job, Shutdown, halt};
+use waljet_ops::webhooks::{missing_headers, prepared, source};
+use waljet_relay::spans::Traces;
+
+pub use self::handle::DelivererHandle;
+use self::observer::ProcessObserver;
+
+/// The pause before a server is tried again at the start.
+const CONNECT_AGAIN: Duration = Duration::from_secs(1);
+
+/// A deliverer that has not connected to anything yet.
+pub struct Service {
+    config: Arc<Config>,
+    /// Where the configuration is read again.
+    inputs: Inputs,
+    on_gap: OnGap,
+    settings: watch::Sender<Arc<Prepared>>,
+    observer: Arc<ProcessObserver>,
+}
+
+impl Service {
+    /// Reads the keys, and creates the metrics.
+    ///
+    /// # Errors
+    ///
+    /// A file of the configuration cannot be used.
+    pub fn new(config: Arc<Config>, inputs: Inputs, on_gap: OnGap, traces: Option<&Traces>) -> Result<Self, Failure> {
+        let prepared = prepared(&config)?;
+        if let Some((what, hint)) = missing_headers(&config) {
+            warn!(hint, "{what}");
+        }
+        let registry = Registry::new();
+        let recorder = traces.map(|traces| traces.recorder(&registry)).transpose()?;
+        let observer = ProcessObserver::new(registry, recorder);
+        let observer = Arc::new(observer.map_err(|error| halt(START, "could not register the metrics").cause(error))?);
+        Ok(Self { config, inputs, on_gap, settings: watch::Sender::new(Arc::new(prepared)), observer })
+    }
+
+    /// Returns what shows its state, from any thread.
+    pub fn handle(&self) -> DelivererHandle {
+        DelivererHandle::new(&self.config, &self.observer, self.settings.subscribe())
+    }
+
+    /// Runs until it is stopped. If it is alone in its process, it also ends at a gap, and if it cannot start.
+    pub fn run(self, company: Company, mut shutdown: Shutdown) -> Job<'static, ()> {
+        Box::pin(async move {
+            let Self { config, inputs, on_gap, settings: changes, observer } = self;
+            let settings = changes.subscribe();
+            let mut tasks = JoinSet::new();
+            tasks.spawn(reload::follow(inputs, config.deliver.clone(), changes));
+            tasks.spawn(Arc::clone(&observer).show_life());
+            let source = tokio::select! {
+                source = wait_for_servers(&config, company, &observer) => source?,
+                () = shutdown.draining() => return Ok(()),
+            };
+            tasks.spawn(master_key::watch(config.relay.source.connect.clone(), settings.clone()));
+            let (stopping, stop) = watch::channel(false);
+            let deliverer = Deliverer {
+                database: config.relay.source.connect.clone(),
+                source,
+                settings,
+                observer,
+                owner: waljet_fault::process_name(),
+                on_gap,
+                company,
+                stop,
+                drain_timeout: config.relay.drain_timeout,
+            };
+            let aborted = async {
+                shutdown.draining().await;
+                stopping.send_replace(true);
+                shutdown.aborting().await;
+                halt(ABORTED, "a second signal ended the deliverer")
+                    .hint("nothing is lost: the last events are sent again")
+            };
+            // In a task: the future of `block_on` is polled only between groups of tasks, and each time after a system
+            // call.
+            tokio::select! {
+                ended = tokio::spawn(deliverer.run()) => {
+                    Ok(ended.map_err(|error| halt(START, "could not run the deliverer").cause(error))??)
+                }
+                fault = aborted => Err(fault.into()),
+            }
+        })
+    }
+}
+
+async fn wait_for_servers(config: &Config, company: Company, observer: &ProcessObserver) -> Result<Source, Fault> {
+    let targets = Targets::new(&config.relay.source.connect);
+    loop {
+        let state = match Box::pin(connect(config, &targets)).await {
+            Err(fault) if fault.action == Action::Retry || company != Company::Alone => State::hindered_by(&fault),
+            connected => return connected,
+        };
+        if state.is_news_after(observer.current().as_ref()) {
+            state.log();
+        }
+        observer.state(&state);
+        tokio::time::sleep(CONNECT_AGAIN).await;
+    }
+}
+
+async fn connect(config: &Config, targets: &Targets) -> Result<Source, Fault> {
+    match targets.overview().await {
+        Err(fault) if fault.code == TABLES => {
+            let done = waljet_postgres::init_deliver(&config.relay.source.connect, &[]).await?;
+            info!("created {}", done.what);
+        }
+        found => drop(found?),
+    }
+    match targets.register(&config.deliver.options).await {
+        Err(fault) if fault.code != SETTINGS => Err(fault),
+        // A name that a row has taken must not stop all other targets. The owner logs it.
+        _ => source(config).await,
+    }
+}

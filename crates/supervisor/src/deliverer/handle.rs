@@ -1,0 +1,83 @@
+//! Shows the deliverer of this process: its health, its targets and its metrics.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus::proto::MetricFamily;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::timeout;
+use waljet_config::Config;
+use waljet_deliver::{Prepared, Source, State, Targets};
+use waljet_ops::targets::WebhooksStatus;
+use waljet_ops::webhooks::source;
+
+use super::metrics;
+use super::observer::ProcessObserver;
+use crate::health::{Health, with_hint};
+
+/// How long an answer waits for a server. Prometheus waits for 10 s.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Shows the deliverer of this process. It has connections of its own, so the deliverer never waits for it.
+#[derive(Clone)]
+pub struct DelivererHandle {
+    config: Arc<Config>,
+    observer: Arc<ProcessObserver>,
+    targets: Targets,
+    source: Arc<OnceCell<Source>>,
+    settings: watch::Receiver<Arc<Prepared>>,
+}
+
+impl DelivererHandle {
+    pub(super) fn new(
+        config: &Arc<Config>,
+        observer: &Arc<ProcessObserver>,
+        settings: watch::Receiver<Arc<Prepared>>,
+    ) -> Self {
+        let targets = Targets::new(&config.relay.source.connect);
+        Self { config: Arc::clone(config), observer: Arc::clone(observer), targets, source: Arc::default(), settings }
+    }
+
+    /// Returns the targets that the service may manage: those of the table, or only those of one tenant.
+    pub fn targets_of_service(&self, tenant: Option<String>) -> waljet_ops::targets::Targets<'_> {
+        let connections = (self.targets.clone(), Arc::clone(&self.source));
+        waljet_ops::targets::Targets::of_service(&self.config, connections, (tenant, self.settings.borrow().clone()))
+    }
+
+    pub(crate) fn health(&self) -> Health {
+        let state = self.observer.current();
+        let (reason, code) = match &state {
+            Some(State::Delivering) => (None, None),
+            Some(State::Waiting { code, reason }) => (Some(reason.clone()), Some(code.to_string())),
+            Some(State::Stopped { code, reason, hint }) => {
+                (Some(with_hint(reason, hint.as_deref())), Some(code.to_string()))
+            }
+            Some(State::Standby) => (Some("standby: another deliverer has the lease".to_owned()), None),
+            None => (Some("starting".to_owned()), None),
+        };
+        Health {
+            dead: (!self.observer.is_alive()).then_some("the deliverer does not respond"),
+            not_ready: reason,
+            code,
+            standby: state == Some(State::Standby),
+        }
+    }
+
+    /// Reads the targets, unless that takes too long.
+    pub(crate) async fn webhooks(&self) -> Option<WebhooksStatus> {
+        let read = timeout(SERVER_TIMEOUT, WebhooksStatus::read(&self.targets)).await.ok()?;
+        Some(read.unwrap_or_else(|fault| WebhooksStatus::unread(&fault)))
+    }
+
+    /// Writes the metrics of the targets, and returns its own.
+    pub(crate) async fn metrics(&self, text: &mut String) -> Vec<MetricFamily> {
+        // Otherwise each series would be there once for each process.
+        if self.observer.current() != Some(State::Standby) {
+            let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
+            let keeps = timeout(SERVER_TIMEOUT / 4, keeps).await.ok().and_then(Result::ok).flatten();
+            // Without the database, `waljet_deliver_active` is 0.
+            let _ = timeout(SERVER_TIMEOUT, metrics::write(&self.targets, keeps, text)).await;
+        }
+        self.observer.registry.gather()
+    }
+}

@@ -1,0 +1,43 @@
+//! The metrics of each target. They come from the database, so they do not begin at 0 after a takeover.
+
+use std::time::{Duration, SystemTime};
+
+use waljet_deliver::{TargetStatus, Targets, Time};
+use waljet_fault::Fault;
+use waljet_ops::metrics::{Families, Metric};
+
+/// A target, and how long the stream keeps a message.
+type Sample = (TargetStatus, Option<Duration>);
+
+const METRICS: [Metric<Sample>; 9] = [
+    (
+        "waljet_target_healthy",
+        "0 if the target is unhealthy, is blocked, or was paused by the deliverer.",
+        |(of, _)| Some((!matches!(&*of.state, "unhealthy" | "blocked") && of.pause_cause.is_none()).into()),
+    ),
+    ("waljet_target_paused", "1 if the target is paused.", |(of, _)| Some((of.state == "paused").into())),
+    ("waljet_target_delivered_total", "Events that the target has accepted.", |(of, _)| Some(of.delivered as f64)),
+    ("waljet_target_failed_attempts_total", "Requests to the target that have failed.", |(of, _)| {
+        Some(of.failed_attempts as f64)
+    }),
+    ("waljet_target_waiting_events", "Events that the target has not accepted yet.", |(of, _)| Some(of.waiting as f64)),
+    ("waljet_target_dead_letters", "Events that are not tried any more.", |(of, _)| Some(of.dead_letters as f64)),
+    ("waljet_target_expired_total", "Events that have left the stream before the target got them.", |(of, _)| {
+        Some(of.expired as f64)
+    }),
+    ("waljet_target_lag_seconds", "The age of the oldest waiting event.", |(of, _)| lag(of)),
+    ("waljet_target_expiry_seconds", "The time until the oldest waiting event leaves the stream.", |(of, kept)| {
+        Some((*kept)?.as_secs_f64() - lag(of)?)
+    }),
+];
+
+fn lag(of: &TargetStatus) -> Option<f64> {
+    Some(Time::from(SystemTime::now()).since(of.waiting_since?).as_secs_f64())
+}
+
+pub(super) async fn write(targets: &Targets, stream_keeps: Option<Duration>, text: &mut String) -> Result<(), Fault> {
+    let mut families = Families::new(&METRICS);
+    targets.each(|row, status| families.add(&[("target", &row.name)], &(status, stream_keeps))).await?;
+    families.write(text);
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! Prepares a developer's database, and notices when it is replaced.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use waljet_config::Config;
+use waljet_fault::Fault;
+use waljet_job::{Failure, Reporter, Shutdown, Silent};
+use waljet_ops::copy::forget_earlier_copy;
+use waljet_ops::dev_locks::{Held, Lock};
+use waljet_ops::init::{self, Changes, InitRequest, Roles, StepReporter};
+use waljet_postgres::SqlSession;
+use waljet_postgres::installation::Installation;
+use waljet_postgres::sql::quote_literal;
+
+use super::admission::Origin;
+use super::stream::{self, Owner, Stream};
+
+/// The pause between two looks at the database.
+const LOOK: Duration = Duration::from_millis(200);
+/// Migrations count as finished when the number of tables and indexes has not changed for so long.
+const QUIET: Duration = Duration::from_secs(1);
+/// The pause between two looks for a reset. Each test that begins with one waits for half of this time.
+const LOOK_FOR_RESET: Duration = Duration::from_millis(50);
+
+pub(super) struct Database<'a> {
+    config: &'a Config,
+    session: SqlSession,
+}
+
+/// The object ids of the database, of our own tables, and of the outbox tables. A missing table has none.
+pub(super) struct Identity {
+    own: Vec<String>,
+    outbox: Vec<String>,
+}
+
+/// A database in which nothing is missing.
+pub(super) struct Prepared {
+    pub(super) identity: Identity,
+    pub(super) origin: Origin,
+    pub(super) is_stream_new: bool,
+    /// Whether a reset may remove the stream.
+    pub(super) is_stream_own: bool,
+}
+
+impl Identity {
+    /// Returns whether nothing that existed earlier was dropped since.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        let pairs = self.own.iter().zip(&earlier.own).chain(self.outbox.iter().zip(&earlier.outbox));
+        pairs.filter(|(_, then)| !then.is_empty()).all(|(now, then)| now == then)
+    }
+
+    pub(super) fn has_outbox(&self) -> bool {
+        !self.outbox.iter().any(String::is_empty)
+    }
+}
+
+impl<'a> Database<'a> {
+    pub(super) async fn connect(config: &'a Config) -> Result<Self, Fault> {
+        Ok(Self { config, session: SqlSession::read_only(&config.relay.source.connect).await? })
+    }
+
+    pub(super) async fn identity(&self) -> Result<Identity, Fault> {
+        const OWN: [&str; 3] = ["waljet.checkpoint", "waljet.consumer_declaration", "waljet.target"];
+        let outbox = self.config.relay.tables().map(|(_, name)| name.quoted());
+        let names: Vec<_> = OWN.map(str::to_owned).into_iter().chain(outbox).map(|name| quote_literal(&name)).collect();
+        let query = format!(
+            "SELECT oid::text FROM pg_database WHERE datname = current_database()
+             UNION ALL SELECT coalesce(to_regclass(name)::oid::text, '') FROM unnest(ARRAY[{}]) name",
+            names.join(", ")
+        );
+        let mut own = self.session.first_column("look for the tables", &query).await?;
+        let outbox = own.split_off(own.len().min(1 + OWN.len()));
+        Ok(Identity { own, outbox })
+    }
+
+    /// Creates what is missing. In a database that is new to us, the developer's rows of the outbox are published, too.
+    pub(super) async fn prepare(
+        &self,
+        origin: Origin,
+        owns_server: bool,
+        shutdown: Shutdown,
+        reporter: &dyn StepReporter,
+    ) -> Result<Prepared, Failure> {
+        let (config, source) = (self.config, &self.config.relay.source);
+        let installation = Installation::open(&source.connect, source).await?;
+        let is_reset = installation.is_reset().await?;
+        let is_new = is_reset || !installation.has_checkpoint().await?;
+        // `init` says what is wrong with a server that does not answer.
+        let owner = async { Stream::connect(config).await?.owner().await };
+        let owner = if owns_server { Ok(Owner::Dev) } else { owner.await };
+        let owner = if is_reset { owner? } else { owner.unwrap_or(Owner::Other) };
+        if is_reset && owner == Owner::Other {
+            return Err(stream::not_own(config).into());
+        }
+        let is_stream_new = is_reset || is_new && owns_server;
+        if is_stream_new && Stream::connect(config).await?.delete().await? && !is_reset {
+            reporter.remark("the database is new, so the stream was emptied");
+        }
+        if is_reset {
+            Box::pin(forget_earlier_copy(&config.relay)).await?;
+            installation.end_reset().await?;
+        }
+
+        // Tests reset all the time, and nobody wants to read each time that stream and checkpoint were created.
+        let reporter = &Changes(if is_reset { &Silent } else { reporter });
+        let backfill = is_new && origin == Origin::Own;
+        let request = InitRequest { backfill, without_index: true, ..InitRequest::default() };
+        init::init(config, &request, reporter).await?;
+        for database in &config.dispatch.options.databases {
+            init::consumer(database, &Roles::default(), reporter).await?;
+        }
+        let mut is_stream_own = owner != Owner::Other;
+        if !owns_server && (is_reset || owner == Owner::Nobody) {
+            // A user of NATS who may not change streams can do everything but a reset.
+            is_stream_own = Stream::connect(config).await?.mark_as_own().await.is_ok();
+        }
+        let identity = self.identity().await?;
+        if backfill {
+            init::backfill(&config.relay, &request, shutdown, reporter).await?;
+        }
+        Ok(Prepared { identity, origin, is_stream_new, is_stream_own })
+    }
+
+    /// Returns whether `waljet reset` wants the parts to stop.
+    pub(super) async fn is_reset_wanted(&self) -> Result<bool, Fault> {
+        Ok(Held::read(&self.session).await?.has(Lock::Stop))
+    }
+
+    /// Ends when it does.
+    pub(super) async fn reset_wanted(&self) {
+        while !self.is_reset_wanted().await.unwrap_or(false) {
+            sleep(LOOK_FOR_RESET).await;
+        }
+    }
+
+    /// Ends when an outbox table was truncated, as by the command `flush` of Django. The table then has another file.
+    pub(super) async fn truncated(&self) {
+        let names: Vec<_> = self.config.relay.tables().map(|(_, name)| quote_literal(&name.quoted())).collect();
+        let query = format!(
+            "SELECT relfilenode FROM unnest(ARRAY[{}]::text[]) name JOIN pg_class ON oid = to_regclass(name) ORDER BY name",
+            names.join(", ")
+        );
+        let mut known = None;
+        loop {
+            if let Ok(files) = self.session.first_column("look for the files of the outbox", &query).await
+                // A table that was dropped stops the parts.
+                && files.len() == names.len()
+                && *known.get_or_insert_with(|| files.clone()) != files
+            {
+                return;
+            }
+            sleep(QUIET).await;
+        }
+    }
+
+    /// Ends when the database is away, or is another one.
+    pub(super) async fn changed(&self, known: &Identity) {
+        while self.identity().await.is_ok_and(|now| now.continues(known)) {
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Waits until the database is back. If migrations create its outbox, it also waits for them: they would fail if
+    /// we created the table first.
+    pub(super) async fn wait(&self, is_migrated: bool, reporter: &dyn Reporter) -> Identity {
+        let (mut said, mut relations) = (None, None);
+        loop {
+            let reason = match self.identity().await {
+                Err(fault) => fault.summary(),
+                Ok(now) if is_migrated && !now.has_outbox() => {
+                    "the outbox table is missing: run your migrations, or restart waljet dev to create it".to_owned()
+                }
+                Ok(now) => {
+                    let count =
+                        self.session.first_column("count the tables", "SELECT count(*) FROM pg_class").await.ok();
+                    if count.is_some() && count == relations {
+                        return now;
+                    }
+                    relations = count;
+                    sleep(QUIET).await;
+                    continue;
+                }
+            };
+            if said.as_ref() != Some(&reason) {
+                reporter.remark(&format!("waiting: {reason}"));
+            }
+            (said, relations) = (Some(reason), None);
+            sleep(LOOK).await;
+        }
+    }
+}

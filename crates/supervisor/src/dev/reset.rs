@@ -1,0 +1,176 @@
+//! `waljet reset`: lets an installation of `waljet dev` forget all events.
+//!
+//! The command changes only the database of the outbox. A running `waljet dev` stops its parts for that time, and then replaces the
+//! stream. One that does not run replaces the stream at its next start.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+use waljet_config::{Config, Inputs};
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE};
+use waljet_job::{Failure, Job, Reporter, halt};
+use waljet_ops::consumers::database_name;
+use waljet_ops::dev_locks::{LOOK, Lock, Locks};
+use waljet_ops::error::{DATABASE_IN_USE, DEV, NOT_OF_DEV};
+use waljet_ops::{Effect, Outcome};
+use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::installation::{Counted, Installation, Pending};
+use waljet_postgres::{ServerError, TableName};
+
+use super::project::Project;
+use super::settings::{self, APPLICATION_NAME, CHECKPOINT};
+use super::stream;
+
+/// How long `waljet dev` may take to stop its parts, and to start them again.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// What a reset removes. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+pub struct Reset {
+    /// The database of the outbox.
+    pub database: String,
+    /// The rows of its outbox tables.
+    pub events: u64,
+    /// Its timers.
+    pub timers: u64,
+    /// The dead letters of its relay, consumers and targets.
+    pub dead_letters: u64,
+    /// Their other events that wait in the database.
+    pub waiting: u64,
+    /// `false` in a dry run.
+    pub done: bool,
+}
+
+/// Returns the configuration of the `waljet dev` that runs in this folder with the command's database, or else the one
+/// that it would have.
+///
+/// # Errors
+///
+/// The configuration is wrong, or several processes run and the command names no database.
+pub fn config_of_dev(inputs: &Inputs) -> Result<Config, Failure> {
+    if let Some(config) = waljet_config::load(inputs).ok().filter(|config| config.relay.source.slot == CHECKPOINT) {
+        let [first, second, ..] = config.servers.found.as_slice() else { return Ok(config) };
+        let what = format!("nothing was changed: waljet dev runs in this folder with {first}, and also with {second}");
+        return Err(Failure::usage([halt(DEV, what).hint("name the database: DATABASE_URL=URL waljet reset --yes")]));
+    }
+    let given = settings::given(inputs);
+    let project = Project::read(&given).map_err(|fault| Failure::usage([fault]))?;
+    let settings = Some(settings::complete(inputs, &given, &project).0);
+    let config = waljet_config::load(&Inputs { settings, ..inputs.clone() }).map_err(Failure::usage)?;
+    settings::check(&config).map(|()| config)
+}
+
+/// Removes all events, timers and dead letters. When it returns, a running `waljet dev` takes new events again.
+pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter) -> Job<'a, Outcome<Reset>> {
+    Box::pin(async move {
+        let source = &config.relay.source;
+        let installation = Installation::open(&source.connect, source).await?;
+        let locks = Locks::connect(&source.connect).await?;
+        // Between the end of another reset and the new checkpoint, the database does not look like that of dev.
+        step(reporter, "the end of another reset", locks.take(Lock::Reset)).await?;
+        let is_set_up = async {
+            while locks.held().await?.shows_set_up() {
+                sleep(LOOK).await;
+            }
+            Ok(())
+        };
+        step(reporter, "the start of waljet dev", is_set_up).await?;
+        admit(config, &installation).await?;
+        refuse_other_databases(config).await?;
+        let held = locks.held().await?;
+        if held.has(Lock::ForeignStream) {
+            return Err(stream::not_own(config).into());
+        }
+
+        let outbox: Vec<TableName> = config.relay.tables().map(|(_, name)| name.clone()).collect();
+        let (database, events) = (database_name(&source.connect), installation.outbox_rows(&outbox).await?);
+        let Pending { dead_letters, waiting, timers } = installation.pending().await?;
+        let would = format!("{database} would lose all events, timers and dead letters");
+        let outcome =
+            Outcome::of(Reset { database, events, timers, dead_letters, waiting, done: effect.is_confirmed() });
+        if !effect.is_confirmed() {
+            return Ok(outcome.and(effect.confirm(&would)));
+        }
+
+        locks.take(Lock::Stop).await?;
+        step(reporter, "the parts of waljet dev to stop", locks.take(Lock::Work)).await?;
+        remove(config, &installation, &outbox).await?;
+        locks.release(Lock::Stop).await?;
+        locks.release(Lock::Work).await?;
+        let is_back = async {
+            while held.has(Lock::Work) && !locks.held().await?.has(Lock::Ready) {
+                sleep(LOOK).await;
+            }
+            Ok(())
+        };
+        Ok(outcome.and(step(reporter, "waljet dev to start its parts again", is_back).await))
+    })
+}
+
+/// Refuses a database unless `waljet dev`, and no other installation, has used it.
+async fn admit(config: &Config, installation: &Installation) -> Result<(), Fault> {
+    let why = match installation.trace_of_another().await {
+        Ok(Some(trace)) => trace,
+        Ok(None) if installation.has_checkpoint().await? => return Ok(()),
+        Ok(None) => "waljet dev has never run with it".to_owned(),
+        Err(fault) if fault.code == PRIVILEGE => "this role may not read the tables of schema waljet".to_owned(),
+        Err(fault) => return Err(fault),
+    };
+    let name = database_name(&config.relay.source.connect);
+    Err(halt(NOT_OF_DEV, format!("nothing was changed: {name} is not a database of waljet dev: {why}"))
+        .hint("start waljet dev with a database of your own, and run this command in the same folder"))
+}
+
+/// Refuses while a consumer in another database reads the stream. That database may belong to another installation, so
+/// it is never changed, and its consumer could not continue in a new stream.
+async fn refuse_other_databases(config: &Config) -> Result<(), Fault> {
+    let (source, stream) = (&config.relay.source, &config.relay.stream.stream);
+    let own = database_name(&source.connect);
+    for database in config.dispatch.options.databases.iter().filter(|database| database_name(database) != own) {
+        let other = Installation::open(&database.named(APPLICATION_NAME), source).await?;
+        if let Some(consumer) = other.consumer_of(stream).await? {
+            let name = database_name(database);
+            let what = format!("nothing was changed: consumer {consumer:?} in {name} reads stream {stream:?}");
+            let hint = format!("a reset changes only {own}; take the other database out of dispatch.databases");
+            return Err(halt(NOT_OF_DEV, what).hint(hint));
+        }
+    }
+    Ok(())
+}
+
+async fn remove(config: &Config, installation: &Installation, outbox: &[TableName]) -> Result<(), Fault> {
+    // An older `waljet dev` does not know the locks.
+    if let Some(process) = installation.running_process(Counted::Program).await? {
+        let name = database_name(&config.relay.source.connect);
+        return Err(halt(DATABASE_IN_USE, format!("nothing was changed: {process} works with {name}"))
+            .hint("stop that process, and repeat the command"));
+    }
+    installation.reset(outbox, &config.relay.stream.stream).await.map_err(with_hint)
+}
+
+fn with_hint(fault: Fault) -> Fault {
+    if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) {
+        fault.hint("an open transaction has locked an event or a timer: end it, and repeat the command")
+    } else {
+        fault
+    }
+}
+
+/// Waits for another process, and says so if that takes long.
+async fn step(reporter: &dyn Reporter, what: &str, done: impl Future<Output = Result<(), Fault>>) -> Result<(), Fault> {
+    let mut progress = reporter.begin("reset");
+    let show = async {
+        loop {
+            progress.waits_for(Some(what.to_owned()));
+            sleep(Duration::from_millis(500)).await;
+        }
+    };
+    tokio::select! {
+        done = timeout(PATIENCE, done) => done.unwrap_or_else(|_| {
+            let what = format!("waited {} s for {what}", PATIENCE.as_secs());
+            Err(halt(DEV, what).hint("the output of waljet dev says what it does"))
+        }),
+        never = show => never,
+    }
+}

@@ -1,0 +1,120 @@
+//! The health and the metrics of the dispatcher.
+
+pub(crate) mod beside_relay;
+
+use std::collections::BTreeSet;
+
+use waljet_dispatch::{AttemptCounts, ConsumerState, ConsumerStatus, Failures, Monitor, Status};
+use waljet_ops::consumers::Handler;
+use waljet_ops::metrics::{Families, Histogram, Metric};
+
+use crate::health::{Health, with_hint};
+
+const OF_PROCESS: [Metric<Status>; 1] =
+    [("waljet_dispatch_ready", "1 if no server is missing and no consumer has stopped.", |of| Some(of.ready.into()))];
+
+const OF_DATABASE: [Metric<bool>; 1] =
+    [("waljet_dispatch_database_readable", "1 if the consumers of a database can be read.", |is| Some((*is).into()))];
+
+const OF_CONSUMER: [Metric<ConsumerStatus>; 10] = [
+    ("waljet_dispatch_active", "1 if this process gives the consumer's events to workers.", |of| {
+        Some((of.state == ConsumerState::Owner).into())
+    }),
+    ("waljet_dispatch_workers", "Workers that ask for events.", |of| of_owner(of, of.workers as f64)),
+    ("waljet_dispatch_idle_workers", "Workers without a task.", |of| of_owner(of, of.idle_workers as f64)),
+    ("waljet_dispatch_tasks", "Tasks that workers have not answered.", |of| of_owner(of, of.tasks as f64)),
+    ("waljet_dispatch_events_total", "Events that have taken effect.", |of| of_owner(of, of.succeeded as f64)),
+    ("waljet_dispatch_failed_tasks_total", "Tasks that have failed.", |of| of_owner(of, of.failed as f64)),
+    // The counters of a type begin with 1, which `increase` does not see. These two begin with 0.
+    ("waljet_dispatch_failures_total", "Tries in which a handler has failed.", |of| {
+        of_owner(of, of.failures.values().map(|of_type| of_type.failed).sum::<u64>() as f64)
+    }),
+    ("waljet_dispatch_dead_letters_total", "Events that have become dead letters.", |of| {
+        of_owner(of, of.failures.values().map(|of_type| of_type.dead_letters).sum::<u64>() as f64)
+    }),
+    ("waljet_dispatch_tasks_returned", "1 while the workers return their tasks instead of running them.", |of| {
+        of_owner(of, of.report.returning.is_some().into())
+    }),
+    ("waljet_dispatch_move_limit_reached", "1 if the database holds dispatch.max_moved_events.", |of| {
+        of_owner(of, of.report.is_move_limit_reached.into())
+    }),
+];
+
+const OF_FAILING_TYPE: [Metric<Failures>; 2] = [
+    ("waljet_dispatch_type_failures_total", "Failed tries, by the type of the event.", |of| Some(of.failed as f64)),
+    ("waljet_dispatch_type_dead_letters_total", "New dead letters, by their type.", |of| Some(of.dead_letters as f64)),
+];
+
+const OF_UNSERVED_TYPE: [Metric<()>; 1] =
+    [("waljet_dispatch_unserved_type", "1 if no worker has a handler for this declared type.", |()| Some(1.0))];
+
+const OF_PAUSED_TYPE: [Metric<()>; 1] =
+    [("waljet_dispatch_paused_type", "1 if an operator or waljet copy has paused the type or pattern.", |()| {
+        Some(1.0)
+    })];
+
+const OF_HANDLER: [Metric<()>; 1] =
+    [("waljet_dispatch_handler_state", "1 for the state that a handler is in.", |()| Some(1.0))];
+
+/// Only the owner knows the workers.
+fn of_owner(consumer: &ConsumerStatus, value: f64) -> Option<f64> {
+    (consumer.state == ConsumerState::Owner).then_some(value)
+}
+
+pub(crate) fn health(monitor: &Monitor) -> Health {
+    let status = monitor.status();
+    let of_consumers = status.consumers.iter().filter_map(|consumer| consumer.problem.as_ref());
+    let problem = status.problems.iter().chain(of_consumers).next();
+    let reason = problem.map_or("starting".to_owned(), |problem| with_hint(&problem.message, problem.hint.as_deref()));
+    Health {
+        dead: (!monitor.is_alive()).then_some("the dispatcher does not respond"),
+        not_ready: (!status.ready).then_some(reason),
+        code: problem.map(|problem| problem.code.clone()),
+        standby: false,
+    }
+}
+
+/// Returns whether it reaches NATS and a database. Other databases may be down, and consumers may have stopped.
+pub(crate) fn can_serve(monitor: &Monitor) -> bool {
+    let Status { databases, problems, .. } = monitor.status();
+    let unreadable = databases.values().filter(|is_readable| !**is_readable).count();
+    // Each unreadable database has one problem. A further one is that of NATS.
+    unreadable < databases.len() && problems.len() == unreadable
+}
+
+pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
+    let status = monitor.status();
+    let (mut process, mut consumers) = (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER));
+    let (mut failing, mut handlers) = (Families::new(&OF_FAILING_TYPE), Families::new(&OF_HANDLER));
+    let (mut unserved, mut paused) = (Families::new(&OF_UNSERVED_TYPE), Families::new(&OF_PAUSED_TYPE));
+    let mut databases = Families::new(&OF_DATABASE);
+    let mut attempts =
+        Histogram::new("waljet_dispatch_event_attempts", "The attempts that events needed to take effect.");
+    process.add(&[], &status);
+    status.databases.iter().for_each(|(name, is_readable)| databases.add(&[("database", name)], is_readable));
+    for consumer in &status.consumers {
+        let (name, database) = (("consumer", &*consumer.name), ("database", &*consumer.database));
+        consumers.add(&[name, database], consumer);
+        if consumer.state == ConsumerState::Owner {
+            let AttemptCounts { at_most, events, attempts: sum } = consumer.attempts;
+            attempts.add(&[name, database], AttemptCounts::BOUNDS.into_iter().zip(at_most), (events, sum));
+        }
+        consumer.failures.iter().for_each(|(kind, counts)| failing.add(&[name, database, ("type", kind)], counts));
+        consumer.unserved_types.iter().for_each(|pattern| unserved.add(&[name, database, ("type", pattern)], &()));
+        consumer.report.paused_types.iter().for_each(|pattern| paused.add(&[name, database, ("type", pattern)], &()));
+        // During a deployment, two handlers can have the same types. Prometheus refuses a series that comes twice.
+        let states: BTreeSet<(String, &str)> =
+            Handler::all(&consumer.report).iter().map(|handler| (handler.name(), handler.state.into())).collect();
+        for (handler, state) in &states {
+            handlers.add(&[name, database, ("handler", handler), ("state", state)], &());
+        }
+    }
+    process.write(text);
+    databases.write(text);
+    consumers.write(text);
+    attempts.write(text);
+    failing.write(text);
+    unserved.write(text);
+    paused.write(text);
+    handlers.write(text);
+}

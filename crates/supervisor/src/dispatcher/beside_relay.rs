@@ -1,0 +1,36 @@
+//! The dispatcher in the process of a relay: nobody else starts it again, and it follows the relay's `--accept-gap`.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+use waljet_dispatch::{Monitor, Options};
+use waljet_job::Shutdown;
+use waljet_ops::consumers::gaps_at_start;
+use waljet_relay::service::OnGap;
+
+/// The pause before a dispatcher is started again that could not connect.
+const START_AGAIN: Duration = Duration::from_secs(2);
+
+/// Serves the consumers until the shutdown.
+pub(crate) async fn run(options: &Options, monitor: &Monitor, on_gap: OnGap, shutdown: Shutdown) {
+    let accept = async {
+        if on_gap == OnGap::Accept {
+            join_all(options.databases.iter().map(|database| gaps_at_start::accept(database, monitor))).await;
+        }
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = keep_running(options, monitor, shutdown) => {}
+        () = accept => {}
+    }
+}
+
+async fn keep_running(options: &Options, monitor: &Monitor, mut shutdown: Shutdown) {
+    while let Err(fault) = waljet_dispatch::run(options, monitor, shutdown.clone()).await {
+        monitor.not_connected(&fault);
+        if timeout(START_AGAIN, shutdown.draining()).await.is_ok() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! What a part says about itself.
+
+/// The answers to probes.
+#[derive(Debug)]
+pub struct Health {
+    /// Why the process should be restarted, if it should.
+    pub dead: Option<&'static str>,
+    /// Why events do not flow, if they do not.
+    pub not_ready: Option<String>,
+    /// The code of that fault.
+    pub code: Option<String>,
+    /// Whether the reason is that another process does the work.
+    pub standby: bool,
+}
+
+/// Who has to work, so that a process counts as ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// Its events flow, and no part has a fault.
+    Working,
+    /// It may also stand by. This is for rollouts, so one consumer or database of a dispatcher does not count.
+    StandbyToo,
+    /// A dispatcher may have consumers or databases that it cannot serve.
+    StoppedToo,
+}
+
+impl Health {
+    /// Returns the same without a reason against readiness.
+    pub(crate) fn excused(self) -> Self {
+        Self { not_ready: None, code: None, ..self }
+    }
+}
+
+/// Joins a reason and what helps.
+pub(crate) fn with_hint(reason: &str, hint: Option<&str>) -> String {
+    hint.map_or_else(|| reason.to_owned(), |hint| format!("{reason}; {hint}"))
+}

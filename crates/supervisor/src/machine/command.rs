@@ -1,0 +1,138 @@
+//! The user's command after `--`, such as a worker or the tests.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use rustix::process::Signal;
+use tracing::info;
+use waljet_config::Command;
+use waljet_config::database_url::exported;
+use waljet_fault::Fault;
+use waljet_job::{Failure, Shutdown, Trigger, halt};
+use waljet_ops::error::{DEV, SERVE};
+
+use super::child::{Child, Ending, reap_orphans};
+use super::nats_server::NATS_URL;
+
+/// A command line, and what it runs beside.
+pub(crate) struct UserCommand<'a> {
+    /// The program and its arguments. It is empty if there is no command.
+    pub(crate) line: &'a [OsString],
+    pub(crate) nats_url: &'a str,
+    pub(crate) beside: Command,
+}
+
+/// What the command and the parts of waljet tell each other.
+pub(crate) struct Phases {
+    /// The parts drain it when the command may start.
+    pub(crate) tables_exist: Trigger,
+    /// Begins at a signal, or when the command has ended.
+    pub(crate) stop: Shutdown,
+    /// Begins when the command has ended, or at the second signal.
+    pub(crate) command_ended: Shutdown,
+}
+
+impl UserCommand<'_> {
+    /// Runs the command and the parts, until both have ended. Returns the exit code of the command.
+    pub(crate) async fn run_with(
+        &self,
+        parts: impl AsyncFnOnce(Phases) -> Result<(), Failure>,
+        signals: Shutdown,
+    ) -> Result<u8, Failure> {
+        let [(stopping, stop), (ending, command_ended), (setting_up, tables_exist)] = [(); 3].map(|()| Trigger::new());
+        let phases = Phases { tables_exist: setting_up, stop: stop.clone(), command_ended };
+        let parts = async {
+            let ended = Box::pin(parts(phases)).await;
+            stopping.drain();
+            ended
+        };
+        let command = async {
+            let code = self.run(tables_exist, (stop, &signals)).await;
+            stopping.drain();
+            ending.drain();
+            code
+        };
+        let pass_signals_on = async {
+            let mut signals = signals.clone();
+            signals.draining().await;
+            stopping.drain();
+            signals.aborting().await;
+            stopping.advance();
+            ending.drain();
+            ending.advance();
+            std::future::pending::<Infallible>().await
+        };
+        let (parts, code) = tokio::select! {
+            ended = async { tokio::join!(parts, command) } => ended,
+            never = pass_signals_on => match never {},
+            never = reap_orphans() => match never {},
+        };
+        parts.and(code.map_err(Failure::from))
+    }
+
+    /// Starts the command when the tables exist, and returns its exit code. Without a command, it waits for the `stop`.
+    async fn run(&self, mut tables_exist: Shutdown, (mut stop, signals): (Shutdown, &Shutdown)) -> Result<u8, Fault> {
+        tokio::select! {
+            biased;
+            () = stop.draining() => return Ok(self.code_without_start()),
+            () = tables_exist.draining(), if !self.line.is_empty() => {}
+        }
+        let Some((program, arguments)) = self.line.split_first() else { return Ok(0) };
+        let code = if self.beside == Command::Dev { DEV } else { SERVE };
+        let failed = |error| halt(code, format!("could not run the command {program:?}")).cause(error);
+        let started = Child::start(program, Ending::Killed, |command| {
+            // systemd expects its reports from waljet.
+            command.args(arguments).env(NATS_URL, self.nats_url).env_remove("NOTIFY_SOCKET");
+        });
+        let mut child = started.map_err(failed)?;
+        let mut status = tokio::select! {
+            status = child.ended() => Some(status),
+            () = stop.draining() => None,
+        };
+        if status.is_none() {
+            self.ask_to_stop(&child, signals);
+            status = tokio::select! {
+                status = child.ended() => Some(status),
+                () = stop.aborting() => None,
+            };
+        }
+        if status.is_none() {
+            child.signal(Signal::KILL);
+        }
+        let status = match status {
+            Some(status) => status,
+            None => child.ended().await,
+        };
+        let status = status.map_err(failed)?;
+        info!(command = %program.to_string_lossy(), "the command has ended ({status})");
+        Ok(exit_code(status, stop.has_begun() && self.beside == Command::Serve))
+    }
+
+    fn ask_to_stop(&self, child: &Child, signals: &Shutdown) {
+        match self.beside {
+            // This is what Ctrl-C does. A test runner then cleans up, and says which tests it has not run.
+            Command::Dev => child.signal_group(Signal::INT),
+            // Heroku sends its SIGTERM to all processes of a dyno, and a second signal would abort a worker.
+            Command::Serve if signals.has_begun() && exported("DYNO").is_some() => {}
+            Command::Serve => child.signal(Signal::TERM),
+        }
+    }
+
+    /// Tests that have never begun must not look as if they had passed.
+    fn code_without_start(&self) -> u8 {
+        let is_interrupted = self.beside == Command::Dev && !self.line.is_empty();
+        if is_interrupted { exit_code(ExitStatus::from_raw(Signal::INT.as_raw()), false) } else { 0 }
+    }
+}
+
+/// Returns the code that a shell would. But a service that has no handler for our SIGTERM has not failed.
+fn exit_code(status: ExitStatus, expects_sigterm: bool) -> u8 {
+    let code = match status.signal() {
+        Some(signal) if expects_sigterm && signal == Signal::TERM.as_raw() => 0,
+        Some(signal) => 128 + signal,
+        None => status.code().unwrap_or(1),
+    };
+    code.try_into().unwrap_or(1)
+}

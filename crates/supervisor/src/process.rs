@@ -1,0 +1,290 @@
+//! The parts that run in this process: their health, status and metrics, and the pause of the relay.
+
+mod companions;
+
+use std::any::Any;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use prometheus::TextEncoder;
+use serde::Serialize;
+use waljet_config::{Address, Config};
+use waljet_dispatch::Monitor;
+use waljet_fault::{Code, Fault};
+use waljet_job::now;
+use waljet_ops::Caller;
+use waljet_ops::consumers::ConsumersStatus;
+use waljet_ops::init::StepReporter;
+use waljet_ops::overview::{Overview, Readings};
+use waljet_ops::targets::WebhooksStatus;
+use waljet_pipeline::{Changes, Part, Paused};
+use waljet_relay::assemble::RelayStatus;
+use waljet_relay::process_state::ProcessHistory;
+use waljet_relay::service::RelayHandle;
+
+use self::companions::CompanionsStatus;
+pub use self::companions::{CompanionHandles, Companions};
+use crate::deliverer::DelivererHandle;
+use crate::dispatcher;
+pub use crate::health::{Health, Readiness};
+
+/// An answer that may wait for a server, for a limited time.
+type Answer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The program around a command that starts and stops its parts by itself.
+pub trait Host: StepReporter {
+    /// Serves the status page and the probes until the result is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Its address is taken.
+    fn start_admin(
+        &self,
+        config: &Arc<Config>,
+        main: MainPart,
+        others: CompanionHandles,
+    ) -> Result<Box<dyn Any>, Fault>;
+}
+
+/// The part that a process was started for.
+pub enum MainPart {
+    /// `waljet run`.
+    Relay(RelayHandle),
+    /// `waljet dispatch`.
+    Dispatcher(Monitor),
+    /// `waljet deliver`.
+    Deliverer(Box<DelivererHandle>),
+}
+
+/// A running process, as its admin endpoint sees it.
+pub struct Process {
+    /// Its configuration at the start.
+    pub config: Arc<Config>,
+    /// What it was started for.
+    pub main: MainPart,
+    companions: CompanionHandles,
+    readings: Readings,
+    /// For a process without a relay.
+    refusals: Changes,
+}
+
+/// The whole state of a process. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+pub struct ProcessStatus {
+    #[serde(flatten)]
+    main: MainStatus,
+    #[serde(flatten)]
+    companions: CompanionsStatus,
+    #[serde(flatten)]
+    consumers: Option<ConsumersStatus>,
+    /// `waljet dev` and `waljet serve` take any free port, so a command has to check that it has reached its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    database: Option<Address>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum MainStatus {
+    Relay {
+        #[serde(flatten)]
+        relay: Box<RelayStatus>,
+        #[serde(flatten)]
+        history: ProcessHistory,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        webhooks: Option<WebhooksStatus>,
+        actions: bool,
+    },
+    Dispatcher {
+        version: &'static str,
+        ready: bool,
+        reason: Option<String>,
+        code: Option<String>,
+        dispatch: waljet_dispatch::Status,
+    },
+    Deliverer {
+        version: &'static str,
+        ready: bool,
+        standby: bool,
+        reason: Option<String>,
+        code: Option<String>,
+        webhooks: Option<WebhooksStatus>,
+    },
+}
+
+/// All parts, as a process sees them.
+#[derive(Debug, Serialize)]
+pub struct ProcessOverview {
+    process: &'static str,
+    /// Whether it allows actions.
+    actions: bool,
+    /// Whether these need the token.
+    needs_token: bool,
+    #[serde(flatten)]
+    overview: Overview,
+}
+
+/// The result of a pause, or of its end.
+#[derive(Debug, Serialize)]
+pub struct PauseResult {
+    done: bool,
+    what: &'static str,
+}
+
+impl Process {
+    /// Begins to watch what the process shows besides its own part. The tasks for this run on the caller's runtime.
+    ///
+    /// Only an admin endpoint calls this, and it may be off. So these tasks only read. Work that must be done in every
+    /// process belongs to the main part, or to its [`Companions`].
+    pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
+        let readings = match main {
+            MainPart::Relay(_) if companions.dispatcher().is_some() => {
+                Readings::of_relay(&config, &config.dispatch.options.databases)
+            }
+            MainPart::Relay(_) => Readings::of_relay(&config, &[]),
+            MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Readings::on_demand(&config),
+        };
+        Self { config, main, companions, readings, refusals: Changes::new(now) }
+    }
+
+    /// Returns its deliverer, be it the main part or one beside the relay.
+    pub fn deliverer(&self) -> Option<&DelivererHandle> {
+        if let MainPart::Deliverer(deliverer) = &self.main { Some(deliverer) } else { self.companions.deliverer() }
+    }
+
+    fn dispatcher(&self) -> Option<&Monitor> {
+        if let MainPart::Dispatcher(monitor) = &self.main { Some(monitor) } else { self.companions.dispatcher() }
+    }
+
+    /// Returns the health of all its parts. It answers from memory.
+    pub fn health(&self, readiness: Readiness) -> Health {
+        let main = self.health_of_main_part();
+        let is_excused = match (readiness, &self.main) {
+            (Readiness::StandbyToo, _) => main.standby,
+            (Readiness::StoppedToo, MainPart::Dispatcher(monitor)) => dispatcher::can_serve(monitor),
+            (Readiness::StoppedToo | Readiness::Working, _) => main.standby && self.config.standby_is_ready,
+        };
+        self.companions.add_to(if is_excused { main.excused() } else { main }, readiness)
+    }
+
+    fn health_of_main_part(&self) -> Health {
+        match &self.main {
+            MainPart::Relay(relay) => {
+                let status = relay.views().snapshot();
+                let (dead, not_ready, standby) = (status.dead(), status.not_ready(), status.is_standby());
+                Health { dead, not_ready, code: status.pipeline.code, standby }
+            }
+            MainPart::Dispatcher(monitor) => dispatcher::health(monitor),
+            MainPart::Deliverer(deliverer) => deliverer.health(),
+        }
+    }
+
+    /// Returns the whole state.
+    pub fn status(&self) -> Answer<'_, ProcessStatus> {
+        Box::pin(async move {
+            let main = match &self.main {
+                MainPart::Relay(relay) => {
+                    let views = relay.views();
+                    MainStatus::Relay {
+                        relay: Box::new(views.snapshot()),
+                        history: views.process.history(),
+                        webhooks: self.readings.webhooks_status(),
+                        actions: self.config.allows_actions(),
+                    }
+                }
+                MainPart::Dispatcher(monitor) => {
+                    let (Health { not_ready: reason, code, .. }, dispatch) =
+                        (dispatcher::health(monitor), monitor.status());
+                    let version = env!("CARGO_PKG_VERSION");
+                    MainStatus::Dispatcher { version, ready: reason.is_none(), reason, code, dispatch }
+                }
+                MainPart::Deliverer(deliverer) => {
+                    let webhooks = deliverer.webhooks().await;
+                    let Health { not_ready: reason, code, standby, .. } = deliverer.health();
+                    let version = env!("CARGO_PKG_VERSION");
+                    MainStatus::Deliverer { version, ready: reason.is_none(), standby, reason, code, webhooks }
+                }
+            };
+            let database = self.config.servers.process.map(|_| self.config.servers.database.clone());
+            ProcessStatus {
+                main,
+                companions: self.companions.status(),
+                consumers: self.readings.consumers_status(),
+                database,
+            }
+        })
+    }
+
+    /// Adds a refused request to the recent changes. Returns `false` if it only repeats the last one.
+    pub fn note_refusal(&self, code: Code, what: &str) -> bool {
+        let changes = self.relay().map(|relay| relay.views().process.changes.clone());
+        changes.as_ref().unwrap_or(&self.refusals).note(Part::Relay, Some(code.name()), what)
+    }
+
+    /// Returns the relay, if it is the main part.
+    pub fn relay(&self) -> Option<&RelayHandle> {
+        if let MainPart::Relay(relay) = &self.main { Some(relay) } else { None }
+    }
+
+    /// Reads all parts, also those of other processes. Only targets that match `search` are listed.
+    pub fn overview<'a>(&'a self, search: &'a str) -> Answer<'a, ProcessOverview> {
+        Box::pin(async move {
+            let relay = self.relay().map(|relay| relay.views().snapshot());
+            let parts = self.companions.status().parts;
+            let overview = self.readings.overview_of_process(&self.config, (relay, &parts), search).await;
+            let process = match self.main {
+                MainPart::Relay(_) => "relay",
+                MainPart::Dispatcher(_) => "dispatcher",
+                MainPart::Deliverer(_) => "deliverer",
+            };
+            let (actions, needs_token) = (self.config.allows_actions(), !self.config.admin_is_open);
+            ProcessOverview { process, actions, needs_token, overview }
+        })
+    }
+
+    /// Returns the metrics in Prometheus' text format.
+    pub fn metrics(&self) -> Answer<'_, Result<String, prometheus::Error>> {
+        Box::pin(async move {
+            let (mut text, mut families) = (String::new(), Vec::new());
+            if let Some(views) = self.relay().map(RelayHandle::views) {
+                // A snapshot sets the gauges, so that they cannot disagree with the status.
+                views.snapshot();
+                families = views.registry.gather();
+            }
+            if let Some(monitor) = self.dispatcher() {
+                dispatcher::write_metrics(monitor, &mut text);
+            }
+            if let Some(deliverer) = self.deliverer() {
+                let mut own = deliverer.metrics(&mut text).await;
+                // Both count the spans of traces, with one counter.
+                own.retain(|family| families.iter().all(|known| known.name() != family.name()));
+                families.extend(own);
+            }
+            TextEncoder::new().encode_utf8(&families, &mut text)?;
+            if let Some(relay) = self.relay() {
+                self.readings.write_metrics(&relay.views(), &mut text).await;
+            }
+            Ok(text)
+        })
+    }
+}
+
+/// Lets the relay read no further transaction.
+pub fn pause(relay: &RelayHandle, Caller { name, reason }: Caller) -> PauseResult {
+    let process = &relay.views().process;
+    let what = format!("paused by {name}{}", reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default());
+    if !process.pause.begin(Paused { by: name, reason, at: now() }) {
+        return PauseResult { done: false, what: "the relay is paused already" };
+    }
+    process.note(what);
+    PauseResult { done: true, what: "the relay publishes what is in flight, and no further events" }
+}
+
+/// Ends a pause.
+pub fn resume(relay: &RelayHandle, caller: &Caller) -> PauseResult {
+    let process = &relay.views().process;
+    if process.pause.end().is_none() {
+        return PauseResult { done: false, what: "the relay is not paused" };
+    }
+    process.note(format!("resumed by {}", caller.name));
+    PauseResult { done: true, what: "the relay continues" }
+}

@@ -1,0 +1,189 @@
+//! Makes sure that the database is this installation's, and creates or upgrades what it lacks.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::{error, info, warn};
+use waljet_fault::{Action, Fault};
+use waljet_job::{Failure, Trigger, halt};
+use waljet_ops::consumers::database_name;
+use waljet_ops::error::{MAY_BE_COPY, SERVE};
+use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles};
+use waljet_pipeline::Columns;
+use waljet_postgres::installation::served::{Record, Served, Source};
+use waljet_postgres::timers::TimerOptions;
+use waljet_relay::assemble::Idle;
+use waljet_relay::service::{OnGap, Service};
+use waljet_relay::{RelayOptions, journal};
+
+use super::Context;
+use super::settings::{Base, Installed, Prepared};
+use crate::process::{CompanionHandles, MainPart};
+
+/// The pause before the next try.
+const AGAIN: Duration = Duration::from_secs(1);
+/// The pause while another process sets up.
+const LOOK: Duration = Duration::from_millis(100);
+
+pub(super) struct SetUp<'a> {
+    context: &'a Context<'a>,
+    /// At the start of the process, a fault that needs a person ends it. Later, its command is running.
+    is_first: bool,
+}
+
+impl<'a> SetUp<'a> {
+    pub(super) fn new(context: &'a Context<'a>, is_first: bool) -> Self {
+        Self { context, is_first }
+    }
+
+    /// Tries until it succeeds, and shows the fault on the status page meanwhile. `None` if the process stops.
+    pub(super) async fn finish(&self, tables_exist: &Trigger) -> Result<Option<Prepared>, Failure> {
+        let (Context { base, host, .. }, mut stop) = (self.context, self.context.stop.clone());
+        let config = base.while_waiting()?;
+        let relay = Service::new(&config.relay, OnGap::AsConfigured)?;
+        let (mut admin, mut logged, mut may_end) = (None, None, self.is_first);
+        let tries = relay.idle(async |views| {
+            loop {
+                let failure = match Box::pin(self.attempt()).await {
+                    Ok(prepared) => return Ok(prepared),
+                    Err(failure) => failure,
+                };
+                let Some(fault) = failure.faults.iter().max_by_key(|fault| fault.action != Action::Retry) else {
+                    return Err(failure);
+                };
+                if fault.code == MAY_BE_COPY {
+                    tables_exist.drain();
+                    may_end = false;
+                } else if may_end && fault.action != Action::Retry {
+                    return Err(failure);
+                }
+                if logged.replace(fault.code) != Some(fault.code) {
+                    let (code, hint) = (fault.code, fault.hint.as_deref());
+                    if fault.action == Action::Retry {
+                        warn!(%code, error = fault.summary(), hint, "waiting until this is fixed");
+                    } else {
+                        error!(%code, error = fault.summary(), hint, "no event is processed until this is fixed");
+                    }
+                }
+                views.show_idle(Idle::from(fault));
+                if admin.is_none() {
+                    admin = Some(base.start_admin(
+                        *host,
+                        &config,
+                        MainPart::Relay(relay.handle()),
+                        CompanionHandles::default(),
+                    ));
+                }
+                sleep(AGAIN).await;
+            }
+        });
+        let prepared = tokio::select! {
+            prepared = tries => prepared??,
+            () = stop.draining() => return Ok(None),
+        };
+        tables_exist.drain();
+        Ok(Some(prepared))
+    }
+
+    async fn attempt(&self) -> Result<Prepared, Failure> {
+        let Context { base, database, host, .. } = self.context;
+        let _lock = loop {
+            match database.lock_set_up().await? {
+                Some(lock) => break lock,
+                None => sleep(LOOK).await,
+            }
+        };
+        if let Some(doubt) = database.own_or_inherited_record().await?.and_then(|record| doubt(base, &record)) {
+            return Err(doubt.into());
+        }
+        let source = database.source(&base.complete(Installed::default())?.config.relay.source).await?;
+        let polls = matches!(source, Source::Kept { polls: true } | Source::Polling(_));
+        let is_new = !matches!(source, Source::Kept { .. });
+        let config = base.complete(Installed { polls, ..Installed::default() })?.config;
+        if base.own_nats.is_some() && !is_new {
+            Box::pin(check_journal(&config.relay)).await?;
+        }
+
+        let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
+        let request =
+            InitRequest { keeps_position: !is_new && polls == config.relay.polls(), with, ..InitRequest::default() };
+        init::init(&config, &request, &Changes(*host)).await?;
+        for other in config.dispatch.options.databases.iter().filter(|_| !with.dispatch) {
+            init::consumer(other, &Roles::default(), &Changes(*host)).await?;
+        }
+        database.store_place(&base.place(), is_new).await.map_err(|fault| match fault.action {
+            Action::Retry => fault,
+            _ => fault.hint("let the owner of the tables upgrade them: waljet init"),
+        })?;
+        if is_new && !base.is_given("postgres.source") {
+            report(&source);
+        }
+        let created_at = database.record().await?.and_then(|record| record.created_at);
+        let has_own_outbox = has_own_outbox(&config.relay.fitted().await?);
+        let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
+        base.complete(Installed { polls, created_at, has_own_outbox, fence })
+    }
+}
+
+/// Returns why the database may be a copy.
+fn doubt(base: &Base, record: &Record) -> Option<Fault> {
+    let (before, now, address) =
+        (record.place.as_ref()?, base.place(), database_name(&base.config.relay.source.connect));
+    let why = if record.is_restored {
+        "it was restored from a dump".to_owned()
+    // An installation may get its first name without further ado.
+    } else if *before != now && *before != address {
+        format!("waljet serve has run as {before:?}, and would now run as {now:?}")
+    } else {
+        return None;
+    };
+    Some(halt(MAY_BE_COPY, format!("{address} may be a copy: {why}")).hint(
+        "if it is a copy, such as for staging: waljet copy --yes; if it is the original, and no other database \
+         continues it: waljet serve --is-original",
+    ))
+}
+
+/// Stores the present place.
+pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<String, Failure> {
+    let (place, address) = (base.place(), database_name(&base.config.relay.source.connect));
+    if database.record().await?.is_none() {
+        let fault = halt(SERVE, format!("waljet serve has never run with {address}"));
+        return Err(fault.hint("check DATABASE_URL; a new installation needs no flag: waljet serve").into());
+    }
+    database.store_place(&place, false).await?;
+    Ok(format!("{address} is the original of {place:?}; a waiting waljet serve continues by itself"))
+}
+
+/// Refuses an installation whose events would not all come back in an empty store.
+async fn check_journal(relay: &RelayOptions) -> Result<(), Fault> {
+    if journal::covers_stream(relay).await? {
+        return Ok(());
+    }
+    let stream = &relay.stream.stream;
+    let what = format!(
+        "the journal does not have all events of stream {stream:?}, so an empty NATS server cannot continue it"
+    );
+    Err(halt(SERVE, what).hint(
+        "set NATS_URL to the server that has the stream, and let waljet serve run until it logs that the journal is \
+         complete; then remove NATS_URL",
+    ))
+}
+
+/// Returns whether the only outbox is the table that `waljet init` and `waljet schema` create.
+fn has_own_outbox(relay: &RelayOptions) -> bool {
+    relay.tables().all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
+}
+
+fn report(source: &Source) {
+    match source {
+        Source::Polling(reason) => info!(
+            reason,
+            "the outbox is polled, because no slot can be read: its rows must stay until the clean-up removes them; \
+             later starts keep this source (docs/advanced/polling.md)"
+        ),
+        Source::Slot | Source::Kept { .. } => info!(
+            "the outbox is read through a slot, because the server and the role allow one: while waljet does not run, \
+             PostgreSQL keeps WAL for it; later starts keep this source; to remove the slot for good: waljet slot drop --yes"
+        ),
+    }
+}

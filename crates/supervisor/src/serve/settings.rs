@@ -1,0 +1,220 @@
+//! What `waljet serve` adds to the configuration. All of it is a default: the user's own values have priority.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use tracing::warn;
+use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
+use waljet_config::error::CONFIG_MISSING;
+use waljet_config::{Command, Config, Effective, Inputs, Settings};
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_job::{Failure, halt};
+use waljet_ops::consumers::database_name;
+use waljet_ops::error::SERVE;
+use waljet_postgres::Fence;
+use waljet_relay::{DeadLetterStore, RelayOptions};
+
+use super::own_nats::Login;
+use crate::machine::nats_server::NATS_URL;
+use crate::machine::ports::{ADMIN_PORT, reserve_from};
+use crate::machine::random_bytes;
+use crate::process::{CompanionHandles, Host, MainPart};
+
+/// The ports of the own NATS server. They are below those that Linux gives to outgoing connections, so the port is
+/// still free if the server has to start again.
+const NATS_PORTS: std::ops::Range<u16> = 20_000..30_000;
+
+/// The settings that do not depend on the database.
+pub(super) struct Base {
+    pub(super) config: Arc<Config>,
+    pub(super) own_nats: Option<Login>,
+    /// A name that no other process has, also not in another container.
+    pub(super) process: String,
+    /// Keeps the port of the admin endpoint from another process that starts at the same moment.
+    admin_port: Cell<Option<TcpListener>>,
+    given: Effective,
+    inputs: Inputs,
+    settings: Settings,
+}
+
+/// The whole configuration.
+pub(super) struct Prepared {
+    pub(super) config: Arc<Config>,
+    /// Where it is read again, with the settings.
+    pub(super) inputs: Inputs,
+}
+
+/// What the database decides.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Installed {
+    pub(super) polls: bool,
+    /// When `waljet serve` has created the installation, if it has.
+    pub(super) created_at: Option<Timestamp>,
+    /// Whether the outbox is waljet's own table.
+    pub(super) has_own_outbox: bool,
+    /// Ties the parts to the database from which the built-in store is filled.
+    pub(super) fence: Option<Fence>,
+}
+
+impl Base {
+    pub(super) fn read(mut inputs: Inputs) -> Result<Self, Failure> {
+        let mut settings = Settings { command: Command::Serve, file: inputs.file.clone(), ..Settings::default() };
+        // This hides the settings of another process in the same folder. Faults are reported by the next reading.
+        inputs.settings = Some(settings.clone());
+        let (given, _) = waljet_config::read(&inputs);
+        let random: [u8; 26] =
+            random_bytes().map_err(|error| halt(SERVE, "could not read random bytes").cause(error))?;
+        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+
+        add_variables(&mut settings, &given)?;
+        inputs
+            .flags
+            .iter()
+            .filter(|(key, ..)| key.starts_with("postgres."))
+            .for_each(|(key, _, value)| settings.set(key, value));
+        let named =
+            if given.is_given("nats.url") { Some(given.urls("nats.url").join(",")) } else { exported(NATS_URL) };
+        let own_nats = named.is_none().then(|| {
+            let offset = u16::from_le_bytes([random[0], random[1]]) % (NATS_PORTS.end - NATS_PORTS.start);
+            Login { port: reserve_from(NATS_PORTS.start + offset).0, password: hex(&random[2..18]) }
+        });
+        settings.has_own_nats = own_nats.is_some();
+        settings.nats_url = own_nats.as_ref().map(Login::url).or(named).unwrap_or_default();
+        let (port, admin_port) = if given.is_given("admin.listen") { (0, None) } else { reserve_from(ADMIN_PORT) };
+        let (nats_url, listen) = (settings.nats_url.clone(), format!("127.0.0.1:{port}"));
+        let mut defaults = vec![("nats.url", &*nats_url), ("admin.listen", &listen), ("postgres.on_gap", "catch-up")];
+        // NATS keeps each id in memory for so long. The relay does not rely on that to store an event once.
+        defaults.extend(own_nats.is_some().then_some(("nats.duplicate_window", "2s")));
+        add_defaults(&mut settings, &given, defaults);
+
+        inputs.settings = Some(settings.clone());
+        let name_variable = |fault: Fault| match fault.code {
+            CONFIG_MISSING if !given.is_set("postgres.url") => {
+                fault.hint("export DATABASE_URL; only waljet dev reads it from .env")
+            }
+            _ => fault,
+        };
+        let config = waljet_config::load(&inputs)
+            .map_err(|faults| Failure::usage(faults.into_iter().map(name_variable).collect::<Vec<_>>()));
+        let config = Arc::new(config?);
+        settings.database = Some(config.servers.database.clone());
+        if own_nats.is_some() {
+            refuse_what_a_refill_lacks(&config.relay)?;
+        }
+        let process = format!("{} {}", waljet_fault::process_name(), hex(&random[18..]));
+        Ok(Self { config, own_nats, process, admin_port: Cell::new(admin_port), given, inputs, settings })
+    }
+
+    pub(super) fn nats_url(&self) -> &str {
+        &self.settings.nats_url
+    }
+
+    /// Returns the name of its store. All processes with a shared server have the same.
+    pub(super) fn store(&self) -> &str {
+        if self.own_nats.is_some() { &self.process } else { "shared" }
+    }
+
+    /// Returns where the installation runs, according to this process.
+    pub(super) fn place(&self) -> String {
+        self.config.serve_name.clone().unwrap_or_else(|| database_name(&self.config.relay.source.connect))
+    }
+
+    /// Starts the admin endpoint. Its address may be taken by the process that this one is to replace, so the work goes
+    /// on without it. It is tried again when this process takes over.
+    pub(super) fn start_admin(
+        &self,
+        host: &dyn Host,
+        config: &Arc<Config>,
+        main: MainPart,
+        others: CompanionHandles,
+    ) -> Option<Box<dyn Any>> {
+        drop(self.admin_port.take());
+        let log = |fault: &Fault| {
+            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "continuing without the page and the probes");
+        };
+        host.start_admin(config, main, others).inspect_err(log).ok()
+    }
+
+    pub(super) fn is_given(&self, key: &str) -> bool {
+        self.given.is_given(key)
+    }
+
+    /// Returns the configuration for what the database has.
+    pub(super) fn complete(&self, installed: Installed) -> Result<Prepared, Failure> {
+        let mut defaults = vec![("postgres.source", if installed.polls { "poll" } else { "wal" })];
+        let (relay, mut rows_since) = (&self.config.relay, None);
+        if installed.created_at.is_some() && relay.against_journal().is_none() {
+            defaults.extend([("retention.stream", "true"), ("retention.keep", "7d")]);
+            let keeps_for_readers = relay.retention.stream || !self.is_given("retention.stream");
+            if installed.has_own_outbox && keeps_for_readers && !self.is_given("retention.mode") {
+                defaults.push(("retention.mode", "delete"));
+                rows_since = installed.created_at;
+            }
+        }
+        // The next start needs the rows of all events that a reader has not passed.
+        defaults.extend(
+            (self.own_nats.is_some() && relay.retention.mode.is_some()).then_some(("retention.stream", "true")),
+        );
+        let (mut config, inputs) = self.load_with(defaults)?;
+        config.relay.retention.rows_since = rows_since;
+        for database in &mut config.dispatch.options.databases {
+            database.fence = installed.fence.as_ref().map(Fence::for_another_address);
+        }
+        config.relay.source.connect.fence = installed.fence;
+        config.relay.source.connect.use_common_connection();
+        if !config.dispatch.names_databases {
+            config.dispatch.options.databases = vec![config.relay.source.connect.direct()];
+        }
+        Ok(Prepared { config: Arc::new(config), inputs })
+    }
+
+    /// Returns the configuration of a process that only waits.
+    pub(super) fn while_waiting(&self) -> Result<Arc<Config>, Failure> {
+        Ok(Arc::new(self.load_with(vec![("postgres.application_name", super::APPLICATION_NAME)])?.0))
+    }
+
+    fn load_with(&self, defaults: Vec<(&str, &str)>) -> Result<(Config, Inputs), Failure> {
+        let mut settings = self.settings.clone();
+        add_defaults(&mut settings, &self.given, defaults);
+        let inputs = Inputs { settings: Some(settings), ..self.inputs.clone() };
+        let config = waljet_config::load(&inputs).map_err(Failure::usage)?;
+        Ok((Config { standby_is_ready: true, ..config }, inputs))
+    }
+}
+
+fn add_defaults(settings: &mut Settings, given: &Effective, defaults: Vec<(&str, &str)>) {
+    defaults.into_iter().filter(|(key, _)| !given.is_given(key)).for_each(|(key, value)| settings.set(key, value));
+}
+
+/// Adds what variables say, so that a command in a shell without them has the same configuration.
+fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failure> {
+    settings.add_variables();
+    settings.database_origin = Some(given.database_origin());
+    // Beside a kept `PGHOST`, the variable names another database, and must not lead a command to this process.
+    settings.database_url = exported(DATABASE_URL).filter(|_| given.is_set("postgres.url"));
+    if given.is_set("postgres.url") && !given.is_given("postgres.url") {
+        let url = DatabaseUrl::of_project(settings.database_url.as_deref().unwrap_or_default(), false);
+        settings.set("postgres.url", &url.map_err(|fault| Failure::usage([fault]))?.text);
+    }
+    Ok(())
+}
+
+fn refuse_what_a_refill_lacks(relay: &RelayOptions) -> Result<(), Failure> {
+    let reasons = [
+        relay.against_journal(),
+        relay.outbox.message_prefix.as_ref().map(|_| "outbox.message_prefix is set, and logical messages have no rows"),
+        (relay.dead_letter_store == DeadLetterStore::Nats).then_some("dead_letter.store is \"nats\""),
+    ];
+    let refusal = |reason| -> Fault {
+        halt(
+            SERVE,
+            format!("waljet serve could not fill the built-in NATS server again at the next start, because {reason}"),
+        )
+        .hint("remove that setting, or set NATS_URL to a server that has a disk")
+    };
+    let faults: Vec<Fault> = reasons.into_iter().flatten().map(refusal).collect();
+    if faults.is_empty() { Ok(()) } else { Err(Failure::usage(faults)) }
+}
