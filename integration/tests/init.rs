@@ -98,9 +98,9 @@ async fn the_command_for_a_superuser_has_the_flags_of_the_user() -> Result<()> {
     sql_on(&rig, "CREATE ROLE plain LOGIN REPLICATION; CREATE ROLE relay LOGIN REPLICATION; CREATE ROLE \"my app\"")
         .await?;
     log_in(&mut rig, "plain")?;
-    let args = ["init", "--failover", "--backfill", "--grant-to", "relay"];
+    let args = ["init", "--config", "waljet.toml", "--failover", "--backfill", "--grant-to", "relay"];
     let hint = fails(&rig, &args, 1, "postgres-privilege").await?.hint;
-    ensure!(hint.contains("--config ") && hint.ends_with("--failover --backfill --grant-to relay"), "{hint}");
+    ensure!(hint.ends_with("--failover --backfill --grant-to relay --config waljet.toml"), "{hint}");
 
     let hint = fails(&rig, &["init", "--partitioned", "--producer", "my app"], 1, "postgres-privilege").await?.hint;
     let commands = hint.split_once(": ").and_then(|(_, rest)| rest.split_once("; or let one run the output of "));

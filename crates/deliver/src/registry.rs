@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 use waljet_event::headers;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_stream::Event;
 
 use self::audience::Audience;
@@ -70,7 +70,8 @@ impl Prepared {
         let credentials = Credentials::of(&row, &self.key).ok_or_else(|| {
             let what = format!("the credentials of target {:?} belong to another master key or target", row.name);
             let name = waljet_fault::shell_operand(&row.name);
-            Fault::new(CREDENTIALS, what).hint(format!("set them again: waljet targets credentials {name}"))
+            Fault::new(CREDENTIALS, what)
+                .hint(format!("set them again: {}", command(format!("targets credentials {name}"))))
         })?;
         Ok(credentials.for_receiver(&row, &self.key))
     }
@@ -173,7 +174,10 @@ impl Registry {
             replay.as_deref().filter(|run| !self.prepared.options.replays.iter().any(|accepted| accepted == run))
         {
             if !std::mem::replace(&mut self.has_ignored, true) {
-                let hint = "to deliver them, add the run to deliver.replays, and then use waljet targets resend";
+                let hint = format!(
+                    "to deliver them, add the run to deliver.replays, and then use {}",
+                    command("targets resend")
+                );
                 tracing::info!(run, hint, "ignoring the copies of a replay");
             }
             return Vec::new();

@@ -13,7 +13,7 @@ use crate::database::Listed;
 use crate::dispatcher::{DeclaredConsumer, Role};
 use crate::error::STALLED;
 use crate::status::{ConsumerState, ConsumerStatus, Problem};
-use crate::streams::{ORIGINAL_STREAM_HINT, Service, Source};
+use crate::streams::{Service, Source, original_stream_hint};
 
 /// An engine reports each second. After this time without a report, it is stuck.
 const STALE: Duration = Duration::from_secs(10);
@@ -116,7 +116,7 @@ impl Consumer {
         let is_warned = std::mem::replace(&mut self.is_warned_of_original, original.is_some());
         if let Some(Source { stream, .. }) = original.filter(|_| !is_warned) {
             let consumer = self.name();
-            let hint = ORIGINAL_STREAM_HINT;
+            let hint = original_stream_hint();
             tracing::warn!(consumer, stream, hint, "this database is a copy, and reads a stream of its original");
         }
     }

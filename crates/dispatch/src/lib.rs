@@ -45,7 +45,7 @@ pub use self::dispatcher::UNSURE_TYPE_GAP;
 pub use self::dispatcher::properties::check as check_requests;
 use self::nats::Nats;
 pub use self::status::{ConsumerState, ConsumerStatus, Monitor, Problem, Status};
-pub use self::streams::{ORIGINAL_STREAM_HINT, not_served, not_served_hint};
+pub use self::streams::{not_served, not_served_hint, original_stream_hint};
 use self::supervisor::Supervisor;
 
 /// The settings of a dispatcher.

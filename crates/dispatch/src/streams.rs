@@ -1,7 +1,7 @@
 //! Which stream a consumer reads, and whether this dispatcher serves it. These rules read nothing.
 
 use waljet_engine::error::SETTINGS;
-use waljet_fault::{Fault, shell_operand, shell_option};
+use waljet_fault::{Fault, command, shell_operand, shell_option};
 
 use crate::Options;
 use crate::database::Listed;
@@ -30,7 +30,7 @@ impl Listed {
         let name = &self.declared.name;
         let stream = self.read_stream.as_ref().or(self.named_stream.as_ref()).unwrap_or(&options.stream);
         let move_to =
-            |stream| format!("waljet consumers move {} {}", shell_option("--stream", stream), shell_operand(name));
+            |stream| command(format!("consumers move {} {}", shell_option("--stream", stream), shell_operand(name)));
         if let Some(named) = self.named_stream.as_ref().filter(|named| *named != stream) {
             let what = format!("consumer {name:?} reads stream {stream:?}, but its workers name {named:?}");
             Service::Refuses(Fault::new(SETTINGS, what).hint(move_to(named)))
@@ -63,7 +63,7 @@ pub fn not_served(consumer: &str, stream: &str, is_in_copy: bool) -> Fault {
 /// Says what helps a consumer whose stream no dispatcher serves. In a copy, it still names the stream of production.
 #[must_use]
 pub fn not_served_hint(consumer: &str, is_in_copy: bool) -> String {
-    let command = format!("waljet consumers move --stream STREAM {}", shell_operand(consumer));
+    let command = command(format!("consumers move --stream STREAM {}", shell_operand(consumer)));
     if is_in_copy {
         format!(
             "this database is a copy, so move the consumer to the stream of a copy: {command}; add a stream to \
@@ -76,6 +76,9 @@ pub fn not_served_hint(consumer: &str, is_in_copy: bool) -> String {
     }
 }
 
-/// What helps a copy that reads a stream of its original.
-pub const ORIGINAL_STREAM_HINT: &str = "name the stream of a copy in dispatch.streams and in the workers, and move \
-    each consumer there: waljet consumers move --stream STREAM NAME";
+/// Says what helps a copy that reads a stream of its original.
+#[must_use]
+pub fn original_stream_hint() -> String {
+    let command = command("consumers move --stream STREAM NAME");
+    format!("name the stream of a copy in dispatch.streams and in the workers, and move each consumer there: {command}")
+}

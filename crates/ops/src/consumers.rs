@@ -25,7 +25,7 @@ use waljet_config::Config;
 use waljet_dispatch::store::{Backlog, TypesAtRewind};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
-use waljet_fault::plain_text;
+use waljet_fault::{command, plain_text};
 use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
@@ -178,10 +178,11 @@ impl Consumers {
             let after = stream.last_before(since).await?;
             let expired = (after > 0 && after < stream.first).then(|| {
                 format!(
-                    "the stream has no messages before sequence {}; waljet replay publishes older events. If more \
-                     messages expire before the consumer has read them again, it stops at a gap, and its waiting \
-                     events and dead letters among them are lost",
-                    stream.first
+                    "the stream has no messages before sequence {}; {} publishes older events. If more messages \
+                     expire before the consumer has read them again, it stops at a gap, and its waiting events and \
+                     dead letters among them are lost",
+                    stream.first,
+                    command("replay")
                 )
             });
             let rewound = effect.is_confirmed();
@@ -227,9 +228,10 @@ impl Consumers {
             let again = "if the service starts after the removal, it is a new consumer and processes the events of the \
                 stream again";
             let what = format!(
-                "consumer {name:?} would be removed with {} unprocessed events in the database, and would not get the \
-                 events that still wait in the stream (`waljet consumers` shows its lag)",
-                waiting + dead_letters
+                "consumer {name:?} would be removed with {} unprocessed events in the database, and would not get \
+                 the events that still wait in the stream (`{}` shows its lag)",
+                waiting + dead_letters,
+                command("consumers")
             );
             Ok(Outcome::of(report).remark(again).and(effect.confirm(&what)))
         })

@@ -7,7 +7,7 @@ mod report;
 mod stream;
 
 use waljet_config::Config;
-use waljet_fault::{Action, Code, Fault};
+use waljet_fault::{Action, Code, Fault, command};
 use waljet_job::{Failure, Job, halt};
 use waljet_pipeline::error as gap;
 use waljet_postgres::ConnectOptions;
@@ -103,7 +103,10 @@ pub fn add_to_hint(fault: &mut Fault) {
         && SIGNS_OF_A_COPY.contains(&fault.code)
         && let Some(hint) = &mut fault.hint
     {
-        hint.push_str("; but if this database is a copy, such as for staging, run only this: waljet copy");
+        hint.push_str(&format!(
+            "; but if this database is a copy, such as for staging, run only this: {}",
+            command("copy")
+        ));
     }
 }
 

@@ -11,7 +11,6 @@ mod timers;
 mod warnings;
 
 use std::fmt;
-use std::path::PathBuf;
 
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_config::{Config, has_pghost_beside_url};
@@ -53,8 +52,6 @@ pub struct InitRequest {
     pub with: Parts,
     /// Who gets privileges.
     pub roles: Roles,
-    /// The configuration file that was named, for the hints.
-    pub config_file: Option<PathBuf>,
 }
 
 /// Who is told about each step as soon as it is done, since the next one may wait or fail.
@@ -257,7 +254,6 @@ impl InitRequest {
     /// Returns the flags that repeat the request. `grant_to` is the role for a request that names none.
     fn flags(&self, grant_to: Option<&str>) -> String {
         let flags = [
-            self.config_file.as_ref().map(|file| shell_option("--config", &file.to_string_lossy())),
             self.partitioned.then(|| "--partitioned".to_owned()),
             self.failover.then(|| "--failover".to_owned()),
             self.backfill.then(|| "--backfill".to_owned()),

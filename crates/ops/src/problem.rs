@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
-use waljet_fault::{Fault, plain_text};
+use waljet_fault::{Fault, command, plain_text};
 use waljet_jetstream::error::{PERMISSION, TIMEOUT};
 use waljet_job::units::format_duration;
 use waljet_pipeline::error::DEAD_LETTERS_UNAVAILABLE;
@@ -12,10 +12,6 @@ use waljet_postgres::error::PRIVILEGE;
 
 /// An event that has waited for this many seconds is late, even if nothing has failed.
 pub(crate) const LATE: f64 = 60.0;
-
-/// The hints for a part that does not run. Usually, it runs in the process of the relay.
-pub(crate) const START_DISPATCHER: &str = "waljet run --with dispatch, or a separate waljet dispatch";
-pub(crate) const START_DELIVERER: &str = "waljet run --with deliver, or a separate waljet deliver";
 
 /// A kind of station on the way of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -95,7 +91,7 @@ impl Problem {
     }
 
     pub(crate) fn with_events(self, flag: &str) -> Self {
-        Self { has_events: true, ..self.hint(format!("waljet dead-letters list {flag}").trim_end()) }
+        Self { has_events: true, ..self.hint(command(format!("dead-letters list {flag}"))) }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp, headers};
+use waljet_fault::command;
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::Survey;
 use waljet_postgres::error::REPLAY_WINDOW;
@@ -116,7 +117,8 @@ impl Replay {
     pub fn publish<'a>(self, shutdown: &'a mut Shutdown, reporter: &'a dyn Reporter) -> Job<'a, Outcome<Plan>> {
         Box::pin(async move {
             let Self { mut plan, prepared, .. } = self;
-            let to_continue = format!("to continue without duplicates: waljet replay {} --yes", plan.again);
+            let to_continue =
+                format!("to continue without duplicates: {}", command(format!("replay {} --yes", plan.again)));
             let (events, began, mut progress) = (plan.events, Instant::now(), reporter.begin("replay"));
             let mut show = |views: &Views| {
                 progress.show(views.settled().min(events), events);
@@ -167,23 +169,28 @@ impl Plan {
         all.extend((unknown > 0).then(|| {
             let messages = counted(unknown, "message");
             format!(
-                "{messages} that neither the journal nor the stream has; waljet replay --since TIME reads the table"
+                "{messages} that neither the journal nor the stream has; {} reads the table",
+                command("replay --since TIME")
             )
         }));
         all.extend(gaps_since.and_then(headers::commit_time).map(|since| {
             format!(
-                "any events of {} that the relay has continued without; the table may have their rows: \
-                 waljet replay --since {since} --from table",
-                counted(gaps, "accepted gap")
+                "any events of {} that the relay has continued without; the table may have their rows: {}",
+                counted(gaps, "accepted gap"),
+                command(format!("replay --since {since} --from table"))
             )
         }));
         all.extend((dead_letters > 0).then(|| {
-            format!("{} that the relay could not publish: waljet dead-letters list", counted(dead_letters, "event"))
+            format!(
+                "{} that the relay could not publish: {}",
+                counted(dead_letters, "event"),
+                command("dead-letters list")
+            )
         }));
         all.extend(relay_at.map(|lsn| {
             format!(
-                "any events after {lsn} that the relay has not published yet, since it is stopped or behind: \
-                 waljet status"
+                "any events after {lsn} that the relay has not published yet, since it is stopped or behind: {}",
+                command("status")
             )
         }));
         all
@@ -194,14 +201,15 @@ impl Plan {
             (From::Journal, Some(gone)) => {
                 let events = if gone == 1 { "event whose row is" } else { "events whose rows are" };
                 format!(
-                    "{gone} {events} gone; a consumer can read what the stream still has: \
-                     waljet seek --lsn LSN --consumer NAME"
+                    "{gone} {events} gone; a consumer can read what the stream still has: {}",
+                    command("seek --lsn LSN --consumer NAME")
                 )
             }
             (_, removed) => format!(
                 "{} events of that time: their rows were removed, and only the stream has them; a consumer can read \
-                 them again: waljet seek --time TIME --consumer NAME",
-                removed.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}"))
+                 them again: {}",
+                removed.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}")),
+                command("seek --time TIME --consumer NAME")
             ),
         }
     }
@@ -209,7 +217,7 @@ impl Plan {
     fn for_expired(&self) -> String {
         let until = self.omitted.expired_before.unwrap_or_else(waljet_job::now);
         let until = headers::commit_time(until).unwrap_or_default();
-        format!("the table may still have their rows: waljet replay --until {until}")
+        format!("the table may still have their rows: {}", command(format!("replay --until {until}")))
     }
 
     fn of(prepared: &Prepared) -> Self {

@@ -3,7 +3,8 @@
 use serde::Serialize;
 use tokio::time::Instant;
 use waljet_event::{History, Lsn};
-use waljet_fault::Fault;
+use waljet_fault::Remedy::CatchUp;
+use waljet_fault::{Fault, command};
 use waljet_job::halt;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
@@ -114,7 +115,7 @@ async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault>
     }
     let busy = || {
         halt(RETENTION, "the running relay cleans up by itself (retention.mode)")
-            .hint("waljet retention, without --yes, shows the remaining rows")
+            .hint(format!("{}, without --yes, shows the remaining rows", command("retention")))
     };
     if relay.polls() && relay.retention.mode.is_some() && is_read(relay).await? {
         return Err(busy());
@@ -134,7 +135,7 @@ async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Resul
         .ok_or_else(missing)?;
     if let Some(gap) = &checkpoint.gap {
         let what = format!("no row is removed, since a catch-up may need it: {gap}");
-        return Err(halt(RETENTION, what).hint("close the gap first: waljet run --catch-up"));
+        return Err(halt(RETENTION, what).hint(format!("close the gap first: {CatchUp}")));
     }
     if effect.is_confirmed() && relay.checkpoint.store == CheckpointStore::Nats {
         let connect = &relay.source.connect;

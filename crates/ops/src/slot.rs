@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_event::Lsn;
-use waljet_fault::Fault;
+use waljet_fault::Remedy::{CatchUp, Init, StartRelay};
+use waljet_fault::{Fault, command};
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
 use waljet_pipeline::Confirmed;
@@ -124,7 +125,9 @@ async fn with_unread(relay: &RelayOptions, state: SlotState, up_to: Option<Lsn>)
     };
     let remark = match &counted {
         Ok(0) => "unread events: 0".to_owned(),
-        Ok(events) => format!("unread events: {events}; to publish them first, let waljet run work until its lag is 0"),
+        Ok(events) => {
+            format!("unread events: {events}; to publish them first, let {StartRelay} work until its lag is 0")
+        }
         Err(why) => format!("unread events: not counted ({why})"),
     };
     Outcome::of(SlotBefore { state, unread_events: counted.ok() }).remark(remark)
@@ -152,10 +155,11 @@ async fn existing(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> 
         );
     }
     found.ok_or_else(|| {
-        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(
-            "if the relay has run before, waljet run --catch-up creates it and publishes the missing events; otherwise \
-             waljet init or waljet slot create creates it",
-        )
+        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(format!(
+            "if the relay has run before, {CatchUp} creates it and publishes the missing events; otherwise \
+                 {Init} or {} creates it",
+            command("slot create")
+        ))
     })
 }
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 use waljet_event::{headers, pasted};
 use waljet_fault::Action;
+use waljet_fault::Remedy::StartRelay;
 use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower};
 use waljet_job::{Failure, Job, Reporter, Shutdown};
 use waljet_relay::RelayOptions;
@@ -84,7 +85,7 @@ pub fn tail<'a>(
             Follower::open(&client, &relay.nats, FollowOptions { stream, space, filter, begin: request.begin }).await?;
         if follower.was_empty {
             reporter.remark(&format!(
-                "stream {stream:?} is empty: waiting for the first event; it arrives when waljet run is running and a \
+                "stream {stream:?} is empty: waiting for the first event; it arrives when {StartRelay} is running and a \
                  transaction with an event is committed"
             ));
         }

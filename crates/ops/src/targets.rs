@@ -13,7 +13,8 @@ pub use waljet_deliver::error::{CREDENTIALS, EVENT, MASTER_KEY, TABLES, TARGET};
 use waljet_deliver::{Attempt, AttemptLog, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
 pub use waljet_deliver::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, shell_operand, shell_option};
+use waljet_fault::Remedy::StartDeliverer;
+use waljet_fault::{Fault, command, shell_operand, shell_option};
 use waljet_jetstream::StreamTimes;
 use waljet_job::{Failure, halt};
 
@@ -180,7 +181,10 @@ impl<'a> Targets<'a> {
             };
             let attempts = attempts[attempts.len().saturating_sub(limit)..].iter().map(|one| self.shown(one)).collect();
             let dead = (status.dead_letters > 0).then(|| {
-                format!("to see the dead letters: waljet dead-letters list {}", shell_option("--target", name))
+                format!(
+                    "to see the dead letters: {}",
+                    command(format!("dead-letters list {}", shell_option("--target", name)))
+                )
             });
             let problem = of_patterns(&row).map(|problem| problem.to_string());
             let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts }).remarks(problem);
@@ -222,8 +226,10 @@ impl<'a> Targets<'a> {
             if accepted {
                 self.store.record_key(&prepared).await?;
             }
-            let next =
-                "give each receiver its new secret (waljet targets secret NAME), and set stored credentials again";
+            let next = format!(
+                "give each receiver its new secret ({}), and set stored credentials again",
+                command("targets secret NAME")
+            );
             let outcome = Outcome::of(KeyAcceptance { key_changed: true, accepted }).remark(next);
             Ok(outcome.and(effect.confirm("the new master key would be accepted")))
         })
@@ -245,7 +251,8 @@ impl<'a> Targets<'a> {
     pub fn pause(&'a self, name: &'a str) -> Operation<'a, Pause> {
         Box::pin(async move {
             self.store.pause(&self.find(name).await?.0).await?;
-            let until = format!("its events wait until: waljet targets resume {}", shell_operand(name));
+            let until =
+                format!("its events wait until: {}", command(format!("targets resume {}", shell_operand(name))));
             Ok(Outcome::of(Pause { name: name.to_owned(), paused: true, waiting: None }).remark(until))
         })
     }
@@ -337,8 +344,8 @@ impl<'a> Targets<'a> {
     }
 
     /// Returns a remark if no deliverer runs.
-    async fn without_deliverer(&self) -> Result<Option<&'static str>, Fault> {
+    async fn without_deliverer(&self) -> Result<Option<String>, Fault> {
         let owner = self.store.overview().await?.owner;
-        Ok(owner.is_none().then_some("no deliverer runs, so all events wait; start one: waljet run --with deliver"))
+        Ok(owner.is_none().then(|| format!("no deliverer runs, so all events wait; start one: {StartDeliverer}")))
     }
 }

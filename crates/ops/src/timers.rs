@@ -8,7 +8,7 @@ mod resume;
 use std::time::Duration;
 
 use waljet_config::Config;
-use waljet_fault::{Check, Fault};
+use waljet_fault::{Check, Fault, command};
 use waljet_job::units::format_duration;
 use waljet_postgres::error::PRIVILEGE;
 pub use waljet_postgres::timers::{Filter, Timer};
@@ -136,11 +136,11 @@ fn judge(Reading { late, obstacle }: Reading) -> Vec<Problem> {
     });
     let refused = refused_id.map(|id| {
         let what = format!("{} refused by the outbox, and tried again", count(refused));
-        problem(Condition::Stuck, "refused", what).hint(format!("waljet trace {id}"))
+        problem(Condition::Stuck, "refused", what).hint(command(format!("trace {id}")))
     });
     let paused = (paused > 0).then(|| {
         let what = format!("{} paused, because this database is a copy", count(paused));
-        problem(Condition::Attention, "paused", what).hint("waljet timers resume [TYPE]")
+        problem(Condition::Attention, "paused", what).hint(command("timers resume [TYPE]"))
     });
     overdue.into_iter().chain(refused).chain(paused).collect()
 }

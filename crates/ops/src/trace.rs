@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_config::Config;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_job::{Reporter, Silent};
 
 pub use self::content::Content;
@@ -87,8 +87,9 @@ pub fn look_up<'a>(
             Some(id) if results.has_the_id() || is_unknown_id || request.wanted.aggregate().is_none() => {
                 // Events and aggregates that are numbered share their ids.
                 let is_ambiguous = results.has_the_id() && id.bytes().all(|byte| byte.is_ascii_digit());
-                let other =
-                    is_ambiguous.then(|| format!("for the aggregates with this id: waljet trace --aggregate {id}"));
+                let other = is_ambiguous.then(|| {
+                    format!("for the aggregates with this id: {}", command(format!("trace --aggregate {id}")))
+                });
                 Box::pin(one(config, id, results))
                     .await
                     .remarks(other)

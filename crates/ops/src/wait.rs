@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_config::Config;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, command};
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::{Job, Progress, Reporter};
 use waljet_postgres::SqlSession;
@@ -107,7 +107,10 @@ impl Parts<'_> {
             }
             if before.replace(ends).is_some() && patience.is_over() {
                 let what = "the earlier events are finished, but new events keep arriving";
-                let hint = "stop the services that publish, or wait only for earlier events: waljet wait --no-follow";
+                let hint = format!(
+                    "stop the services that publish, or wait only for earlier events: {}",
+                    command("wait --no-follow")
+                );
                 dead_letters.push(Unfinished::waiting(Part::Outbox, "", what).hint(hint));
                 return Err(Ended::TimedOut(dead_letters));
             }

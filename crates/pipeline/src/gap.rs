@@ -2,6 +2,7 @@
 
 use waljet_event::{History, Lsn, headers};
 use waljet_fault::Fault;
+use waljet_fault::Remedy::{AcceptGap, CatchUp, StartRelay};
 
 use crate::error::{GAP_PENDING, OTHER_CLUSTER, PUBLICATION_CHANGED, SLOT_MOVED};
 use crate::{Checkpoint, pending_gap};
@@ -54,7 +55,7 @@ pub(crate) fn publication_changed(confirmed: Lsn) -> Fault {
         "the publication was changed: rows that were committed after {confirmed} may have been skipped by the server"
     );
     Fault::new(PUBLICATION_CHANGED, what)
-        .hint("waljet run publishes from the table what is missing; waljet run --accept-gap continues without it")
+        .hint(format!("{StartRelay} publishes from the table what is missing; {AcceptGap} continues without it"))
 }
 
 /// Creates the fault for a slot whose position is after the one that its relay confirmed.
@@ -64,11 +65,11 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
         "slot {slot:?} is at {found}, but its relay confirmed only {confirmed}: another program read or moved the \
          slot, or it was created again; events between these positions may not be published"
     );
-    Fault::new(SLOT_MOVED, message).hint(
-        "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events \
-         from the table: waljet run --catch-up; or compare the table with the stream yourself and continue: \
-         waljet run --accept-gap",
-    )
+    Fault::new(SLOT_MOVED, message).hint(format!(
+        "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing \
+             events from the table: {CatchUp}; or compare the table with the stream yourself and continue: \
+             {AcceptGap}"
+    ))
 }
 
 /// Creates the fault for an address that now leads to another cluster.
@@ -76,5 +77,5 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
 pub fn other_cluster(before: u64, now: u64) -> Fault {
     let message = format!("expected the cluster of system identifier {before}, found {now}");
     Fault::new(OTHER_CLUSTER, message)
-        .hint("correct postgres.url, or find out why the database was replaced; then continue: waljet run --accept-gap")
+        .hint(format!("correct postgres.url, or find out why the database was replaced; then continue: {AcceptGap}"))
 }

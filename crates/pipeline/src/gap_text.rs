@@ -1,5 +1,6 @@
 //! The form in which a checkpoint stores a gap: what happened, and the code in brackets.
 
+use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::{Code, Fault};
 
 use crate::error::{DATABASE_CHANGED, GAP_PENDING};
@@ -40,10 +41,8 @@ pub(crate) fn follows_loss(text: &str) -> bool {
 /// Creates the fault for a gap that was detected before and is not accepted.
 #[must_use]
 pub fn pending_gap(text: &str) -> Fault {
-    Fault::new(GAP_PENDING, format!("a gap was detected before: {text}")).hint(
-        "waljet run --catch-up publishes from the table what the stream lacks; \
-         waljet run --accept-gap continues without it",
-    )
+    Fault::new(GAP_PENDING, format!("a gap was detected before: {text}"))
+        .hint(format!("{CatchUp} publishes from the table what the stream lacks; {AcceptGap} continues without it"))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::{fmt, io};
 
 use waljet_event::History;
+use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::{Code, Fault};
 pub use waljet_pipeline::error::{
     CATCH_UP, PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
@@ -417,10 +418,9 @@ pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
          restored, or lost WAL in a failover",
         history.timeline
     );
-    Fault::new(WAL_BEHIND, message).hint(
-        "waljet run --catch-up publishes the events that the server has and the stream lacks; waljet run \
-               --accept-gap continues without them",
-    )
+    Fault::new(WAL_BEHIND, message).hint(format!(
+        "{CatchUp} publishes the events that the server has and the stream lacks; {AcceptGap} continues without them"
+    ))
 }
 
 /// Returns the fault for a connection option that is not valid.

@@ -1,7 +1,8 @@
 //! Decides what a slot that exists already needs, so that it keeps its unread events.
 
 use waljet_event::Lsn;
-use waljet_fault::{Check, Fault, Finding, Remedy, shell_option};
+use waljet_fault::Remedy::{CatchUp, Init};
+use waljet_fault::{Check, Fault, Finding, Invocation, Remedy, command};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::existing_slot::{Configured, ExistingSlot, inspect};
@@ -9,9 +10,11 @@ use waljet_postgres::{SourceOptions, unread_events};
 
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
 
-/// The way out if a slot cannot send its events.
-pub const START_ANEW: &str =
-    "replace the slot, and publish all rows of the outbox: waljet slot drop --yes, then waljet init --backfill";
+/// Returns the way out if a slot cannot send its events.
+pub fn start_anew() -> String {
+    let [drop, init] = ["slot drop --yes", "init --backfill"].map(command);
+    format!("replace the slot, and publish all rows of the outbox: {drop}, then {init}")
+}
 
 /// What `waljet init` does about the slot.
 #[derive(Debug)]
@@ -50,8 +53,8 @@ pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
         Ok(match (found.configured, earlier) {
             (Configured::Missing, Some(earlier)) => Verdict::Use(earlier.name),
             (Configured::Missing, None) => Verdict::Warn(format!(
-                "slot {:?} cannot send what was written while its publication was missing; start the relay once with: \
-                 waljet run --catch-up",
+                "slot {:?} cannot send what was written while its publication was missing; start the relay once \
+                 with: {CatchUp}",
                 relay.source.slot
             )),
             _ => Verdict::Ready,
@@ -80,7 +83,8 @@ async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> Verdict
         Configured::Missing => Verdict::Skip,
         Configured::MaybeNewer if may_have_events && sent.unwrap_or(0) == 0 => Verdict::Warn(format!(
             "slot {slot:?} sends no events through publication {publication:?}, which may be newer than they are; if \
-             events are unread, {START_ANEW}"
+             events are unread, {}",
+            start_anew()
         )),
         _ => Verdict::Ready,
     }
@@ -96,8 +100,10 @@ fn no_publication(relay: &RelayOptions, found: &ExistingSlot) -> Fault {
     } else {
         format!("if one of the publications {:?} has your outbox, set outbox.table to that table; ", found.unrelated)
     };
-    Fault::new(PUBLICATION_MISSING, what)
-        .hint(format!("{other_table}if another program needs the slot, choose another name; otherwise {START_ANEW}"))
+    Fault::new(PUBLICATION_MISSING, what).hint(format!(
+        "{other_table}if another program needs the slot, choose another name; otherwise {}",
+        start_anew()
+    ))
 }
 
 /// Returns the publication with which the slot sends the most events, if these are more than `most`. The catalogue does
@@ -124,13 +130,14 @@ async fn count(relay: &RelayOptions, publication: &str) -> Result<Option<u64>, F
 }
 
 /// Returns the fault for [`Verdict::Use`]. `command` makes a command line with the flags that it gets.
-pub fn needs_publication(relay: &RelayOptions, name: &str, command: impl Fn(&str) -> String) -> Fault {
+pub fn needs_publication(relay: &RelayOptions, name: &str, command: impl Fn(&Invocation) -> String) -> Fault {
     let SourceOptions { slot, publication, .. } = &relay.source;
     let what = format!(
         "slot {slot:?} needs publication {name:?} to send its unread events, but \
          postgres.publication is {publication:?}"
     );
-    let command = command(&format!("--slot {slot} {}", shell_option("--publication", name)));
+    let command =
+        command(&Invocation { slot: Some(slot.clone()), publication: Some(name.to_owned()), ..Invocation::current() });
     Fault::new(PUBLICATION_MISSING, what)
         .hint(format!("name that publication for this and each later command: {command}"))
 }
@@ -143,11 +150,11 @@ pub(crate) async fn correct_advice(relay: &RelayOptions, checks: &mut [Check]) {
     });
     let Some(fault) = missing else { return };
     match judge(relay).await {
-        Ok(Verdict::Use(name)) => *fault = needs_publication(relay, &name, |flags| format!("waljet init {flags}")),
+        Ok(Verdict::Use(name)) => *fault = needs_publication(relay, &name, |named| named.remedy(Init)),
         Ok(Verdict::Refuse(refusal)) => (fault.message, fault.hint) = (refusal.message, refusal.hint),
         Ok(Verdict::Skip) => {
             let statement = fault.hint.take().unwrap_or_default();
-            fault.hint = Some(format!("use waljet init, which moves the empty slot past this statement: {statement}"));
+            fault.hint = Some(format!("use {Init}, which moves the empty slot past this statement: {statement}"));
         }
         _ => {}
     }

@@ -1,7 +1,8 @@
 //! Compares a slot that a command creates with the checkpoint in JetStream: it may show that the database has gone
 //! back.
 
-use waljet_fault::{Action, Fault};
+use waljet_fault::Remedy::CatchUp;
+use waljet_fault::{Action, Fault, command};
 use waljet_pipeline::recovery::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{SharedControl, identify, slot};
@@ -33,9 +34,9 @@ impl BeforeNewSlot {
         Box::pin(async move {
             let fault = self.store_gap(config).await.err()?;
             Some(format!(
-                "the checkpoint could not be compared ({}); if the database was restored, run waljet slot \
-                 drop --yes, then waljet run --catch-up",
-                fault.summary()
+                "the checkpoint could not be compared ({}); if the database was restored, run {}, then {CatchUp}",
+                fault.summary(),
+                command("slot drop --yes")
             ))
         })
     }

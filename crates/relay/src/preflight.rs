@@ -16,9 +16,6 @@ use crate::{existing_slot, gap, journal};
 const MADE_BY_INIT: [Code; 6] =
     [SLOT_MISSING, TABLE_MISSING, PUBLICATION_MISSING, STREAM_MISSING, CHECKPOINT_MISSING, DEAD_LETTERS_MISSING];
 
-/// The hint of a warning about something that `waljet init` creates.
-const INIT: &str = "waljet init";
-
 /// What the checks of both servers found.
 #[derive(Debug)]
 pub struct Preflight {
@@ -136,7 +133,7 @@ impl Preflight {
         };
         let next = match faults {
             0 if init => command("init"),
-            0 if runs => "waljet status".to_owned(),
+            0 if runs => waljet_fault::command("status"),
             0 => command("run"),
             _ if made_by_init == faults => command("init"),
             _ => format!("do what the hints say, then type: {}", command("check")),
@@ -155,7 +152,7 @@ fn hint_at_init(checks: &mut [Check]) {
         if let Finding::Fault(fault) = &mut check.finding
             && fault.code == PUBLICATION_MISSING
         {
-            fault.hint = Some(INIT.to_owned());
+            fault.hint = Some(Remedy::Init.to_string());
         }
     }
 }

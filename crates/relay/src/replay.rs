@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 use waljet_event::{Timestamp, headers, pasted};
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, command, shell_option};
 use waljet_jetstream::{ModeChoice, SeekResult, SeekTarget};
 use waljet_job::{Job, Reporter, Shutdown, halt};
 use waljet_pipeline::locate::Bound;
@@ -359,10 +359,10 @@ impl Search<'_> {
 }
 
 fn no_journal(relay: &RelayOptions) -> Fault {
-    let why = relay.against_journal().unwrap_or("waljet check says why");
+    let why = relay.against_journal().map_or_else(|| format!("{} says why", command("check")), str::to_owned);
     let (slot, stream) = (&relay.source.slot, &relay.stream.stream);
     halt(REPLAY, format!("there is no journal of slot {slot:?} and stream {stream:?} to replay from: {why}"))
-        .hint("select the rows of the table instead: waljet replay --since TIME")
+        .hint(format!("select the rows of the table instead: {}", command("replay --since TIME")))
 }
 
 /// Finds a place in the relay's stream.
@@ -377,7 +377,8 @@ fn seek(relay: &RelayOptions, target: SeekTarget) -> Call<'_, Result<SeekResult,
 pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable>, Fault> {
     if config.outbox.tables.is_empty() {
         let what = "there is no table to read from: events are logical messages";
-        return Err(halt(REPLAY, what).hint("use waljet replay --from wal; replay.window sets how long WAL is kept"));
+        return Err(halt(REPLAY, what)
+            .hint(format!("use {}; replay.window sets how long WAL is kept", command("replay --from wal"))));
     }
     let read = |(table, name): (&OutboxTable, &TableName)| {
         let Columns { id, aggregate_type, aggregate_id, event_type, sequence, created_at, .. } = table.columns.clone();

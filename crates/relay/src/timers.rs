@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tracing::{info, warn};
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, Repeats};
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, Repeats, command};
 use waljet_job::Shutdown;
 use waljet_postgres::error::TIMER_REFUSED;
 use waljet_postgres::timers::{MoveStatement, Plan, Timers};
@@ -108,7 +108,7 @@ impl Mover<'_> {
             match self.drain(timers, statement).await {
                 // The table may have changed.
                 Ok(Drained { refused: 1.., .. }) => {
-                    let hint = "waljet status names one, and waljet trace ID shows the error";
+                    let hint = format!("{} names one, and {} shows the error", command("status"), command("trace ID"));
                     self.log(&Fault::new(TIMER_REFUSED, "the outbox has refused timers").hint(hint));
                     break;
                 }

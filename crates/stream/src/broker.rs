@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 use waljet_event::filter::{of_destination, overlap};
 use waljet_fault::Fault;
+use waljet_fault::Remedy::Init;
 
 use crate::copies::Copies;
 use crate::gap::Seen;
@@ -152,7 +153,7 @@ impl Broker {
         let info = match broker.info().await {
             Err(Refused::NotFound) => {
                 return Err(Fault::new(STREAM, format!("there is no stream {:?}", broker.stream))
-                    .hint("create it with `waljet init`, or correct its name"));
+                    .hint(format!("create it with `{Init}`, or correct its name")));
             }
             info => info.map_err(|refused| refused.fault("look at the stream"))?,
         };
@@ -217,7 +218,7 @@ impl Broker {
     fn unless_it_comes_back(&self, refused: Refused) -> Refused {
         match refused {
             Refused::NotFound if self.can_be_refilled() => {
-                Refused::failed("the stream does not exist; create it with `waljet init`, and the relay refills it")
+                Refused::failed(format!("the stream does not exist; create it with `{Init}`, and the relay refills it"))
             }
             refused => refused,
         }

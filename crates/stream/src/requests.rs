@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use waljet_event::headers::parse_commit_time;
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, command};
 
 use crate::answer::{self, AnswerError, NO_STREAM};
 use crate::{Message, PackedHeaders, Selection, StreamPosition, headers};
@@ -46,7 +46,10 @@ impl Refused {
                 .cause(format!(
                     "NATS has lost messages, and the relay has not yet refilled the stream up to message {sequence}"
                 ))
-                .hint("waljet status shows the progress of the refill, or what the relay needs for it"),
+                .hint(format!(
+                    "{} shows the progress of the refill, or what the relay needs for it",
+                    command("status")
+                )),
             Self::Answered(code, text) => fault.cause(format!("{text} (error code {code})")),
             Self::Failed(cause) => fault.cause(cause),
         }

@@ -3,9 +3,8 @@
 //! This module uses the relay like a user: through its command line, its configuration and its admin endpoint.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -143,7 +142,7 @@ impl Rig {
     /// Runs a command of the relay to its end, with further environment variables.
     pub async fn waljet_with(&self, env: &[(&str, &str)], args: &[&str]) -> Result<Output> {
         let mut command = Command::new(&self.program);
-        command.args(self.args(args)).current_dir(self.folder.path());
+        command.args(args).current_dir(self.folder.path());
         without_ours(&mut command);
         command.envs(env.iter().copied());
         let shown = args.join(" ");
@@ -176,7 +175,7 @@ impl Rig {
     pub fn program_options(&self, args: &[&str]) -> ProgramOptions {
         ProgramOptions {
             program: self.program.clone(),
-            args: self.args(args),
+            args: args.iter().map(Into::into).collect(),
             env: Vec::new(),
             dir: self.folder.path().to_owned(),
             log: self.log_path(),
@@ -187,7 +186,7 @@ impl Rig {
     pub fn second_relay(&self) -> Result<Program> {
         Program::start(ProgramOptions {
             program: self.program.clone(),
-            args: self.args(&["run"]),
+            args: vec!["run".into()],
             env: vec![("WALJET_ADMIN__LISTEN".into(), "off".into())],
             dir: self.folder.path().to_owned(),
             log: self.folder.path().join("second.log"),
@@ -301,12 +300,6 @@ impl Rig {
     /// Compares committed with stored events.
     pub async fn compare(&self) -> Result<Comparison> {
         Comparison::read(&self.postgres.url(), self.counter.url(), STREAM).await
-    }
-
-    fn args(&self, args: &[&str]) -> Vec<OsString> {
-        let config: &Path = &self.config();
-        let own = ["--config".into(), config.into()];
-        own.into_iter().chain(args.iter().map(Into::into)).collect()
     }
 }
 

@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_event::{Timestamp, headers};
+use waljet_fault::command;
 
 use super::entry::Entry;
 use super::schemas::MAX_LEVELS;
@@ -217,19 +218,25 @@ impl Report {
     }
 
     /// Returns what to do about the differences.
-    pub fn hints(&self) -> impl Iterator<Item = &'static str> {
+    pub fn hints(&self) -> impl Iterator<Item = String> {
         let (lost, own) = (self.count(Difference::Missing) > self.overdue, !self.other_relay);
         let hints = [
-            (self.overdue > 0, "the relay is stopped or far behind; to see why: waljet status"),
+            (self.overdue > 0, format!("the relay is stopped or far behind; to see why: {}", command("status"))),
             (
                 lost && own,
-                "to publish a missing event: waljet replay --id ID; --since omits rows from before the relay's first \
-                 start",
+                format!(
+                    "to publish a missing event: {}; --since omits rows from before the relay's first start",
+                    command("replay --id ID")
+                ),
             ),
-            (lost && !own, "if the other output begins later or ends earlier than the table, set --since and --until"),
+            (
+                lost && !own,
+                "if the other output begins later or ends earlier than the table, set --since and --until".to_owned(),
+            ),
             (
                 self.count(Difference::Changed) > 0 && own,
-                "if you changed subjects or headers in the configuration, set --since to the time of that change",
+                "if you changed subjects or headers in the configuration, set --since to the time of that change"
+                    .to_owned(),
             ),
         ];
         hints.into_iter().filter_map(|(applies, hint)| applies.then_some(hint))

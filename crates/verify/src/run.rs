@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{BulkReader, StreamMessage};
 use waljet_job::{Failure, Job, Reporter, halt};
@@ -148,7 +148,7 @@ impl Run<'_> {
         if config.polls() {
             // The relay and this comparison take the order from the same column.
             let faults = Box::pin(polling_faults(&config.source, None)).await?;
-            let doubt = |fault: &Fault| format!("the order is not known: {}; see waljet check", fault.message);
+            let doubt = |fault: &Fault| format!("the order is not known: {}; see {}", fault.message, command("check"));
             self.report.doubts.extend(faults.iter().filter(|fault| fault.code == POLL_SEQUENCE).map(doubt));
         }
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;

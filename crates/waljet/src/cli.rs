@@ -38,7 +38,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::Runtime;
 use waljet_config::{Config, Inputs};
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, Invocation, Runner};
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
@@ -47,7 +47,7 @@ use waljet_ops::{Caller, Effect};
 
 use crate::progress::Terminal;
 use crate::render::data;
-use crate::{hints, signal, telemetry};
+use crate::{signal, telemetry};
 
 /// Takes events from a PostgreSQL outbox table to a NATS JetStream stream, to your workers, and to webhooks.
 ///
@@ -75,7 +75,8 @@ a check found a problem. 4 means that events may be missing, and that a person h
 #[derive(Debug, Args)]
 pub(crate) struct Global {
     /// The configuration file; without this flag, `waljet.toml` is read if it exists
-    #[arg(long, global = true, value_name = "FILE")]
+    // A hint repeats the flag, and may be pasted into an alias that has it, too.
+    #[arg(long, global = true, value_name = "FILE", overrides_with = "config")]
     pub(crate) config: Option<PathBuf>,
     /// Write the log as text or as JSON [default: log.format]
     #[arg(long, global = true, value_name = "FORMAT")]
@@ -107,18 +108,16 @@ impl Global {
     pub(crate) fn inputs(&self) -> Inputs {
         let format = self.log_format.and_then(|format| format.to_possible_value());
         let format = format.map(|format| ("log.format", "--log-format", format.get_name().to_owned()));
-        Inputs {
-            file: self.config.clone(),
-            flags: format.into_iter().chain(self.names()).collect(),
-            ..Inputs::default()
-        }
+        let names =
+            [("postgres.slot", "--slot", &self.slot), ("postgres.publication", "--publication", &self.publication)];
+        let names = names.into_iter().filter_map(|(key, flag, value)| Some((key, flag, value.clone()?)));
+        Inputs { file: self.config.clone(), flags: format.into_iter().chain(names).collect(), ..Inputs::default() }
     }
 
-    /// Returns key, flag and value of the slot and the publication, as far as flags name them.
-    fn names(&self) -> impl Iterator<Item = (&'static str, &'static str, String)> {
-        let all =
-            [("postgres.slot", "--slot", &self.slot), ("postgres.publication", "--publication", &self.publication)];
-        all.into_iter().filter_map(|(key, flag, value)| Some((key, flag, value.clone()?)))
+    /// Returns what the commands in hints have to repeat.
+    fn invocation(&self, runner: Runner) -> Invocation {
+        let config = self.config.as_ref().map(|file| file.to_string_lossy().into_owned());
+        Invocation { runner, config, slot: self.slot.clone(), publication: self.publication.clone() }
     }
 
     /// Reads the configuration for a command that ends by itself, and logs only errors.
@@ -272,6 +271,19 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Returns what runs the relay, as far as the command line shows that.
+    fn runner(&self) -> Runner {
+        let with = match self {
+            Self::Serve(args) => return Runner::Serve { has_command: !args.command.is_empty() },
+            Self::Dev(_) | Self::Reset(_) => return Runner::Dev,
+            Self::Run(args) => &args.with,
+            Self::Init(args) => &args.with,
+            Self::Check(args) => &args.with,
+            _ => return Runner::default(),
+        };
+        Runner::Run { dispatch: with.contains(&run::Part::Dispatch), deliver: with.contains(&run::Part::Deliver) }
+    }
+
     fn access(&self) -> Access {
         match self {
             Self::Check(_) | Self::Status(_) | Self::Tail(_) | Self::Route(_) | Self::Trace(_) | Self::Config(_) => {
@@ -295,7 +307,7 @@ impl Command {
 /// Runs the command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
-    hints::carry(cli.global.names().map(|(_, flag, value)| (flag, shell_option(flag, &value))).collect());
+    cli.global.invocation(cli.command.runner()).make_current();
     let exit = match &cli.command {
         // These end with the exit code of the user's program.
         Command::Serve(args) => return serve::run(&cli.global, args),

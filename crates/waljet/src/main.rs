@@ -6,7 +6,6 @@
 
 mod cli;
 mod error;
-mod hints;
 mod progress;
 mod render;
 mod signal;

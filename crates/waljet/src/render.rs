@@ -13,7 +13,6 @@ use waljet_job::{Exit, Failure, halt};
 use waljet_ops::{ExactJson, Outcome, json_text};
 
 use crate::error::OUTPUT;
-use crate::hints;
 use crate::stderr::Stderr;
 
 /// A longer cell moves the rest of its own row, instead of making all rows that long.
@@ -28,22 +27,8 @@ pub(crate) fn print<R: Serialize>(
     json: bool,
     text: impl FnOnce(&R) -> String,
 ) -> Result<Exit, Failure> {
-    let text = if json { json_text(&outcome.report) } else { text(&outcome.report) };
-    finish(outcome, &text)
-}
-
-/// Like [`print()`], for a report that has hints, and no events.
-pub(crate) fn print_with_hints<R: Serialize>(
-    outcome: Outcome<R>,
-    json: bool,
-    text: impl FnOnce(&R) -> String,
-) -> Result<Exit, Failure> {
-    let text = if json { json_text(&outcome.report) } else { text(&outcome.report) };
-    finish(outcome, &if json { hints::in_json(&text) } else { hints::in_text(&text) })
-}
-
-fn finish<R>(Outcome { remarks, exit, faults, .. }: Outcome<R>, report: &str) -> Result<Exit, Failure> {
-    match verbatim(report) {
+    let Outcome { report, remarks, exit, faults } = outcome;
+    match verbatim(&if json { json_text(&report) } else { text(&report) }) {
         Err(failure) if failure.exit != Exit::Done => return Err(failure),
         // A closed pipe must not hide a fault.
         _ => remarks.iter().for_each(|remark| note(remark)),
@@ -75,7 +60,7 @@ pub(crate) fn note(text: &str) {
 
 fn verbatim_note(text: &str) {
     // In one piece, so that a progress bar can make room for it. A failure to write cannot be reported anywhere.
-    let _ = Stderr.write_all(format!("{}\n", hints::in_text(text)).as_bytes());
+    let _ = Stderr.write_all(format!("{text}\n").as_bytes());
 }
 
 /// Prints the outcome of a command and returns how the process ends.

@@ -19,7 +19,6 @@ use waljet_job::{Exit, halt};
 use waljet_ops::Redaction;
 
 use crate::error::PANIC;
-use crate::hints;
 use crate::render::Style;
 use crate::stderr::Stderr;
 
@@ -133,7 +132,7 @@ impl<'writer> FormatFields<'writer> for PlainFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&hints::in_text(&plain_text(&self.0.text(&text))))
+        writer.write_str(&plain_text(&self.0.text(&text)))
     }
 }
 
@@ -142,7 +141,7 @@ struct JsonLines;
 
 impl Write for JsonLines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        Stderr.write_all(plain_output(&hints::in_json(&String::from_utf8_lossy(line))).as_bytes()).map(|()| line.len())
+        Stderr.write_all(plain_output(&String::from_utf8_lossy(line)).as_bytes()).map(|()| line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

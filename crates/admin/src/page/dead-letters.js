@@ -4,7 +4,7 @@
 import { addView, go } from './address.js';
 import { actionButton, ask } from './ask.js';
 import { button, byId, fill, messageOf, table, tag, wrong } from './dom.js';
-import { number, set, timed } from './values.js';
+import { command, number, set, timed } from './values.js';
 
 /** @import { Letter, LetterDetails, Owner } from './types.d.ts' */
 
@@ -86,7 +86,7 @@ async function list(owner, hasLetter) {
     if (!found) return;
     const { letters, more } = found;
     const rows = letters.map((letter) => row(owner, letter));
-    const note = more > 0 && tag('span', {}, `${number(more)} more: waljet dead-letters list`);
+    const note = more > 0 && tag('span', {}, `${number(more)} more: ${command('dead-letters list')}`);
     const together = letters.length > 1 && retryAll(owner, letters.length + more);
     content = [
       table(['Number', 'Event', 'Why', 'Since', ''], rows) || tag('p', {}, 'There are none.'),

@@ -12,7 +12,7 @@ import { relay } from './relay.js';
 import { connectSearch } from './search.js';
 import { targets } from './targets.js';
 import { connectTimers } from './timers.js';
-import { clockTime, duration, set } from './values.js';
+import { clockTime, duration, set, setCommandFlags } from './values.js';
 import { announce, judge } from './verdict.js';
 import { way } from './way.js';
 
@@ -95,6 +95,7 @@ async function readOverview() {
   overview = read;
   if (overview) {
     if (!overview.needs_token) skipToken();
+    setCommandFlags(overview.command_flags);
     set(byId('process'), overview.process);
     set(byId('actions'), overview.actions ? '' : OFF);
     byId('lookup-section').hidden = !overview.actions;

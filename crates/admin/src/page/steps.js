@@ -1,7 +1,7 @@
 // @ts-check
 // The way of an event as a list of steps: the relay, and each consumer and target that wants it.
 
-import { timed } from './values.js';
+import { command, timed } from './values.js';
 
 /** @import { RelayAnswer, Step, Summary, Timer, WayStep } from './types.d.ts' */
 
@@ -42,14 +42,14 @@ function relayStep({ state, meaning, dead_letter: letter, other_stream: stream }
   const step = { part: 'relay', name: '', title: 'relay', state, what: meaning };
   if (letter?.state === 'dead') {
     const what = `dead letter ${letter.letter}: ${letter.error}`;
-    return { ...step, state: 'dead', what, letter: letter.letter, hint: `waljet dead-letters show ${letter.letter}` };
+    return { ...step, state: 'dead', what, letter: letter.letter, hint: command(`dead-letters show ${letter.letter}`) };
   }
   if (letter) return { ...step, what: `dead letter ${letter.letter}, ${letter.state}: ${letter.error}` };
   if (state !== 'pending' || !relay || relay.ready) return step;
   return {
     ...step,
     what: `${meaning}: ${relay.reason ?? 'the relay is not ready'}`,
-    hint: relay.hint ?? 'waljet status',
+    hint: relay.hint ?? command('status'),
   };
 }
 
@@ -61,6 +61,6 @@ export function timerStep({ due_at: dueAt, refusal, paused }) {
   const due = dueAt ? `due at ${timed(dueAt)}` : 'due in the far future';
   /** @type {WayStep} */
   const step = { part: 'timers', name: '', title: 'timer', state: 'scheduled', what: due };
-  if (paused) return { ...step, state: 'paused', hint: 'waljet timers resume' };
+  if (paused) return { ...step, state: 'paused', hint: command('timers resume') };
   return refusal ? { ...step, state: 'refused', what: refusal } : step;
 }

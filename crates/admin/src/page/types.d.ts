@@ -102,6 +102,7 @@ export interface Overview {
   process: string;
   actions: boolean;
   needs_token: boolean;
+  command_flags: string;
   stages: Stage[];
   problems: Problem[];
   consumers: Consumer[];

@@ -54,3 +54,19 @@ export function set(element, text) {
   const shown = plain(text ?? '');
   if (element.textContent !== shown) element.textContent = shown;
 }
+
+let commandFlags = '';
+
+/**
+ * Sets the flags that select this installation, each after a space.
+ * @param {string} flags
+ */
+export function setCommandFlags(flags) {
+  commandFlags = flags;
+}
+
+/**
+ * Writes a command of waljet for this installation.
+ * @param {string} words
+ */
+export const command = (words) => `waljet ${words}${commandFlags}`;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
+use waljet_fault::command;
 
 use crate::attempts::Attempt;
 use crate::rules::TargetId;
@@ -56,7 +57,7 @@ impl AttemptLines {
             return;
         }
         if self.left_out > 0 {
-            let hint = "waljet targets attempts NAME";
+            let hint = command("targets attempts NAME");
             warn!(attempts = self.left_out, hint, "further attempts have failed, and have no line");
         }
         *self = Self::new(now);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tracing::{error, info, warn};
-use waljet_fault::{shell_operand, shell_option};
+use waljet_fault::{command, shell_operand, shell_option};
 
 use super::observer::Observer;
 use crate::error::{EXPIRED, PAUSED, REFUSED, UNHEALTHY};
@@ -26,13 +26,13 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
                 } else {
                     "it has failed for deliver.max_outage"
                 };
-                let hint = format!("waljet targets resume {}", shell_operand(name));
+                let hint = command(format!("targets resume {}", shell_operand(name)));
                 error!(code = %PAUSED, name, host, error, hint, "a target is paused; its events wait");
             }
             Notice::DeadLetter(sequence, failure) => {
                 observer.dead_letter();
                 let error = failure.reason.explain(failure.status);
-                let hint = format!("waljet dead-letters list {}", shell_option("--target", name));
+                let hint = command(format!("dead-letters list {}", shell_option("--target", name)));
                 error!(code = %REFUSED, name, host, sequence, error, hint, "an event is a dead letter of a target");
             }
             Notice::Expired(events) => *expired.entry(name).or_default() += events,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, shell_option};
+use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, command, shell_option};
 use waljet_postgres::sql::{push_literal, quote_literal};
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
@@ -70,17 +70,18 @@ fn parsed<T: DeserializeOwned>(context: &str, row: &str) -> Result<T, Fault> {
 fn explained(fault: Fault, role: &str) -> Fault {
     if MISSING.iter().any(|state| ServerError::is_behind(&fault, state)) {
         return Fault::new(TABLES, "the database does not have waljet.target and the other tables of webhooks")
-            .hint("waljet init --deliver");
+            .hint(command("init --deliver"));
     }
     if ServerError::is_behind(&fault, UNDEFINED_COLUMN) {
         return Fault::new(TABLES, "the tables of webhooks have an older version, which does not offer this")
-            .hint("as their owner: waljet init --deliver");
+            .hint(format!("as their owner: {}", command("init --deliver")));
     }
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.code != waljet_postgres::error::ROW_SECURITY {
         let grant = shell_option("--grant-to", role);
         return fault.hint(format!(
-            "connect with the role of the deliverer; or let the owner of the tables give role {role:?} the deliverer's \
-             privileges: waljet init --deliver {grant}"
+            "connect with the role of the deliverer; or let the owner of the tables give role {role:?} the \
+             deliverer's privileges: {}",
+            command(format!("init --deliver {grant}"))
         ));
     }
     // During a failover, the address may lead to a standby for a while.

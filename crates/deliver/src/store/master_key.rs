@@ -1,6 +1,6 @@
 //! Remembers which master key the receivers have their secrets from. With another one, they refuse every signature.
 
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_postgres::sql::quote_literal;
 
 use super::lease::CREATE_ROW;
@@ -31,8 +31,10 @@ impl Targets {
         Ok(is_other.then(|| {
             let what = "deliver.master_key_file has another master key than before: the secrets of all targets differ \
                         from those that receivers have, and stored credentials cannot be decrypted";
-            Fault::new(MASTER_KEY, what)
-                .hint("put the earlier key back; if the change is intended: waljet targets accept-key --yes")
+            Fault::new(MASTER_KEY, what).hint(format!(
+                "put the earlier key back; if the change is intended: {}",
+                command("targets accept-key --yes")
+            ))
         }))
     }
 

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_event::check_pattern;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError};
@@ -129,7 +129,7 @@ impl Targets {
 
     /// Reads one target; it is a fault if there is none.
     pub async fn named(&self, name: &str) -> Result<(TargetRow, TargetStatus), Fault> {
-        let missing = || Fault::new(TARGET, format!("there is no target {name:?}")).hint("waljet targets list");
+        let missing = || Fault::new(TARGET, format!("there is no target {name:?}")).hint(command("targets list"));
         self.find(name).await?.ok_or_else(missing)
     }
 

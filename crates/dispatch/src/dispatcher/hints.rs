@@ -4,7 +4,8 @@ use waljet_engine::database::DeclaredType;
 use waljet_engine::error::TYPE_UNSURE;
 use waljet_engine::hints::Situation;
 use waljet_engine::lifecycle::Halt;
-use waljet_fault::{Fault, shell_operand};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, command, shell_operand};
 
 /// The beginning of the id of a gap that is about a type, and not about the stream.
 pub const UNSURE_TYPE_GAP: &str = "unsure-type-";
@@ -15,15 +16,18 @@ pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> String {
     match situation {
         // The command finds the gap's id in the database.
         Situation::Gap { .. } => {
-            format!("to see how to fill the gap, or to continue without its events: waljet consumers accept-gap {name}")
+            format!(
+                "to see how to fill the gap, or to continue without its events: {}",
+                command(format!("consumers accept-gap {name}"))
+            )
         }
-        Situation::StreamIsMissing => "create it with `waljet init`; the dispatcher then reports the gap".to_owned(),
+        Situation::StreamIsMissing => format!("create it with `{Init}`; the dispatcher then reports the gap"),
         Situation::StreamIsAnother => "somebody has just moved the consumer; the dispatcher follows".to_owned(),
         Situation::Removed => "a worker that is still running declares it again, as a new consumer".to_owned(),
         // `accept-gap --replay` would be refused here, because the consumer has not stopped at a gap.
         Situation::CopiesAreIgnored => format!(
-            "workers take copies only to fill a gap; to repeat events that the stream still has: \
-             waljet consumers rewind {name} --since 10m"
+            "workers take copies only to fill a gap; to repeat events that the stream still has: {}",
+            command(format!("consumers rewind {name} --since 10m"))
         ),
     }
 }
@@ -35,8 +39,10 @@ pub(super) fn unsure_type(consumer: &str, declared: &DeclaredType) -> Halt {
          the stream has earlier events of that type",
         declared.pattern
     );
-    let hint =
-        format!("to say whether the database was restored: waljet consumers accept-gap {}", shell_operand(consumer));
+    let hint = format!(
+        "to say whether the database was restored: {}",
+        command(format!("consumers accept-gap {}", shell_operand(consumer)))
+    );
     let gap = Some(format!("{UNSURE_TYPE_GAP}{}", declared.since.unwrap_or_default()));
     Halt { fault: Fault::new(TYPE_UNSURE, what).hint(hint), gap }
 }

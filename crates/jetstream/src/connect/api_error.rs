@@ -1,6 +1,7 @@
 //! Why a request to the JetStream API failed, and the fault for that.
 
 use waljet_fault::Fault;
+use waljet_fault::Remedy::Init;
 use waljet_stream::Refused;
 use waljet_stream::answer::{AnswerError, NO_STREAM};
 
@@ -21,7 +22,7 @@ impl ApiError {
         match self {
             Self::Broker { err_code: NO_STREAM, .. } => {
                 Fault::new(error::STREAM_MISSING, format!("could not {what}: there is no stream {stream:?}"))
-                    .hint("waljet init")
+                    .hint(Init.to_string())
             }
             Self::Broker { err_code, description } => error::broker_fault(err_code, &description, what, stream),
             Self::Other(mut fault) => {

@@ -12,7 +12,7 @@
 
 use std::fmt::{Display, Write as _};
 
-use waljet_fault::{Action, Code, Fault};
+use waljet_fault::{Action, Code, Fault, command};
 use waljet_pipeline::OutboundMessage;
 use waljet_pipeline::error::HEADER_INVALID;
 
@@ -45,9 +45,10 @@ pub(crate) fn header(added: &mut String, name: &str, value: impl Display) {
 pub(crate) fn check(message: &OutboundMessage, added: usize, reply_len: usize, limits: Limits) -> Result<(), Fault> {
     if message.id.is_empty() {
         let fault = Fault::new(HEADER_INVALID, "the event has no id, so the broker could not detect duplicates of it");
-        return Err(
-            fault.hint("fix the service that writes the row, and correct this event with: waljet dead-letters edit")
-        );
+        return Err(fault.hint(format!(
+            "fix the service that writes the row, and correct this event with: {}",
+            command("dead-letters edit")
+        )));
     }
     check_size(message, "NATS/1.0\r\n\r\n".len() + added + message.headers.as_str().len(), reply_len, limits)
 }

@@ -7,7 +7,7 @@ use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
-use waljet_fault::{Fault, shell_word};
+use waljet_fault::{Fault, command, shell_word};
 use waljet_pipeline::IdDigest;
 use waljet_pipeline::locate::{Bound, Locator, Sample};
 
@@ -212,7 +212,10 @@ pub async fn seek_event(
     };
     Scan::new(&api, stream, space, &info).read_from(1, &mut take).await?;
     let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else {
-        let hint = "if it has only later events, begin with the first one: waljet seek --lsn 0/0 --consumer NAME";
+        let hint = format!(
+            "if it has only later events, begin with the first one: {}",
+            command("seek --lsn 0/0 --consumer NAME")
+        );
         return Err(Fault::new(EVENT_NOT_FOUND, format!("stream {stream:?} has no event {id:?}")).hint(hint));
     };
     Ok(SeekResult {
@@ -320,9 +323,8 @@ pub async fn place_consumer(
              remove more",
             info.config.retention
         );
-        return Err(
-            Fault::new(CONSUMER_RETENTION, what).hint("publish the events again instead: waljet replay --since TIME")
-        );
+        return Err(Fault::new(CONSUMER_RETENTION, what)
+            .hint(format!("publish the events again instead: {}", command("replay --since TIME"))));
     }
     if before.is_some_and(|before| before.config["durable_name"].as_str().is_none()) {
         let what = format!("consumer {name:?} is not durable, and could not be created again as it is");

@@ -1,7 +1,8 @@
 //! The checks of the broker: one line for each, with its remedy.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Action, Check, Fault, shell_word};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Action, Check, Fault, command, shell_word};
 
 use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
@@ -105,7 +106,7 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         let kept = filters.iter().filter(|filter| !subject::covers(space, filter));
         let all = kept.chain([space]).map(String::as_str).collect::<Vec<_>>().join(",");
         let hint = format!(
-            "if another relay uses this stream, set nats.stream to a new name and run waljet init; otherwise: {}",
+            "if another relay uses this stream, set nats.stream to a new name and run {Init}; otherwise: {}",
             set_subjects(stream, &all)
         );
         checks.push(Check::fault("stream subjects", fault.hint(hint)));
@@ -206,7 +207,8 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             "stream retention",
             "retention is interest, and there is no consumer: events are acknowledged and removed at once".into(),
             format!(
-                "create the consumers first, or create stream {stream:?} with retention limits (waljet init --print)"
+                "create the consumers first, or create stream {stream:?} with retention limits ({})",
+                command("init --print")
             ),
         );
     } else if info.removes_consumed() {
@@ -216,7 +218,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
                 "retention is {}: consumed events are removed, but a restart needs to read them back",
                 config.retention
             ),
-            format!("create stream {stream:?} with retention limits (waljet init --print)"),
+            format!("create stream {stream:?} with retention limits ({})", command("init --print")),
         );
     }
     if config.storage == "memory" {

@@ -3,7 +3,7 @@
 use async_nats::Client;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, command};
 use waljet_stream::RefillNote;
 
 use crate::connect::api::Api;
@@ -182,7 +182,7 @@ async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description:
         }
         _ => (
             error::STREAM_CREATE,
-            "waljet init --print shows the settings; correct the one in the broker's message".to_owned(),
+            format!("{} shows the settings; correct the one in the broker's message", command("init --print")),
         ),
     };
     Fault::acting(code, Action::Halt, message).hint(hint)

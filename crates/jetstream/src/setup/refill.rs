@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
+use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, shell_word};
 
 use crate::connect::api::{Api, StreamConfig};
@@ -37,7 +38,7 @@ fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
         "stream {stream:?} has {settings}: a refill fails if it has to leave sequences empty, such as those of \
          expired events"
     );
-    let hint = format!("after a loss, let waljet init create the stream, and set {settings} only after the refill");
+    let hint = format!("after a loss, let {Init} create the stream, and set {settings} only after the refill");
     Some(Check::warning(NAME, what, hint))
 }
 

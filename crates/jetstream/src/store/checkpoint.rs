@@ -4,7 +4,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_event::{History, Lsn, Timestamp};
-use waljet_fault::{Action, Check, Fault, Remedy};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, store_check};
 
@@ -170,7 +171,7 @@ impl Record {
 
 fn missing() -> Fault {
     let what = format!("the bucket {CHECKPOINT_BUCKET:?} does not exist");
-    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint("waljet init").asking_for(Remedy::Init)
+    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init.to_string()).asking_for(Init)
 }
 
 #[cfg(test)]

@@ -27,7 +27,8 @@ use futures_util::future::try_join_all;
 use record::{Parts, Record, join, split};
 use tokio::sync::Mutex;
 use waljet_event::{Lsn, Position, Timestamp};
-use waljet_fault::{Check, Fault, Remedy};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Check, Fault};
 use waljet_pipeline::dead_letter::{Counted, Place};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
 use waljet_pipeline::{
@@ -326,8 +327,8 @@ fn random() -> String {
 
 fn missing() -> Fault {
     Fault::new(DEAD_LETTERS_MISSING, format!("the bucket {DEAD_LETTER_BUCKET:?} does not exist"))
-        .hint("waljet init")
-        .asking_for(Remedy::Init)
+        .hint(Init.to_string())
+        .asking_for(Init)
 }
 
 impl Counted for DeadLetterBucket {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use waljet_config::Config;
 use waljet_deliver::{Prepared, Targets};
-use waljet_fault::{Check, Fault, shell_option, shell_word};
+use waljet_fault::{Check, Fault, command, shell_option, shell_word};
 use waljet_job::units::format_duration;
 use waljet_postgres::{Duty, Holders, deliverer_grants};
 
@@ -34,7 +34,7 @@ async fn master_key(config: &Config) -> Result<(), Fault> {
 async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
     let connect = &config.relay.source.connect;
     let (role, holders) = (connect.user(), Holders::of(connect, &deliverer_grants()).await?);
-    let init = format!("waljet init --deliver {}", shell_option("--grant-to", role));
+    let init = command(format!("init --deliver {}", shell_option("--grant-to", role)));
     if let Some(check) = holders.without_grant(TARGETS, role, duty, "deliver", &init).filter(|_| holders.is_installed) {
         return Ok(check);
     }

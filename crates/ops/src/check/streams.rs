@@ -2,8 +2,9 @@
 
 use futures_util::future::join_all;
 use waljet_config::Config;
-use waljet_dispatch::{ORIGINAL_STREAM_HINT, Options, not_served};
+use waljet_dispatch::{Options, not_served, original_stream_hint};
 use waljet_event::Timestamp;
+use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault};
 use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
 use waljet_jetstream::{Client, NatsOptions, StreamTimes, check_for_readers};
@@ -55,7 +56,7 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
             Ok(Some(created)) if originals.contains(&created) => Check::warning(
                 name,
                 "this database is a copy, and dispatch.streams names a stream of its original",
-                ORIGINAL_STREAM_HINT,
+                original_stream_hint(),
             ),
             Ok(_) => Check::good(name, "the dispatcher can read it"),
             Err(fault) if fault.code == STREAM_MISSING => {
@@ -63,7 +64,7 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
                 let fault = Fault::new(STREAM, format!("stream {stream:?} of dispatch.streams does not exist"));
                 failed(
                     &name,
-                    fault.hint("run waljet init for the service that publishes there, or correct the name"),
+                    fault.hint(format!("run {Init} for the service that publishes there, or correct the name")),
                     duty,
                 )
             }

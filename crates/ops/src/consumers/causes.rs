@@ -3,12 +3,13 @@
 use serde::Serialize;
 use waljet_dispatch::not_served_hint;
 use waljet_event::matches_pattern;
-use waljet_fault::{shell_operand, shell_option, shell_word};
+use waljet_fault::Remedy::{CatchUp, Init, StartDispatcher};
+use waljet_fault::{command, shell_operand, shell_option, shell_word};
 
 use super::handlers::{Handler, HandlerState};
 use super::{ConsumerState, WorkersState};
 use crate::problem::Condition::{self, Attention, Stuck};
-use crate::problem::{START_DISPATCHER, dead_letters, events};
+use crate::problem::{dead_letters, events};
 
 /// The code of a consumer that is ahead of its stream.
 pub(super) const WENT_BACK: &str = "consumer-stream-went-back";
@@ -85,11 +86,12 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
     let (cause, what, hint) = match (&consumer.of_workers, consumer.gap) {
         (workers, Some(code)) => {
             let first = if code == WENT_BACK {
-                "first let the relay repair the stream: waljet run --catch-up; if the gap stays: "
+                format!("first let the relay repair the stream: {CatchUp}; if the gap stays: ")
             } else {
-                ""
+                String::new()
             };
-            let accept = format!("{first}waljet consumers accept-gap {}", shell_operand(&consumer.name));
+            let accept =
+                format!("{first}{}", command(format!("consumers accept-gap {}", shell_operand(&consumer.name))));
             let hint = if workers.is_some() { &accept } else { "start the service: its error says how to continue" };
             let what = match code {
                 TYPE_UNSURE => "a restore may have lost the declaration of a type",
@@ -100,7 +102,14 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
         (Some(WorkersState { workers: None, named_stream: Some(stream), lacks_stream, is_in_copy, .. }), _) => {
             return Some(unserved_stream(&consumer.name, stream, *lacks_stream, *is_in_copy));
         }
-        (Some(WorkersState { workers: None, .. }), _) => ("no dispatcher", "no dispatcher serves it", START_DISPATCHER),
+        (Some(WorkersState { workers: None, .. }), _) => {
+            return Some(Cause::problem(
+                Stuck,
+                "no dispatcher",
+                "no dispatcher serves it",
+                StartDispatcher.to_string(),
+            ));
+        }
         (Some(WorkersState { workers: Some(0), .. }), _) => ("no worker", "it has no worker", "start a worker"),
         (None, _) if consumer.owner.is_none() => ("not running", "its service is not running", "start the service"),
         _ => return None,
@@ -111,14 +120,14 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
 fn unserved_stream(consumer: &str, stream: &str, is_missing: bool, is_in_copy: bool) -> Cause {
     if is_missing {
         let hint = format!(
-            "run waljet init for the service that publishes there; if the name is wrong, correct it in the workers, \
-             and run: waljet consumers move --stream STREAM {}",
-            shell_operand(consumer)
+            "run {Init} for the service that publishes there; if the name is wrong, correct it in the workers, and \
+             run: {}",
+            command(format!("consumers move --stream STREAM {}", shell_operand(consumer)))
         );
         Cause::problem(Stuck, "no stream", format!("it names stream {stream:?}, which does not exist"), hint)
     } else {
         let hint = format!(
-            "{}; if the configuration has the stream, start a dispatcher: {START_DISPATCHER}",
+            "{}; if the configuration has the stream, start a dispatcher: {StartDispatcher}",
             not_served_hint(consumer, is_in_copy)
         );
         Cause::problem(Stuck, "no dispatcher", format!("no dispatcher serves it with its stream {stream:?}"), hint)
@@ -131,8 +140,8 @@ fn unnamed_stream(ConsumerState { name, stream, .. }: &ConsumerState, rival: &st
          has {rival:?}"
     );
     let hint = format!(
-        "name the right one in its workers, and with: waljet consumers move --stream STREAM {}",
-        shell_operand(name)
+        "name the right one in its workers, and with: {}",
+        command(format!("consumers move --stream STREAM {}", shell_operand(name)))
     );
     Cause::problem(Attention, "unnamed stream", what, hint)
 }
@@ -155,7 +164,8 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
     }
     if !workers.unserved_types.is_empty() {
         let what = format!("no worker has a handler for {}", workers.unserved_types.join(", "));
-        let hint = format!("start one, or: waljet consumers drop-type {} TYPE", shell_operand(consumer));
+        let hint =
+            format!("start one, or: {}", command(format!("consumers drop-type {} TYPE", shell_operand(consumer))));
         causes.push(Cause::problem(Stuck, "no handler", what, hint).of_types(&workers.unserved_types));
     }
     causes.extend(workers.handlers.iter().filter_map(|handler| of_handler(consumer, handler)));
@@ -210,15 +220,15 @@ fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
 
 /// Returns the command that ends a pause.
 pub(super) fn resume_command(consumer: &str, pattern: &str) -> String {
-    let command = format!("waljet consumers resume {}", shell_operand(consumer));
-    match pattern {
-        ALL_TYPES => command,
+    let pattern = match pattern {
+        ALL_TYPES => String::new(),
         // A command can have only one `--`.
-        _ if consumer.starts_with('-') => format!("{command} {}", shell_word(pattern)),
-        _ => format!("{command} {}", shell_operand(pattern)),
-    }
+        _ if consumer.starts_with('-') => shell_word(pattern),
+        _ => shell_operand(pattern),
+    };
+    command(format!("consumers resume {} {pattern}", shell_operand(consumer)))
 }
 
 fn list_command(consumer: &str) -> String {
-    format!("waljet dead-letters list {}", shell_option("--consumer", consumer))
+    command(format!("dead-letters list {}", shell_option("--consumer", consumer)))
 }

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 use waljet_dispatch::store::ConsumerTables;
 use waljet_dispatch::{Monitor, UNSURE_TYPE_GAP};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_postgres::ConnectOptions;
 
 use super::given_up;
@@ -28,7 +28,7 @@ pub async fn accept(database: &ConnectOptions, monitor: &Monitor) {
         if let Err(fault) = Box::pin(accept_gaps(database, &mut tables)).await
             && !std::mem::replace(&mut has_failed, true)
         {
-            let (error, hint) = (fault.summary(), "waljet consumers accept-gap NAME");
+            let (error, hint) = (fault.summary(), command("consumers accept-gap NAME"));
             warn!(database = name, code = %fault.code, error, hint, "could not accept the gaps of consumers; retrying");
         }
         sleep(LOOK).await;

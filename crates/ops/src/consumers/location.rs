@@ -6,13 +6,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
-use waljet_fault::Fault;
+use waljet_fault::Remedy::StartDispatcher;
+use waljet_fault::{Fault, command};
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 
 use super::reading::{connect, database_name};
 use crate::error::CONSUMER;
-use crate::problem::START_DISPATCHER;
 
 /// How long the other databases may take once one has the consumer. They can only show that its name is ambiguous.
 const OTHERS: Duration = Duration::from_secs(2);
@@ -34,7 +34,8 @@ enum Answer {
 /// Finds the one consumer of this name, which must have a position.
 pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
     let Location { tables, consumer, .. } = locate(databases, name).await?;
-    let is_new = || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint(START_DISPATCHER);
+    let is_new =
+        || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint(StartDispatcher.to_string());
     Ok((tables, consumer.ok_or_else(is_new)?))
 }
 
@@ -61,8 +62,10 @@ pub(crate) async fn locate(databases: &[ConnectOptions], name: &str) -> Result<L
         others.sort();
         let databases = databases.iter().map(database_name).collect::<Vec<_>>().join(", ");
         let others = if others.is_empty() { "none".to_owned() } else { others.join(", ") };
-        halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}"))
-            .hint("name the service's database with --database URL; waljet seek moves a durable consumer of NATS")
+        halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}")).hint(format!(
+            "name the service's database with --database URL; {} moves a durable consumer of NATS",
+            command("seek")
+        ))
     }))
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
 use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
-use waljet_fault::{Fault, plain_text, shell_option};
+use waljet_fault::{Fault, command, plain_text, shell_option};
 use waljet_job::{Failure, halt};
 
 use super::Consumers;
@@ -95,13 +95,16 @@ impl Consumers {
         let Location { tables, declaration, .. } = locate(&self.databases, name).await?;
         let Some(DeclarationRow { types, pauses, .. }) = declaration else {
             let what = format!("no worker has declared consumer {name:?}, and only consumers of workers have pauses");
-            let retry = format!("waljet dead-letters retry --all --yes {}", shell_option("--consumer", name));
+            let retry = command(format!("dead-letters retry --all --yes {}", shell_option("--consumer", name)));
             let hint = format!("to pause a service with the crate, stop it; to try its failed events now: {retry}");
             return Err(halt(CONSUMER, what).hint(hint));
         };
         let Some(pauses) = pauses else {
             let what = format!("the tables of consumer {name:?} are too old for pauses");
-            let hint = "as the owner of schema waljet: waljet init --consumer, with --database URL if you name it here";
+            let hint = format!(
+                "as the owner of schema waljet: {}, with --database URL if you name it here",
+                command("init --consumer")
+            );
             return Err(halt(CONSUMER, what).hint(hint));
         };
         // A pause can outlive its type, and has to be ended then, too.

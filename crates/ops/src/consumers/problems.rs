@@ -1,6 +1,6 @@
 //! When a consumer needs attention. These rules read nothing.
 
-use waljet_fault::shell_option;
+use waljet_fault::{command, shell_option};
 
 use super::{Cause, ConsumerState};
 use crate::problem::Condition::{Attention, Unknown};
@@ -32,7 +32,7 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
     }
     if consumer.is_age_hidden {
         let what = format!("this role may not read the age of {} in its database", events(consumer.waiting));
-        problems.push(problem(Unknown, "not seen", what).hint("waljet init --consumer --watcher ROLE"));
+        problems.push(problem(Unknown, "not seen", what).hint(command("init --consumer --watcher ROLE")));
     }
     problems
 }

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, Settings};
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::Remedy::{CatchUp, Init};
+use waljet_fault::{Fault, command, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::now;
@@ -340,8 +341,10 @@ pub(super) async fn removed_after(client: &Client, nats: &NatsOptions, row: &Con
 
 /// Reads the state of a consumer's stream.
 pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<StreamTimes, Fault> {
-    let hint = "check that nats.url names the consumer's server; if that server has lost the stream, run in the \
-        service that publishes to it: waljet init, and then waljet run --catch-up";
+    let hint = format!(
+        "check that nats.url names the consumer's server; if that server has lost the stream, run in the \
+             service that publishes to it: {Init}, and then {CatchUp}"
+    );
     let stream = StreamTimes::read(client, nats, &row.stream).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
 }
@@ -357,7 +360,7 @@ pub(crate) async fn connect(database: &ConnectOptions) -> Result<ConsumerTables,
 /// Says how the role of a database gets the privileges to watch its consumers.
 fn watch_hint(database: &ConnectOptions) -> String {
     let (name, flag) = (database.dbname(), shell_option("--watcher", database.user()));
-    format!("in database {name:?}, as the owner of schema waljet: waljet init --consumer {flag}")
+    format!("in database {name:?}, as the owner of schema waljet: {}", command(format!("init --consumer {flag}")))
 }
 
 /// Names a database without its login.

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_jetstream::StreamTimes;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::halt;
@@ -70,7 +70,7 @@ impl Consumers {
                     let what =
                         format!("consumer {name:?} has no position in another stream, so --since has no meaning");
                     return Err(halt(CONSUMER, what)
-                        .hint("leave it out; waljet consumers rewind moves a position")
+                        .hint(format!("leave it out; {} moves a position", command("consumers rewind")))
                         .into());
                 }
                 if moved {
@@ -118,7 +118,10 @@ impl Consumers {
     async fn with_settings(&self, name: &str) -> Result<(ConsumerTables, Option<ConsumerRow>), Fault> {
         let (tables, DeclarationRow { settings: Some(_), .. }, consumer) = self.declared(name).await? else {
             let what = format!("the tables of consumer {name:?} are too old for this command");
-            let hint = "as the owner of schema waljet: waljet init --consumer, with --database URL if you name it here";
+            let hint = format!(
+                "as the owner of schema waljet: {}, with --database URL if you name it here",
+                command("init --consumer")
+            );
             return Err(halt(CONSUMER, what).hint(hint));
         };
         Ok((tables, consumer))

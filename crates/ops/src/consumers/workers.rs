@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::matches_pattern;
-use waljet_fault::{Fault, shell_operand};
+use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
@@ -142,7 +142,7 @@ async fn decide_about_types(
         tables.decide_unsure_types(name, was_restored).await?;
         tables.accept_gap(name, &gap, replays).await?;
     }
-    let command = |flag| format!("waljet consumers accept-gap {flag}--yes {}", shell_operand(name));
+    let command = |flag| command(format!("consumers accept-gap {flag}--yes {}", shell_operand(name)));
     let choice = (!accepted).then(|| {
         format!(
             "if the database was restored from a snapshot that lacked the type, let its events take effect:\n  {}\n\

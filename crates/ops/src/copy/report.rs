@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 use waljet_config::Config;
-use waljet_fault::shell_operand;
+use waljet_fault::Remedy::Init;
+use waljet_fault::{command, shell_operand};
 use waljet_postgres::installation::{Contents, Unfinished};
 
 use super::Scope;
@@ -45,7 +46,7 @@ impl Separation {
         // The URL may have a password.
         let flag = if matches!(scope, Scope::Database(_)) { " --database URL" } else { "" };
         let paused = |verb: &str, name: String| {
-            let resume = format!("waljet consumers {verb}{flag} {}", shell_operand(&name));
+            let resume = command(format!("consumers {verb}{flag} {}", shell_operand(&name)));
             PausedConsumer { name, resume }
         };
         let of_workers = of.consumers_of_workers.into_iter().map(|name| paused("resume", name));
@@ -68,13 +69,18 @@ pub(super) fn next_steps(config: &Config, scope: &Scope, contents: &Contents) ->
     let own = database_name(&config.relay.source.connect);
     let mut others: Vec<_> = Consumers::new(config, None).databases.iter().map(database_name).collect();
     others.retain(|name| *name != own && !matches!(scope, Scope::Database(_)));
-    let repeat = |name| format!("{name} was not changed; if it is a copy, too: waljet copy --database URL --yes");
+    let repeat =
+        |name| format!("{name} was not changed; if it is a copy, too: {}", command("copy --database URL --yes"));
     let next = match scope {
-        Scope::Dev { .. } => "next: waljet dev; while it runs, the other commands work in the same folder",
-        Scope::Serve { .. } => "next: waljet serve; if it is waiting already, it continues by itself",
-        Scope::Configured if contents.has_relay => "next: waljet check",
-        Scope::Database(_) if contents.has_relay => "next, with a new stream for the copy: waljet init",
-        Scope::Configured | Scope::Database(_) => "next, with the streams of the copies: waljet dispatch",
+        Scope::Dev { .. } => {
+            format!("next: {}; while it runs, the other commands work in the same folder", command("dev"))
+        }
+        Scope::Serve { .. } => format!("next: {}; if it is waiting already, it continues by itself", command("serve")),
+        Scope::Configured if contents.has_relay => format!("next: {}", command("check")),
+        Scope::Database(_) if contents.has_relay => format!("next, with a new stream for the copy: {Init}"),
+        Scope::Configured | Scope::Database(_) => {
+            format!("next, with the streams of the copies: {}", command("dispatch"))
+        }
     };
-    others.into_iter().map(repeat).chain([next.to_owned()]).collect()
+    others.into_iter().map(repeat).chain([next]).collect()
 }

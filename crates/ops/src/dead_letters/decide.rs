@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use waljet_fault::{Fault, plain_text};
+use waljet_fault::{Fault, command, plain_text};
 use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
@@ -157,16 +157,23 @@ impl DeadLetters<'_> {
     pub fn wait(&self, mut pending: Vec<u64>, limit: Duration) -> Operation<'_, Decisions> {
         let deadline = Instant::now() + limit;
         let (succeeded, failed, hint) = match self.store {
-            Store::Relay(_) => {
-                ("published", "was refused", "waljet status says whether the relay runs, and what it waits for")
-            }
-            Store::Consumer(..) => {
-                ("processed", "failed", "check that the consumer runs and is not paused: waljet consumers")
-            }
+            Store::Relay(_) => (
+                "published",
+                "was refused",
+                format!("{} says whether the relay runs, and what it waits for", command("status")),
+            ),
+            Store::Consumer(..) => (
+                "processed",
+                "failed",
+                format!("check that the consumer runs and is not paused: {}", command("consumers")),
+            ),
             Store::Target(..) => (
                 "delivered",
                 "failed",
-                "check that the deliverer runs; to try a failing event now: waljet targets resume NAME",
+                format!(
+                    "check that the deliverer runs; to try a failing event now: {}",
+                    command("targets resume NAME")
+                ),
             ),
         };
         Box::pin(async move {

@@ -65,7 +65,7 @@ impl DeadLetters<'_> {
                 Store::Relay(_) => self.prospect(number).await?,
                 Store::Consumer(..) | Store::Target(..) => (true, "is changed".to_owned()),
             };
-            remarks.extend(may_succeed.then(|| self.store.hint(&format!("waljet dead-letters retry {number}"))));
+            remarks.extend(may_succeed.then(|| self.store.command(&format!("retry {number}"))));
             Ok(Outcome::of(LetterResult { letter: number, done: true, what }).remarks(remarks))
         })
     }

@@ -8,7 +8,7 @@ use waljet_deliver::error::REFUSED;
 use waljet_deliver::{TargetRow, Targets};
 use waljet_dispatch::StoredTry;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, command, shell_option};
 use waljet_job::halt;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
@@ -132,7 +132,7 @@ impl Store {
                 None => "is in the stream",
             },
             (DeadLetterState::Discarded, Self::Relay(_)) => {
-                "was discarded; waljet replay --id publishes an event once more"
+                &format!("was discarded; {} publishes an event once more", command("replay --id ID"))
             }
             (DeadLetterState::Discarded, _) => "was discarded",
         };
@@ -148,16 +148,16 @@ impl Store {
     pub(super) fn missing(&self, number: u64) -> Fault {
         let others =
             if matches!(self, Self::Relay(_)) { "; for other parts, add --consumer NAME or --target NAME" } else { "" };
-        halt(DEAD_LETTER, format!("there is no dead letter {number}"))
-            .hint(self.hint("waljet dead-letters list --all") + others)
+        halt(DEAD_LETTER, format!("there is no dead letter {number}")).hint(self.command("list --all") + others)
     }
 
     /// Returns a command for this store. Without `--consumer`, the same number would be a dead letter of the relay.
-    pub(super) fn hint(&self, command: &str) -> String {
-        match self {
-            Self::Relay(_) => command.to_owned(),
-            Self::Consumer(_, consumer) => format!("{command} {}", shell_option("--consumer", &consumer.name)),
-            Self::Target(_, target) => format!("{command} {}", shell_option("--target", &target.name)),
-        }
+    pub(super) fn command(&self, arguments: &str) -> String {
+        let owner = match self {
+            Self::Relay(_) => String::new(),
+            Self::Consumer(_, consumer) => shell_option("--consumer", &consumer.name),
+            Self::Target(_, target) => shell_option("--target", &target.name),
+        };
+        command(format!("dead-letters {arguments} {owner}"))
     }
 }

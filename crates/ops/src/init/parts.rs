@@ -2,7 +2,7 @@
 
 use waljet_config::Config;
 use waljet_deliver::Targets;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_job::Job;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
@@ -33,7 +33,7 @@ impl Parts {
 
     /// Returns the command line for these parts, such as `waljet run --with dispatch`.
     pub(crate) fn command(self, name: &str) -> String {
-        self.flag().map_or_else(|| format!("waljet {name}"), |flag| format!("waljet {name} {flag}"))
+        command(format!("{name} {}", self.flag().unwrap_or_default()))
     }
 }
 

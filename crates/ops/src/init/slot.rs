@@ -1,23 +1,19 @@
 //! The steps of `init` for a slot that exists already.
 
 use waljet_config::{Command, Config};
-use waljet_fault::Fault;
+use waljet_fault::Remedy::StartRelay;
+use waljet_fault::{Fault, Invocation};
 use waljet_postgres::existing_slot::skip_wal_without_events;
 use waljet_relay::RelayOptions;
-use waljet_relay::existing_slot::{START_ANEW, Verdict, judge, needs_publication};
+use waljet_relay::existing_slot::{Verdict, judge, needs_publication, start_anew};
 
 use super::{InitRequest, StepReporter};
 
 /// Refuses a publication with which the slot would lose its unread events.
 pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Verdict, Fault> {
     let is_serve = config.servers.process == Some(Command::Serve) && config.servers.found.is_empty();
-    let command = |flags: &str| {
-        let (name, others) = (if is_serve { "serve" } else { "init" }, request.flags(None));
-        if is_serve || others.is_empty() {
-            format!("waljet {name} {flags}")
-        } else {
-            format!("waljet {name} {flags} {others}")
-        }
+    let command = |named: &Invocation| {
+        if is_serve { named.remedy(StartRelay) } else { named.command(&format!("init {}", request.flags(None))) }
     };
     match judge(&config.relay).await? {
         Verdict::Use(name) => Err(needs_publication(&config.relay, &name, command)),
@@ -30,7 +26,8 @@ pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Verd
 pub(super) async fn finish(relay: &RelayOptions, verdict: &Verdict, reporter: &dyn StepReporter) {
     let slot = &relay.source.slot;
     let left = |why: &str| {
-        reporter.warn(&format!("slot {slot:?} is older than its publication, and was not moved ({why}); {START_ANEW}"));
+        reporter
+            .warn(&format!("slot {slot:?} is older than its publication, and was not moved ({why}); {}", start_anew()));
     };
     match verdict {
         Verdict::Warn(warning) => reporter.warn(warning),

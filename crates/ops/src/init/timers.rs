@@ -2,7 +2,7 @@
 //!
 //! A relay works without it. So a role that may not create or grant it gets a warning, and `init` goes on.
 
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, command, shell_option};
 use waljet_postgres::error::{PRIVILEGE, STANDBY};
 use waljet_postgres::{
     ConnectOptions, Grantee, Outcome, TableName, grant, has_insert_policy, init_timers, mover_grants,
@@ -69,7 +69,10 @@ async fn create_and_grant(
     if done.outcome == Outcome::Created && roles.producer.is_none() {
         for role in producers_without_timers(connect, outbox).await? {
             let flag = shell_option("--producer", &role);
-            reporter.remark(&format!("role {role:?} may publish, but not set timers; to allow it: waljet init {flag}"));
+            reporter.remark(&format!(
+                "role {role:?} may publish, but not set timers; to allow it: {}",
+                command(format!("init {flag}"))
+            ));
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 //!
 //! `unsent` is the rows that the tables had before, if the slot or the checkpoint is new.
 
-use waljet_fault::{Fault, Finding};
+use waljet_fault::{Fault, Finding, command};
 use waljet_job::{Job, Reporter};
 use waljet_postgres::{
     ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
@@ -53,8 +53,10 @@ pub(super) async fn of_slot(
             Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
         };
         format!(
-            "{table} {rows} before slot {name:?} was created{why}: they will not be published; to publish them, too: \
-             waljet slot drop --yes, then waljet init {flags}"
+            "{table} {rows} before slot {name:?} was created{why}: they will not be published; to publish them, \
+             too: {}, then {}",
+            command("slot drop --yes"),
+            command(format!("init {flags}"))
         )
     };
     Ok(unsent.into_iter().map(warn).collect())
@@ -69,7 +71,10 @@ pub(super) async fn of_polling(
     let gap = if options.create_slot { gap::find(relay).await } else { None };
     let unsent =
         unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
-            format!("the rows that {table} has now will not be published; to publish them, too: waljet init --backfill")
+            format!(
+                "the rows that {table} has now will not be published; to publish them, too: {}",
+                command("init --backfill")
+            )
         });
     let faults = waljet_postgres::polling_faults(&relay.source, roles.grant_to.as_deref()).await?;
     let faults = faults.into_iter().chain(gap).map(|Fault { message, code, hint, .. }| {

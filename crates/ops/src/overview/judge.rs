@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use waljet_deliver::{PauseCause, TargetStatus};
 use waljet_event::Timestamp;
-use waljet_fault::{shell_operand, shell_option};
+use waljet_fault::Remedy::StartDeliverer;
+use waljet_fault::{command, shell_operand, shell_option};
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 use waljet_job::units::format_duration;
@@ -15,7 +16,7 @@ use super::readings::RelayReading;
 use super::{Part, Problem};
 use crate::PartStatus;
 use crate::consumers::ConsumerState;
-use crate::problem::{START_DELIVERER, dead_letters, events, late, late_after};
+use crate::problem::{dead_letters, events, late, late_after};
 use crate::targets::monitor::Webhooks;
 use crate::targets::patterns::of_patterns;
 
@@ -36,7 +37,7 @@ pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
     if let Some(reason) = &relay.not_ready {
         problems.push(Problem { hint: relay.hint.clone(), ..problem(Stuck, "not publishing", reason.clone()) });
     } else if let Some(what) = late(relay.lag_seconds) {
-        problems.push(problem(Attention, "late", what).hint("waljet status"));
+        problems.push(problem(Attention, "late", what).hint(command("status")));
     }
     problems.extend(relay.holes.as_ref().map(of_holes));
     problems.extend(of_dead_letters(relay.dead_letters, relay.parked));
@@ -64,7 +65,7 @@ pub(crate) fn of_companion(status: &PartStatus) -> Option<Problem> {
 pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Option<Problem> {
     let DurableConsumer { name, delivered, waiting, lag_seconds, idle_seconds, .. } = consumer;
     let problem = |condition, state, what: String| Problem::new(Part::DurableConsumer, name, condition, state, what);
-    let seek = format!("waljet seek --time TIME {} --yes", shell_option("--consumer", name));
+    let seek = command(format!("seek --time TIME {} --yes", shell_option("--consumer", name)));
     if *delivered > last_sequence {
         let what =
             format!("it is at sequence {delivered}, and the stream ends at {last_sequence}: it skips the next events");
@@ -84,8 +85,9 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
 
 /// `unread_since` is when the first event was stored that a deliverer with the lease has not read.
 pub(super) fn of_webhooks(webhooks: &Webhooks, unread_since: Option<Timestamp>) -> Vec<Problem> {
-    let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0)
-        .then(|| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", "no deliverer runs").hint(START_DELIVERER));
+    let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0).then(|| {
+        Problem::new(Part::Webhooks, "", Stuck, "no deliverer", "no deliverer runs").hint(StartDeliverer.to_string())
+    });
     let behind = unread_since.and_then(late_webhook).map(|what| {
         Problem::new(Part::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
             .hint("read the log of the deliverer, or ask its /readyz")
@@ -103,7 +105,7 @@ pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
     let name = shell_operand(&target.name);
     let problem = |condition, state, what: String| Problem::new(Part::Target, &target.name, condition, state, what);
     let (resume, behind) =
-        (format!("waljet targets resume {name}"), format!("it is behind by {}", events(target.waiting)));
+        (command(format!("targets resume {name}")), format!("it is behind by {}", events(target.waiting)));
     let failure = target.last_reason.map(|reason| reason.explain(target.last_status)).unwrap_or_default();
     let flag = shell_option("--target", &target.name);
     Some(match (&*target.state, target.pause_cause) {
@@ -118,12 +120,12 @@ pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
         ("paused", None) => problem(Attention, "paused", format!("it is paused; {behind}")).hint(resume),
         ("unhealthy" | "blocked", _) => {
             let what = format!("it is {}: {failure}; {behind}", target.state);
-            problem(Stuck, "failing", what).hint(format!("waljet targets show {name}"))
+            problem(Stuck, "failing", what).hint(command(format!("targets show {name}")))
         }
         _ if target.is_retrying() => problem(Attention, "retrying", format!("{failure}; {behind}")).with_events(&flag),
         _ => {
             let what = late_webhook(Timestamp(target.waiting_since?.0))?;
-            problem(Attention, "late", what).hint(format!("waljet targets show {name}"))
+            problem(Attention, "late", what).hint(command(format!("targets show {name}")))
         }
     })
 }

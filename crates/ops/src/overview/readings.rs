@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_fault::Fault;
+use waljet_fault::Remedy::StartRelay;
 use waljet_jetstream::{Client, DurableConsumers, NatsOptions};
 use waljet_job::now;
 use waljet_pipeline::DeadLetterState;
@@ -144,7 +145,8 @@ impl Reader for OtherRelay {
         }
         let mut reading = RelayReading::default();
         if !is_read(&config.relay).await? {
-            (reading.not_ready, reading.hint) = (Some("no relay reads the outbox".into()), Some("waljet run".into()));
+            (reading.not_ready, reading.hint) =
+                (Some("no relay reads the outbox".into()), Some(StartRelay.to_string()));
         }
         let count = |record: DeadLetterRecord| match record.letter.state {
             DeadLetterState::Parked => reading.parked += 1,

@@ -4,7 +4,7 @@ use tokio::time::Instant;
 use waljet_config::Config;
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_event::Lsn;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, StreamTimes};
 use waljet_job::halt;
@@ -86,11 +86,11 @@ impl<'a> Relay<'a> {
             let late = timers.late().await?;
             if late.overdue > 0 && late.overdue_seconds >= since {
                 let what = format!("{} due, and not fired", counted(late.overdue, "timer"));
-                unfinished.push(Unfinished::waiting(Part::Timers, "", what).hint("waljet status"));
+                unfinished.push(Unfinished::waiting(Part::Timers, "", what).hint(command("status")));
             }
             unfinished.extend(late.refused_id.map(|id| {
                 let what = format!("the outbox has refused {}", counted(late.refused, "timer"));
-                Unfinished::waiting(Part::Timers, "", what).hint(format!("waljet trace {id}"))
+                Unfinished::waiting(Part::Timers, "", what).hint(command(format!("trace {id}")))
             }));
         }
         self.timers = Some(timers);
@@ -109,7 +109,7 @@ impl<'a> Relay<'a> {
 
     /// Returns what is not stored of all that was committed before a mark. If nothing waits, it sets the stream's `end`.
     pub(super) async fn unfinished(&mut self, mark: &Mark, end: &mut u64) -> Result<Vec<Unfinished>, Fault> {
-        let waiting = |what: &str| Ok(vec![Unfinished::waiting(Part::Relay, "", what).hint("waljet status")]);
+        let waiting = |what: &str| Ok(vec![Unfinished::waiting(Part::Relay, "", what).hint(command("status"))]);
         if Held::read(self.database).await?.shows_set_up() {
             return waiting("waljet dev is starting its parts");
         }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use waljet_fault::command;
 
 use crate::overview::Part;
 use crate::problem::dead_letters;
@@ -66,7 +67,7 @@ impl Unfinished {
     /// `flag` names their owner in a command.
     pub(super) fn dead(part: Part, name: &str, (dead, behind): (u64, u64), flag: &str) -> Self {
         let dead = Self { state: State::Dead, ..Self::waiting(part, name, dead_letters(dead, behind)) };
-        dead.hint(format!("waljet dead-letters list {flag}").trim_end())
+        dead.hint(command(format!("dead-letters list {flag}")))
     }
 
     pub(super) fn hint(self, hint: impl Into<String>) -> Self {

@@ -4,7 +4,8 @@ use serde::Deserialize;
 use waljet_config::Config;
 use waljet_deliver::AfterDeadLetter;
 use waljet_deliver::error::TABLES;
-use waljet_fault::{Fault, shell_operand, shell_option};
+use waljet_fault::Remedy::StartDeliverer;
+use waljet_fault::{Fault, command, shell_operand, shell_option};
 use waljet_jetstream::{Client, StreamTimes};
 use waljet_job::halt;
 use waljet_postgres::SqlSession;
@@ -12,7 +13,6 @@ use waljet_postgres::error::PRIVILEGE;
 
 use super::report::Unfinished;
 use crate::overview::Part;
-use crate::problem::START_DELIVERER;
 
 /// So many targets are listed. Those with waiting events come first.
 const MOST_LISTED: usize = 50;
@@ -65,7 +65,8 @@ impl<'a> Targets<'a> {
         let mut unfinished = Vec::new();
         let is_behind = (saved.has_targets || is_configured) && end > 0 && (has_unread || saved.has_changes);
         if !saved.runs && (is_behind || saved.targets.iter().any(|target| target.waits)) {
-            unfinished.push(Unfinished::waiting(Part::Webhooks, "", "no deliverer runs").hint(START_DELIVERER));
+            unfinished
+                .push(Unfinished::waiting(Part::Webhooks, "", "no deliverer runs").hint(StartDeliverer.to_string()));
         } else if is_behind {
             unfinished.push(Unfinished::waiting(Part::Webhooks, "", "the deliverer has not read all events yet"));
         }
@@ -105,8 +106,8 @@ impl<'a> Targets<'a> {
         );
         let found = self.database.first_column("read how far the targets are", &query).await.map_err(|fault| {
             let hint = format!(
-                "connect with the role of the deliverer, or let the owner of schema waljet run: waljet init --deliver {}",
-                shell_option("--grant-to", self.database.role())
+                "connect with the role of the deliverer, or let the owner of schema waljet run: {}",
+                command(format!("init --deliver {}", shell_option("--grant-to", self.database.role())))
             );
             if fault.code == PRIVILEGE { fault.hint(hint) } else { fault }
         })?;
@@ -123,6 +124,6 @@ impl Target {
             _ => ("its last request has failed; more attempts follow", "show"),
         };
         Unfinished::waiting(Part::Target, &self.name, what)
-            .hint(format!("waljet targets {verb} {}", shell_operand(&self.name)))
+            .hint(command(format!("targets {verb} {}", shell_operand(&self.name))))
     }
 }

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tracing::warn;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_fault::Remedy::Init;
 
 use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
@@ -255,8 +256,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if state.history != head.history
             && let Err(fault) = self.stream.announce(Some((&head.history, until))).await
         {
-            let hint =
-                "a reader whose last event has expired will stop; to prevent that, let waljet init create the stream";
+            let hint = format!(
+                "a reader whose last event has expired will stop; to prevent that, let {Init} create the stream"
+            );
             warn!(code = %REFILL, error = fault.summary(), hint, "the new stream does not say that it continues the lost one");
         }
     }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, shell_word};
+use waljet_fault::Remedy::{AcceptGap, CatchUp, Init};
+use waljet_fault::{Fault, command, shell_word};
 
 use super::floor::{READ_BYTES, first_younger};
 use super::{Head, Journal, Page, StreamState, sequences};
@@ -51,13 +52,12 @@ impl Holes {
     #[must_use]
     pub fn hint(&self) -> String {
         format!(
-            "if they were removed on purpose, start the relay once with --accept-gap; otherwise the stream has to be \
-             replaced, which loses its durable consumers, the settings that you have changed, and all messages \
-             without a row: stop the relay, and run: nats stream rm {} && waljet init && waljet run --catch-up \
-             (add your usual flags, such as --with; if you use waljet serve, start that instead of the last command); \
-             webhooks have passed over these events, so then run for each target, with a time before the loss: \
-             waljet targets resend NAME --since TIME",
-            shell_word(&self.stream)
+            "if they were removed on purpose, start the relay once with: {AcceptGap}; otherwise the stream has to \
+             be replaced, which loses its durable consumers, the settings that you have changed, and all messages \
+             without a row: stop the relay, and run: nats stream rm {} && {Init} && {CatchUp}; webhooks have \
+             passed over these events, so then run for each target, with a time before the loss: {}",
+            shell_word(&self.stream),
+            command("targets resend NAME --since TIME")
         )
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Once;
 
 use futures_util::future::BoxFuture;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_schema::{CONSUMERS, WEBHOOKS};
 
 use crate::connect::control::Control;
@@ -109,7 +109,7 @@ impl SqlSession {
             Purpose::Reading if control.is_first_use("reading") => control.forbid_writes().await?,
             Purpose::Consumers if control.is_first_use("consumers") => drop(usable(&control, CONSUMERS).await?),
             Purpose::Webhooks if control.is_first_use("webhooks") && usable(&control, WEBHOOKS).await?.is_older() => {
-                let hint = "as their owner: waljet init --deliver";
+                let hint = format!("as their owner: {}", command("init --deliver"));
                 LOGGED.call_once(|| {
                     tracing::info!(hint, "the tables of webhooks have an older version, which still works");
                 });

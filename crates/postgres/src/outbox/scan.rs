@@ -11,7 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::timeout;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_pgoutput::{Oid, Value, Xid};
 use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, SourceChange, Step};
 
@@ -228,11 +228,11 @@ async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> 
     let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;
     let columns: Vec<ColumnLayout> = rows.iter().map(layout::column).collect();
     if columns.is_empty() {
-        return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")).hint("waljet check"));
+        return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")).hint(command("check")));
     }
     match names.required().find(|name| !columns.iter().any(|column| column.name == *name)) {
         Some(name) => {
-            Err(Fault::new(COLUMN_MISSING, format!("table {table} has no column {name:?}")).hint("waljet check"))
+            Err(Fault::new(COLUMN_MISSING, format!("table {table} has no column {name:?}")).hint(command("check")))
         }
         None => Ok(columns),
     }

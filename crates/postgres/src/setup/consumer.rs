@@ -1,6 +1,6 @@
 //! The table and the functions with which an event takes effect once in the database of a consumer.
 
-use waljet_fault::{Check, Code, Fault, shell_option};
+use waljet_fault::{Check, Code, Fault, command, shell_option};
 use waljet_schema::{CONSUMERS, INBOX};
 
 use crate::connect::control::Control;
@@ -28,13 +28,16 @@ const FOR_WORKERS: &str = "the tables of consumers, functions waljet.add_consume
 /// Any fault of the connection, or the role may not create them or grant the privileges.
 pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<Done>, Fault> {
     let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
-    let hint = format!("as {INSTALLER}, run what waljet init --consumer {flags} prints");
+    let hint = format!("as {INSTALLER}, run what {} prints", command(format!("init --consumer {flags}")));
     let inbox = Box::pin(init_part(connect, INBOX, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))?;
     let others = match Box::pin(init_part(connect, CONSUMERS, FOR_WORKERS, &[])).await {
         // The inbox alone is enough for consumers without workers.
         Err(fault) if fault.code == PRIVILEGE => {
-            let what = "schema waljet, without functions for workers: let its owner run waljet init --consumer";
-            Done { what: what.to_owned(), outcome: Outcome::Existed, table: None }
+            let what = format!(
+                "schema waljet, without functions for workers: let its owner run {}",
+                command("init --consumer")
+            );
+            Done { what, outcome: Outcome::Existed, table: None }
         }
         done => done?,
     };
@@ -52,7 +55,7 @@ pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: C
     if Box::pin(shares_sessions(&control, connect)).await? {
         return Err(Fault::new(POOLER, "several clients share one server process"));
     }
-    let init = format!("waljet init --consumer {}", shell_option("--dispatcher", role));
+    let init = command(format!("init --consumer {}", shell_option("--dispatcher", role)));
     let (holders, work) =
         (Holders::read(&control, &dispatcher_grants()).await?, format!("dispatch in database {database:?}"));
     Ok(Some(if !holders.is_installed {

@@ -1,7 +1,7 @@
 //! The tables of `waljet deliver`.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, command, shell_option};
 use waljet_schema::WEBHOOKS;
 
 use crate::connect::options::ConnectOptions;
@@ -26,7 +26,10 @@ pub fn init_deliver<'a>(
 ) -> BoxFuture<'a, Result<Done, Fault>> {
     Box::pin(async move {
         let hint = match grantees {
-            [] => format!("as {INSTALLER}: waljet init --deliver {}", shell_option("--grant-to", connect.user())),
+            [] => format!(
+                "as {INSTALLER}: {}",
+                command(format!("init --deliver {}", shell_option("--grant-to", connect.user())))
+            ),
             _ => format!("repeat this command as {INSTALLER}"),
         };
         Box::pin(init_part(connect, WEBHOOKS, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))

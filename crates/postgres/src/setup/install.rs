@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
+use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, LOCK_NOT_AVAILABLE};
 use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
 
@@ -108,7 +109,7 @@ async fn migrate(control: &Control, part: Part, what: &str) -> Result<Done, Faul
         Ok(()) if is_new => (what.to_owned(), Outcome::Created),
         Ok(()) => (format!("{what}: version {} by version {}", state.version, part.latest()), Outcome::Replaced),
         Err(fault) if fault.code == PRIVILEGE && !is_new => {
-            let remedy = format!("let the owner, role {owner}, run waljet init; it needs CREATE on schema waljet");
+            let remedy = format!("let the owner, role {owner}, run {Init}; it needs CREATE on schema waljet");
             (format!("{what}, in an older form: {remedy}"), Outcome::Existed)
         }
         Err(fault) => return Err(fault),
@@ -155,7 +156,7 @@ pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
             None if state.is_older() => {
                 let what =
                     format!("part {name} of schema waljet has version {version}, and works without what {latest} adds");
-                let hint = format!("as role {}: waljet init", state.owner().unwrap_or_default());
+                let hint = format!("as role {}: {Init}", state.owner().unwrap_or_default());
                 checks.push(Check::warning("schema", what, hint));
             }
             None => {}

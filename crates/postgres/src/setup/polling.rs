@@ -5,7 +5,8 @@ pub(crate) mod objects;
 mod sequence;
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Action, Check, Fault};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Action, Check, Fault, command};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
@@ -30,7 +31,7 @@ pub(crate) fn on_standby() -> Fault {
 pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
     if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::is_behind(&fault, state)) {
         let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
-        return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint("waljet init").cause(fault);
+        return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init.to_string()).cause(fault);
     }
     if fault.code == PRIVILEGE { fault.hint(own_grants(role)) } else { fault }
 }
@@ -65,7 +66,7 @@ pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Res
     let mut checks = vec![Check::good("source", "the tables are polled; no slot is needed")];
     if flag(&row, "has_slot") {
         let what = format!("slot {name:?} exists and keeps WAL, but a polling relay does not read it");
-        checks.push(Check::warning("slot", what, "waljet slot drop --yes"));
+        checks.push(Check::warning("slot", what, command("slot drop --yes")));
     }
     Ok(checks)
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use waljet_event::Position;
-use waljet_fault::Fault;
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, command};
 use waljet_schema::{OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
 
 use crate::connect::control::{Control, flag, text};
@@ -280,7 +281,8 @@ async fn create(control: &Control, step: &Statement) -> Result<Outcome, Fault> {
     } else {
         control.rows(&format!("create {}", step.what), &step.sql).await.map(drop)
     };
-    let hint = "let a role with this privilege run the output of waljet init --print, then run waljet init again";
+    let hint =
+        format!("let a role with this privilege run the output of {}, then run {Init} again", command("init --print"));
     created.map(|()| Outcome::Created).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
 }
 
@@ -288,7 +290,7 @@ async fn create(control: &Control, step: &Statement) -> Result<Outcome, Fault> {
 fn replaced(result: Result<(), Fault>, step: &mut Statement, whose: &str) -> Result<Outcome, Fault> {
     match result {
         Err(fault) if fault.code == PRIVILEGE => {
-            step.what.push_str(&format!(", in an older form: let {whose} owner run waljet init"));
+            step.what.push_str(&format!(", in an older form: let {whose} owner run {Init}"));
             Ok(Outcome::Existed)
         }
         result => result.map(|()| Outcome::Replaced),
@@ -325,7 +327,8 @@ async fn create_own(control: &Control, table: &str, key: &str, step: &Statement)
     if flag(&control.row(&format!("look for {}", step.what), &sql).await?, "present") {
         return disable_row_security(control).await.map(|()| Outcome::Existed);
     }
-    let hint = format!("let the owner of the database run the output of waljet init --print, or set {key} = \"nats\"");
+    let hint =
+        format!("let the owner of the database run the output of {}, or set {key} = \"nats\"", command("init --print"));
     create(control, step).await.map_err(|fault| fault.hint(hint))
 }
 

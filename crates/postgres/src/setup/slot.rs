@@ -7,7 +7,8 @@ use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Lsn;
-use waljet_fault::{Action, Fault};
+use waljet_fault::Remedy::{CatchUp, Init};
+use waljet_fault::{Action, Fault, Invocation, command};
 use waljet_pipeline::as_text;
 
 use crate::connect::control::{Control, flag, optional, text};
@@ -133,8 +134,9 @@ impl SlotState {
             if self.plugin.is_some() && self.database.as_deref() == Some(database) {
                 let copy = suffixed(name, "_pgoutput");
                 hint.push_str(&format!(
-                    " to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', false, \
-                     'pgoutput'); then waljet init --slot {copy}"
+                    " to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', \
+                     false, 'pgoutput'); then {}",
+                    Invocation { slot: Some(copy.clone()), ..Invocation::current() }.remedy(Init)
                 ));
             }
             return Some(Fault::new(SLOT_PLUGIN, message).hint(hint));
@@ -159,7 +161,7 @@ impl SlotState {
         if self.two_phase {
             let message =
                 format!("slot {name:?} sends transactions when they are prepared, even if they are rolled back later");
-            return Some(Fault::new(SLOT_TWO_PHASE, message).hint(format!("{drop} and waljet init")));
+            return Some(Fault::new(SLOT_TWO_PHASE, message).hint(format!("{drop} and {Init}")));
         }
         None
     }
@@ -193,9 +195,9 @@ impl SlotState {
         let at = self.confirmed_flush.map_or_else(|| "an unrecorded position".to_owned(), |lsn| lsn.to_string());
         let message = format!("slot {name:?} was invalidated ({reason}); events committed since {at} are not in it");
         let hint = format!(
-            "SELECT pg_drop_replication_slot({}); then waljet slot create, and publish the missing events from the \
-             table",
-            quote_literal(name)
+            "SELECT pg_drop_replication_slot({}); then {}, and publish the missing events from the table",
+            quote_literal(name),
+            command("slot create")
         );
         Some(Fault::new(SLOT_INVALIDATED, message).hint(hint))
     }
@@ -509,10 +511,10 @@ pub(crate) async fn read_by(control: &Control, name: &str, pid: i32, action: Act
 
 /// Returns the fault for a slot that does not exist.
 pub(crate) fn missing(name: &str) -> Fault {
-    Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(
-        "if the relay has run before, waljet run --catch-up publishes the missing events from the table; if the \
-               slot never existed, waljet init creates it",
-    )
+    Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(format!(
+        "if the relay has run before, {CatchUp} publishes the missing events from the table; if the slot never \
+             existed, {Init} creates it"
+    ))
 }
 
 /// Waits until nobody reads the slot, at most until `deadline`.

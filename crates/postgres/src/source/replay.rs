@@ -13,7 +13,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_pgoutput::Oid;
 use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, SourceChange};
 
@@ -230,8 +230,10 @@ async fn copy_slot(wire: &mut Wire<Stream>, slot: &str, copy: &str) -> Result<Ls
 fn too_early(slot: &str, from: Lsn, start: Lsn) -> Fault {
     let what =
         format!("{from} is before {start}, the position of slot {slot:?}: the slot no longer has the earlier WAL");
-    Fault::new(REPLAY_WINDOW, what).hint(
-        "replay by time instead, which reads the table: waljet replay --since TIME; waljet seek --lsn shows the time \
-         of a position; set replay.window to keep WAL for longer",
-    )
+    Fault::new(REPLAY_WINDOW, what).hint(format!(
+        "replay by time instead, which reads the table: {}; {} shows the time of a position; set replay.window to \
+             keep WAL for longer",
+        command("replay --since TIME"),
+        command("seek --lsn LSN")
+    ))
 }

@@ -22,6 +22,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::{Lsn, Timestamp};
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 use waljet_pipeline::recovery::Snapshot;
@@ -358,7 +359,7 @@ impl TableSource {
         match self.purpose {
             Purpose::CatchUp => {
                 Fault::acting(CATCH_UP, Action::Gap, format!("the catch-up from the table stopped: {what}"))
-                    .hint("start it again: waljet run --catch-up; events that are already stored are not sent again")
+                    .hint(format!("start it again: {CatchUp}; events that are already stored are not sent again"))
             }
             Purpose::Replay => Fault::new(REPLAY_TABLE, format!("the replay stopped: {what}")),
         }

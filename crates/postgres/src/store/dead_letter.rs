@@ -14,7 +14,8 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
-use waljet_fault::{Check, Fault, Remedy};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Check, Fault, Remedy, command};
 use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
 use waljet_pipeline::{IdDigest, StreamMark, store_check};
@@ -92,7 +93,9 @@ impl DeadLetterTable {
         Box::pin(async move {
             let found = match self.count_open().await {
                 Ok(0) => Ok(format!("no open dead letters in {DEAD_LETTER_TABLE}")),
-                Ok(open) => Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}: waljet dead-letters list")),
+                Ok(open) => {
+                    Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}: {}", command("dead-letters list")))
+                }
                 Err(fault) => Err(self.explain_unused(fault).await),
             };
             store_check("dead letters", found)
@@ -126,7 +129,7 @@ impl DeadLetterTable {
         match state.map(|error| error.sqlstate.as_str()) {
             Some("42P01" | "3F000") => {
                 Fault::new(DEAD_LETTERS_MISSING, format!("the table {DEAD_LETTER_TABLE} does not exist"))
-                    .hint("create it: waljet init")
+                    .hint(format!("create it: {Init}"))
             }
             Some("42501") if fault.code != ROW_SECURITY => self.not_granted(),
             Some("25006") => read_only(),

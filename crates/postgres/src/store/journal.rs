@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Timestamp;
+use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::{Call, Change, Head, Journal, Page};
@@ -247,7 +248,7 @@ impl JournalTable {
 }
 
 fn not_created() -> Fault {
-    Fault::acting(JOURNAL, Action::Halt, "the table waljet.journal does not exist").hint("waljet init")
+    Fault::acting(JOURNAL, Action::Halt, "the table waljet.journal does not exist").hint(Init.to_string())
 }
 
 impl Journal for JournalTable {

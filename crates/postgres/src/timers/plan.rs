@@ -1,6 +1,7 @@
 //! Finds out whether the connected role can move timers into the outbox, and how.
 
-use waljet_fault::{Check, Fault, shell_option};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Check, Fault, command, shell_option};
 
 use super::statement::{Column, MoveStatement};
 use super::{TimerOptions, Timers, table};
@@ -31,7 +32,8 @@ impl Timers {
     /// Reads the catalogue. The table of timers need not exist.
     pub async fn plan(&self) -> Result<Plan, Fault> {
         let (role, database) = (self.options.connect.user(), self.options.connect.dbname());
-        let init = format!("as the owner of schema waljet: waljet init {}", shell_option("--grant-to", role));
+        let init =
+            format!("as the owner of schema waljet: {}", command(format!("init {}", shell_option("--grant-to", role))));
         let blocked = |what: String, hint: &str| Ok(Plan::Blocked(Fault::new(TIMERS, what).hint(hint)));
         if self.yields().await? {
             return Ok(Plan::Yield);
@@ -51,7 +53,7 @@ impl Timers {
         }
         let found = self.columns(outbox).await?;
         if found.is_empty() {
-            return blocked(format!("timers need table {outbox}, which does not exist"), "waljet init");
+            return blocked(format!("timers need table {outbox}, which does not exist"), &Init.to_string());
         }
         let statement = match MoveStatement::new(outbox, names, &found, self.layout().await?) {
             Ok(statement) => statement,
@@ -84,7 +86,11 @@ impl Timers {
             Plan::Move(_) if self.are_used().await? && self.lends_superuser(&outbox).await? => {
                 let what =
                     format!("the owner of table {outbox} can run code as the relay's role, which is a superuser");
-                Check::warning(CHECK, what, "give the relay a role of its own: waljet init --grant-to ROLE")
+                Check::warning(
+                    CHECK,
+                    what,
+                    format!("give the relay a role of its own: {}", command("init --grant-to ROLE")),
+                )
             }
             Plan::Move(_) => Check::good(CHECK, format!("due timers are moved into table {outbox}")),
         })

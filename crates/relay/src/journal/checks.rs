@@ -1,5 +1,6 @@
 //! Checks whether a stream that loses messages can be refilled.
 
+use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Check, Fault, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::units::format_duration;
@@ -52,7 +53,7 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
              are restarted",
             state.name
         );
-        checks.push(Check::warning(NAME, message, "waljet init, as a user of NATS that may update the stream"));
+        checks.push(Check::warning(NAME, message, format!("{Init}, as a user of NATS that may update the stream")));
     }
     checks.extend(removed_rows(config, &state));
     checks.extend(waljet_jetstream::check_for_refill(&config.nats, &state.name).await?);

@@ -1,7 +1,7 @@
 //! A replay from the WAL: whether the slot still has a range, and which events are in it.
 
 use waljet_event::{Lsn, Position, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_jetstream::SeekTarget;
 use waljet_job::halt;
 use waljet_pipeline::error::POSITION_UNCLEAR;
@@ -85,7 +85,8 @@ async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result
         return Ok(());
     }
     let what = format!("{bound} belongs to the history {history}, and the server has the WAL of {now}");
-    Err(halt(REPLAY_WINDOW, what).hint("replay by time instead, which reads the table: waljet replay --since TIME"))
+    Err(halt(REPLAY_WINDOW, what)
+        .hint(format!("replay by time instead, which reads the table: {}", command("replay --since TIME"))))
 }
 
 /// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or
@@ -111,5 +112,5 @@ async fn beginning(relay: &RelayOptions) -> Result<Option<Lsn>, Fault> {
 
 fn too_old(relay: &RelayOptions) -> Fault {
     halt(REPLAY_WINDOW, format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot))
-        .hint("waljet replay --since TIME --from table; replay.window keeps WAL for longer")
+        .hint(format!("{}; replay.window keeps WAL for longer", command("replay --since TIME --from table")))
 }

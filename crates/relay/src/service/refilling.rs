@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tracing::{debug, info, warn};
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Reporter, Shutdown};
 use waljet_pipeline::Part;
@@ -91,14 +92,18 @@ impl Service<'_> {
     fn refused(&self, obstacle: Obstacle) -> Fault {
         let hint = match obstacle {
             Obstacle::NewStream => {
-                "if this is the right server, waljet run --catch-up refills the stream, and all readers continue where \
-                 they were; postgres.on_gap = \"catch-up\" allows that in advance"
+                format!(
+                    "if this is the right server, {CatchUp} refills the stream, and all readers continue where they \
+                     were; postgres.on_gap = \"catch-up\" allows that in advance"
+                )
             }
             Obstacle::MissingRows(_) => {
-                "restore the rows and start the relay again; or waljet run --catch-up refills the stream without them, \
-                 and a reader that has not passed them stops"
+                format!(
+                    "restore the rows and start the relay again; or {CatchUp} refills the stream without them, and \
+                     a reader that has not passed them stops"
+                )
             }
-            _ => "waljet run --catch-up publishes the lost events from the table, with new sequences",
+            _ => format!("{CatchUp} publishes the lost events from the table, with new sequences"),
         };
         Fault::new(REFILL_REFUSED, format!("stream {:?} is not refilled: {obstacle}", self.config.stream.stream))
             .hint(hint)

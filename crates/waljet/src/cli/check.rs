@@ -8,7 +8,7 @@ use waljet_ops::check::{CheckResult, Verdict, check};
 
 use super::run::Part;
 use super::{Global, wait};
-use crate::render::{Style, plain_text, print_with_hints, table};
+use crate::render::{Style, plain_text, print, table};
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
@@ -16,7 +16,7 @@ pub(crate) struct Check {
     /// Also check what these parts of `waljet run --with` need. The parts that a running relay has are checked without
     /// this flag, too
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
-    with: Vec<Part>,
+    pub(super) with: Vec<Part>,
     /// Print JSON: an array with an object for each check
     #[arg(long)]
     json: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Check {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    print_with_hints(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
+    print(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
         text(&checks.results, Style::of(&io::stdout())) + &checks.summary
     })
 }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use waljet_config::{Inputs, typed_database};
+use waljet_fault::command;
 use waljet_job::{Exit, Failure};
 use waljet_ops::copy::{self, Scope, Separation};
 use waljet_ops::served;
@@ -63,11 +64,11 @@ fn separation(of: &Separation) -> String {
         rows.push(("consumer", format!("{} {paused}; to resume it: {}", consumer.name, consumer.resume)));
     }
     if let Some(count) = of.targets {
-        let resume = "to resume one that has no customer's URL: waljet targets resume NAME";
+        let resume = format!("to resume one that has no customer's URL: {}", command("targets resume NAME"));
         rows.push(("targets", format!("{count} {paused}, and so will each new one be; {resume}")));
     }
     if of.timers > 0 {
-        rows.push(("timers", format!("{} {paused}; to let them fire: waljet timers resume [TYPE]", of.timers)));
+        rows.push(("timers", format!("{} {paused}; to let them fire: {}", of.timers, command("timers resume [TYPE]"))));
     }
     let Unfinished { relay, consumers, targets } = of.removed_events;
     let counts = format!("{relay} of the relay, {consumers} of consumers and {targets} of targets");

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use waljet_config::{Inputs, typed_database};
+use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure};
 use waljet_ops::init::{self, InitRequest, Roles};
 
@@ -30,7 +31,7 @@ pub(crate) struct Init {
     /// privileges of these parts. The role in `--producer` may then run workers (with `dispatch`) and manage targets
     /// (with `deliver`). So for workers in the database of the outbox, `--with dispatch --producer ROLE` is enough
     #[arg(long, value_name = "PARTS", value_delimiter = ',', conflicts_with_all = ["deliver", "consumer"])]
-    with: Vec<Part>,
+    pub(super) with: Vec<Part>,
     /// Create only the tables for webhooks, and nothing for the relay. Without this flag, these tables are created
     /// together with everything else if you give `--with deliver`, or if `deliver.master_key_file` is set
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "consumer"])]
@@ -72,16 +73,15 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let choice = read_quietly(inputs(global, args))?;
     let config = if args.print { choice.config } else { global.settle(choice)?.config };
     let Init { partitioned, failover, backfill, .. } = *args;
-    let config_file = global.config.clone();
     let with = Part::all(&args.with);
-    let request = InitRequest { partitioned, failover, backfill, with, roles, config_file, ..InitRequest::default() };
+    let request = InitRequest { partitioned, failover, backfill, with, roles, ..InitRequest::default() };
     match (args.deliver, args.print) {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,
         (true, false) => {
             wait(init::warn_of_subscribers(&config.relay.source.connect, None, &Terminal))?;
             wait(init::webhooks(&config, &request.roles, &Terminal))
-                .map(|()| note("next: waljet run --with deliver, or a separate waljet deliver"))?;
+                .map(|()| note(&format!("next: {StartDeliverer}")))?;
         }
         (false, false) => wait(init::init(&config, &request, &Terminal))?,
     }

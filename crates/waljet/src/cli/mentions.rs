@@ -137,7 +137,10 @@ fn texts() -> Vec<(String, String)> {
     for file in sources() {
         let source = read(&file);
         let (source, _) = source.split_once("\nmod tests {").unwrap_or((&source, ""));
-        texts.extend(literals(source).into_iter().map(|text| (file.display().to_string(), text)));
+        // The function `command` puts the program's name before its argument.
+        let source = source.replace("command(format!(\"", "command(\"").replace(" command(\"", "(command(\"");
+        let source = source.replace("(command(\"", "(\"waljet ");
+        texts.extend(literals(&source).into_iter().map(|text| (file.display().to_string(), text)));
     }
     for page in pages() {
         texts.extend(code(&read(&page)).into_iter().map(|text| (page.display().to_string(), text)));

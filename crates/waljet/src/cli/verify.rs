@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_job::{Exit, Failure, halt, now};
 use waljet_ops::Outcome;
 use waljet_verify::dump::Dump;
@@ -53,8 +53,8 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     let Verify { since, until, wait, max_lag, limit, .. } = *args;
     let usage = |fault| Failure::usage([fault]);
     if since >= Some(until.unwrap_or_else(now)) {
-        let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until");
-        return Err(usage(fault.hint("for example: waljet verify --since 24h --until 1h")));
+        let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until 1h");
+        return Err(usage(fault.hint(format!("for example: {}", command("verify --since 24h --until 1h")))));
     }
     let against = against(args.against.as_deref(), &config.relay.stream.stream).map_err(usage)?;
     let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;

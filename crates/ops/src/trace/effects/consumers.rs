@@ -4,7 +4,7 @@ use waljet_config::Config;
 use waljet_dispatch::store::DeclaredType;
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
-use waljet_fault::{Fault, shell_operand};
+use waljet_fault::{Fault, command, shell_operand};
 use waljet_jetstream::{DurableConsumer, DurableConsumers};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
@@ -131,9 +131,11 @@ impl Consumer {
             None => Some(only("takes", &types.iter().map(|declared| declared.pattern.clone()).collect::<Vec<_>>())),
             Some(declared @ DeclaredType { pattern, .. }) if !declared.applies_to(event, position.stored_at) => {
                 Some(format!(
-                    "its workers declared {pattern} only after the event; to get earlier ones: waljet consumers rewind \
-                 --since TIME --before-declaration {}",
-                    shell_operand(&self.state.name)
+                    "its workers declared {pattern} only after the event; to get earlier ones: {}",
+                    command(format!(
+                        "consumers rewind --since TIME --before-declaration {}",
+                        shell_operand(&self.state.name)
+                    ))
                 ))
             }
             Some(_) => None,

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use waljet_event::headers;
-use waljet_fault::{shell_operand, shell_option};
+use waljet_fault::{command, shell_operand, shell_option};
 use waljet_pipeline::dead_letter::HistoryEntry;
 use waljet_postgres::consumers::OpenRow;
 
@@ -94,7 +94,7 @@ impl Step {
     ) -> Self {
         let error = row.error.map(|error| redaction.text(&error).into_owned());
         let with_letter = |state, what: String, verb| Self {
-            hint: Some(format!("waljet dead-letters {verb} {} {}", row.number, shell_option(flag, name))),
+            hint: Some(command(format!("dead-letters {verb} {} {}", row.number, shell_option(flag, name)))),
             letter: (!row.is_discarded).then_some(row.number),
             ..Self::new(name, state, what)
         };
@@ -135,7 +135,7 @@ impl Step {
 
     fn behind(name: &str, earlier: String) -> Self {
         let step = Self::new(name, StepState::Waiting, format!("behind event {earlier} of its aggregate"));
-        Self { hint: Some(format!("waljet trace {}", shell_operand(&earlier))), behind: Some(earlier), ..step }
+        Self { hint: Some(command(format!("trace {}", shell_operand(&earlier)))), behind: Some(earlier), ..step }
     }
 
     /// Adds what may keep a failed event from being tried at its time.

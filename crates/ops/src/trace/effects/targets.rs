@@ -3,7 +3,8 @@
 use waljet_config::Config;
 use waljet_deliver::error::TABLES;
 use waljet_deliver::{AttemptLog, Mismatch, TargetRow, TargetStatus, Targets};
-use waljet_fault::{Fault, shell_operand};
+use waljet_fault::Remedy::StartDeliverer;
+use waljet_fault::{Fault, command, shell_operand};
 use waljet_postgres::consumers::EventProgress;
 
 use super::consumers::only;
@@ -11,7 +12,6 @@ use super::step::{Obstacle, Step, StepState};
 use super::{MOST_PASSING, Thoroughness, Verdict, Verdicts};
 use crate::Redaction;
 use crate::overview::{Part, of_target};
-use crate::problem::START_DELIVERER;
 use crate::trace::finding::Finding;
 use crate::webhooks::source;
 
@@ -96,7 +96,7 @@ impl Deliverer<'_> {
         if self.runs || !matches!(step.state, StepState::Waiting | StepState::Sending) {
             return Some(step);
         }
-        let (what, hint) = ("no deliverer runs".to_owned(), Some(START_DELIVERER.to_owned()));
+        let (what, hint) = ("no deliverer runs".to_owned(), Some(StartDeliverer.to_string()));
         Some(Step { state: StepState::Waiting, what, hint, ..step })
     }
 
@@ -111,7 +111,7 @@ fn obstacle(target: &TargetStatus) -> Option<Obstacle> {
     let resume = ["paused", "unhealthy"].contains(&&*target.state).then(|| "*".to_owned());
     // A pause holds back every event, so it comes before the dead letters of other aggregates.
     if target.state == "paused" && target.pause_cause.is_none() {
-        let hint = Some(format!("waljet targets resume {}", shell_operand(&target.name)));
+        let hint = Some(command(format!("targets resume {}", shell_operand(&target.name))));
         return Some(Obstacle { what: "it is paused".to_owned(), hint, resume });
     }
     of_target(target).map(|problem| Obstacle { resume, ..problem.into() })

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use waljet_fault::Code;
+use waljet_fault::{Code, command};
 
 use crate::message::row_headers::HeaderError;
 use crate::{RouteError, error};
@@ -97,7 +97,11 @@ impl EventError {
             )
             .into(),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs; discard this one".into(),
-            _ => "fix the service that writes the row, and correct this event with: waljet dead-letters edit".into(),
+            _ => format!(
+                "fix the service that writes the row, and correct this event with: {}",
+                command("dead-letters edit")
+            )
+            .into(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Finds what would make `waljet init` fail, before it changes anything.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Check, Fault, Finding, shell_word};
+use waljet_fault::{Check, Fault, Finding, command, shell_word};
 
 use super::{POLL_INSTEAD, server, slot as room, why_no_slot};
 use crate::connect::control::{Control, flag, text};
@@ -234,9 +234,16 @@ async fn privileges(
 /// Returns the hint for objects that the role may not create.
 fn ask_superuser(options: &ProvisionOptions, flags: &str) -> String {
     let variable = as_superuser(&options.connect);
-    let hint = format!("let a superuser create it, and grant what the relay needs: {variable} waljet init {flags}");
+    let hint = format!(
+        "let a superuser create it, and grant what the relay needs: {variable} {}",
+        command(format!("init {flags}"))
+    );
     // SQL alone cannot do a backfill.
-    if options.create_slot { format!("{hint}; or let one run the output of waljet init --print {flags}") } else { hint }
+    if options.create_slot {
+        format!("{hint}; or let one run the output of {}", command(format!("init --print {flags}")))
+    } else {
+        hint
+    }
 }
 
 /// Returns the variable that lets a command connect as a superuser.

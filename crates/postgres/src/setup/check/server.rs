@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use waljet_fault::{Check, Fault};
+use waljet_fault::{Check, Fault, command};
 
 use crate::connect::control::{Control, flag, text};
 use crate::error::{PRIVILEGE, STANDBY, VERSION, WAL_LEVEL};
@@ -85,7 +85,11 @@ fn judge_version(number: u32, found: &str) -> Check {
             "PostgreSQL {found} is newer than {NEWEST_TESTED}, the newest version that this waljet was tested with: it \
              may not notice a new way in which events are left out"
         );
-        return Check::warning(NAME, what, "upgrade waljet; until then, compare table and stream with waljet verify");
+        return Check::warning(
+            NAME,
+            what,
+            format!("upgrade waljet; until then, compare table and stream with {}", command("verify")),
+        );
     }
     let fault = (number < OLDEST).then(|| {
         Fault::new(VERSION, format!("expected PostgreSQL 14 or later, found {found}")).hint("upgrade the server")

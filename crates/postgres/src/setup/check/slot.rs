@@ -1,5 +1,6 @@
 //! Checks the slot, and the server's limits for slots.
 
+use waljet_fault::Remedy::{Init, StartRelay};
 use waljet_fault::{Action, Check, Fault};
 
 use super::server::Settings;
@@ -65,7 +66,7 @@ async fn existing(control: &Control, options: &SourceOptions, name: String, stat
         checks.push(Check::warning(
             name.clone(),
             "is temporary: it is dropped at the end of its session",
-            "drop it, then run waljet init",
+            format!("drop it, then run {Init}"),
         ));
     }
     if let Some(status @ ("extended" | "unreserved")) = state.wal_status.as_deref() {
@@ -144,7 +145,7 @@ async fn older_than_publication(control: &Control, options: &SourceOptions) -> R
                  rows, or stop the stream",
                 options.publication, options.slot
             ),
-            "start waljet run: it reports whether rows are missing and how to publish them from the table",
+            format!("start {StartRelay}: it reports whether rows are missing and how to publish them from the table"),
         )
     }))
 }

@@ -2,7 +2,8 @@
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::{Check, Fault, Remedy};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Check, Fault, command};
 
 use super::sequence::SequenceColumn;
 use crate::connect::control::{Control, flag, optional, text};
@@ -85,7 +86,8 @@ impl<'a> Conditions<'a> {
         let is_ready = self.has_index() && self.without_trigger().is_none() && self.uncache().is_none();
         let denied = (!is_ready && !self.is_owned()).then(|| {
             let what = format!("only the owner of table {} may prepare it for polling", self.table.name);
-            Fault::new(PRIVILEGE, what).hint("let the owner, or a superuser, run waljet init --grant-to ROLE")
+            Fault::new(PRIVILEGE, what)
+                .hint(format!("let the owner, or a superuser, run {}", command("init --grant-to ROLE")))
         });
         [self.xid_column(), self.sequence_column(), denied].into_iter().flatten().collect()
     }
@@ -96,7 +98,7 @@ impl<'a> Conditions<'a> {
             Check::good("index", format!("{name} has an index on {xid}"))
         } else {
             let what = format!("{name} has no index on {xid}: each round reads the whole table");
-            Check::warning("index", what, "waljet init").asking_for(Remedy::Init)
+            Check::warning("index", what, Init.to_string()).asking_for(Init)
         };
         vec![
             result("reading", self.reading(), format!("all rows of {name} can be read")),
@@ -176,7 +178,10 @@ impl<'a> Conditions<'a> {
             self.without_trigger()?,
             self.table.xid
         );
-        Some(Fault::new(POLL_XID, what).hint("waljet init creates it; then waljet verify finds rows that were missed"))
+        Some(
+            Fault::new(POLL_XID, what)
+                .hint(format!("{Init} creates it; then {} finds rows that were missed", command("verify"))),
+        )
     }
 
     fn sequence_column(&self) -> Option<Fault> {

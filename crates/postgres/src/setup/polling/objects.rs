@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use waljet_fault::Fault;
+use waljet_fault::Remedy::Init;
 use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
@@ -116,8 +117,8 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
                 return fault;
             }
             fault.hint(format!(
-                "run these one by one on a connection without a pooler, then repeat waljet init: SET statement_timeout \
-                 = 0; SET lock_timeout = 0; DROP INDEX CONCURRENTLY IF EXISTS {}; {sql};",
+                "run these one by one on a connection without a pooler, then repeat {Init}: SET statement_timeout = \
+                 0; SET lock_timeout = 0; DROP INDEX CONCURRENTLY IF EXISTS {}; {sql};",
                 name.quoted()
             ))
         });

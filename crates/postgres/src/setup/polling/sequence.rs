@@ -4,6 +4,7 @@
 //! not just drawn. A key cannot be replaced, because the producer relies on it.
 
 use tokio_postgres::SimpleQueryRow;
+use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, Remedy};
 use waljet_schema::dollar_quoted;
 
@@ -161,7 +162,7 @@ impl<'a> SequenceColumn<'a> {
         Ok(if is_open_key {
             Some(Check::warning(NAME, what, add_column))
         } else if self.lacks_trigger() {
-            Some(Check::warning(NAME, what, "waljet init creates a trigger that corrects them"))
+            Some(Check::warning(NAME, what, format!("{Init} creates a trigger that corrects them")))
         } else {
             let role = text(&self.row, "role");
             let what =

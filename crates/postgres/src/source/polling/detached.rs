@@ -8,7 +8,8 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use tracing::warn;
 use waljet_event::headers::commit_time;
-use waljet_fault::Fault;
+use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::{Fault, command};
 use waljet_pipeline::error::POLL_ROWS;
 use waljet_pipeline::poll::Round;
 
@@ -18,9 +19,6 @@ use super::rows::snapshot;
 use crate::connect::control::{Control, flag, text};
 use crate::outbox::writer::Snapshot;
 use crate::sql::quote_literal;
-
-const HINT: &str = "attach it again, then waljet run --catch-up publishes the rows; waljet run --accept-gap continues \
-                    without them";
 
 /// Returns a row if the checkpoint lists partitions, which version 3 of the schema has added, and this role may change
 /// that list.
@@ -71,8 +69,11 @@ impl PolledDatabase {
         );
         for row in self.own_rows("look for dropped partitions", &sql).await? {
             let (oid, last_round) = (text(&row, "listed"), commit_time(last.at).unwrap_or_default());
-            let hint = "if services wrote to it after the last round, rebuild these events from your own tables; \
-                        waljet verify cannot find them";
+            let hint = format!(
+                "if services wrote to it after the last round, rebuild these events from your own tables; {} \
+                     cannot find them",
+                command("verify")
+            );
             warn!(code = %POLL_ROWS, oid, last_round, hint, "a partition was dropped: any unread rows in it are lost");
         }
         Ok(())
@@ -113,7 +114,9 @@ impl PolledDatabase {
                  WHERE {differs}"
             );
             self.own_rows("store the partitions", &sql).await?;
-            gap.map_or(Ok(()), |gap| Err(Fault::new(POLL_ROWS, gap).hint(HINT)))
+            let hint =
+                || format!("attach it again, then {CatchUp} publishes the rows; {AcceptGap} continues without them");
+            gap.map_or(Ok(()), |gap| Err(Fault::new(POLL_ROWS, gap).hint(hint())))
         })
     }
 
@@ -123,7 +126,10 @@ impl PolledDatabase {
         let table = self.state().tables.iter().find(|open| open.table.xid == text(partition, "xid")).cloned();
         let Some(table) = table else { return Ok(false) };
         if !flag(partition, "readable") {
-            let hint = "as a role that may read it, waljet verify with outbox.table set to it finds missing events";
+            let hint = format!(
+                "as a role that may read it, {} with outbox.table set to it finds missing events",
+                command("verify")
+            );
             let what = "a detached partition may have unpublished rows: this role may not read it";
             warn!(code = %POLL_ROWS, partition = name, hint, "{what}");
             return Ok(false);

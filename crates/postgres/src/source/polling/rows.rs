@@ -3,6 +3,7 @@
 use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_fault::Fault;
+use waljet_fault::Remedy::Init;
 use waljet_pgoutput::{Oid, Tuple, Value};
 use waljet_pipeline::ColumnLayout;
 use waljet_pipeline::poll::{Range, Section, Wanted};
@@ -46,8 +47,9 @@ impl OpenTable {
         );
         let rows = control.rows(&format!("read the columns of {name}"), &sql).await?;
         let Some(first) = rows.first() else {
-            return Err(Fault::new(TABLE_MISSING, format!("table {name} does not exist"))
-                .hint("if it was renamed, set outbox.table to its new name; otherwise create it with waljet init"));
+            return Err(Fault::new(TABLE_MISSING, format!("table {name} does not exist")).hint(format!(
+                "if it was renamed, set outbox.table to its new name; otherwise create it with {Init}"
+            )));
         };
         let exists = |column: &str| rows.iter().any(|row| text(row, "attname") == column);
         let names = &table.columns;

@@ -16,7 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::{Action, Fault};
+use waljet_fault::Remedy::{CatchUp, Init};
+use waljet_fault::{Action, Fault, command};
 use waljet_pgoutput::{PrimaryKeepalive, ReplicationMessage, StandbyStatusUpdate};
 
 use crate::connect::frames::{Frame, Frames, send, unwritten};
@@ -288,11 +289,12 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         if fault.code != PUBLICATION_MISSING {
             return fault;
         }
-        Fault { action: Action::Gap, ..fault }.hint(
-            "if the publication does not exist, create it: waljet init; then publish the rows that were written \
-             without it from the table: waljet run --catch-up; or skip these rows: waljet slot advance --to LSN --yes \
-             (SELECT pg_current_wal_lsn() returns an LSN)",
-        )
+        Fault { action: Action::Gap, ..fault }.hint(format!(
+            "if the publication does not exist, create it: {Init}; then publish the rows that were written \
+                 without it from the table: {CatchUp}; or skip these rows: {} (SELECT pg_current_wal_lsn() returns \
+                 an LSN)",
+            command("slot advance --to LSN --yes")
+        ))
     }
 
     fn process_keepalive(&mut self, keepalive: &PrimaryKeepalive) {

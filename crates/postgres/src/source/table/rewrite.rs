@@ -22,5 +22,5 @@ pub(super) async fn check(control: &Control, table: &TableName, code: Code) -> R
         return Ok(());
     }
     Err(Fault::new(code, format!("table {table} was rewritten or replaced just before its rows were read"))
-        .hint("waljet run tries again by itself; repeat any other command"))
+        .hint("the relay tries again by itself; repeat any other command"))
 }

@@ -1,5 +1,6 @@
 //! The status as text, one line for each item.
 
+use waljet_fault::command;
 use waljet_job::units::human_bytes;
 use waljet_ops::overview::{Condition, Part, Problem};
 use waljet_ops::running_relay::{
@@ -142,7 +143,7 @@ fn checkpoint(store: &str, confirmed_lsn: Option<&String>, fault: Option<&Retrie
 }
 
 fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> Vec<Line> {
-    let more = if dead + parked > 0 { ": waljet dead-letters list" } else { "" };
+    let more = if dead + parked > 0 { format!(": {}", command("dead-letters list")) } else { String::new() };
     let parked = match parked {
         0 => String::new(),
         1 => ", and 1 later event waits".to_owned(),

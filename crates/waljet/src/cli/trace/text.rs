@@ -1,6 +1,6 @@
 //! What `waljet trace` prints for a person.
 
-use waljet_fault::shell_option;
+use waljet_fault::{command, shell_option};
 use waljet_ops::HOW_TO_ASK;
 use waljet_ops::timers::Timer;
 use waljet_ops::trace::{
@@ -74,13 +74,13 @@ pub(super) fn of_aggregate(aggregate: &str, Listing { events, timers, relay, sea
     rows.extend(relay.iter().flat_map(of_relay));
     rows.extend(searched.as_ref().map(how_far));
     if let Some(before) = searched.as_ref().and_then(|searched| searched.before) {
-        rows.push(("further", format!("waljet trace {} --before {before}", shell_option("--aggregate", aggregate))));
+        rows.push(("further", command(format!("trace {} --before {before}", shell_option("--aggregate", aggregate)))));
     }
     lines(rows)
 }
 
 fn how_to_ask() -> (&'static str, String) {
-    ("hint", format!("{HOW_TO_ASK}; the events of a type: waljet tail --type TYPE"))
+    ("hint", format!("{HOW_TO_ASK}; the events of a type: {}", command("tail --type TYPE")))
 }
 
 fn type_and_owner(Names { event_type, aggregate, tenant_id, .. }: &Names) -> String {
@@ -97,13 +97,13 @@ fn of_timer(Timer { due_at, every, zone, refusal, paused, .. }: &Timer) -> Rows 
     let mut rows = vec![("due", word(due_at))];
     rows.extend(every.as_ref().zip(zone.as_ref()).map(|(every, zone)| ("every", format!("{every} in {zone}"))));
     rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay tries it again"))));
-    rows.extend(paused.then(|| ("paused", "this database is a copy; hint: waljet timers resume".to_owned())));
+    rows.extend(paused.then(|| ("paused", format!("this database is a copy; hint: {}", command("timers resume")))));
     rows
 }
 
 fn of_letter(Letter { letter, state, reason, error }: &Letter) -> Rows {
     let what = format!("{letter}, {}: {error} [{reason}]", word(state));
-    vec![("dead letter", what), ("hint", format!("waljet dead-letters show {letter}"))]
+    vec![("dead letter", what), ("hint", command(format!("dead-letters show {letter}")))]
 }
 
 fn of_relay(RelayAnswer { reason, readiness, .. }: &RelayAnswer) -> Rows {
