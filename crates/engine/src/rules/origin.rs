@@ -25,8 +25,14 @@ impl Origin {
         if is_complete || (1..=self.time).contains(&seen.last.stored_at) {
             return None;
         }
-        let mark = self.mark.filter(|(created, _)| *created == seen.created || seen.created > self.time);
-        let (created, sequence) = mark.unwrap_or((seen.created, 0));
+        let (created, sequence) = match self.mark {
+            // A checkpoint names the stream that was last refilled, and readers the first one with these sequences.
+            Some((created, sequence)) if created > seen.created && sequence <= seen.last.sequence => {
+                (seen.created, sequence)
+            }
+            Some(mark @ (created, _)) if created == seen.created || seen.created > self.time => mark,
+            _ => (seen.created, 0),
+        };
         (created != seen.created || seen.first > sequence + 1).then_some((created, Position::new(sequence, 0)))
     }
 }
@@ -50,6 +56,12 @@ mod tests {
         assert_eq!((gap(None, 1, 101, true), gap(None, 1, 99, false)), (None, None));
         assert_eq!((gap(None, 1, 101, false), gap(None, 1, 0, false)), (expired(1), expired(1)));
         assert_eq!((gap(Some((1, 10)), 1, 101, false), gap(Some((1, 7)), 1, 101, false)), (None, expired(8)));
+    }
+
+    #[test]
+    fn the_mark_of_a_refilled_stream_counts_for_the_stream_that_it_continues() {
+        assert_eq!(gap(Some((50, 10)), 1, 0, false), None);
+        assert_eq!(gap(Some((50, 7)), 1, 101, false), Some(Gap::Expired { from: 8, to: 10 }));
     }
 
     #[test]
