@@ -110,6 +110,15 @@ impl ConsumerTables {
         }
     }
 
+    /// Counts the events after a consumer's position that it has processed, or has moved into the database.
+    pub async fn finished_ahead(&self, consumer: &ConsumerRow) -> Result<u64, Fault> {
+        let sql = "SELECT count(*) FROM waljet.consumer_done WHERE consumer = $1 AND sequence > $2";
+        let position = consumer.position.cast_signed();
+        let rows =
+            self.query("count the finished events", sql, &[&consumer.id, &position], |row| row.try_get(0)).await?;
+        Ok(rows.into_iter().map(i64::cast_unsigned).sum())
+    }
+
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.
     ///
     /// The new epoch ends the ownership of a running process, as a takeover does. It then starts again at the new

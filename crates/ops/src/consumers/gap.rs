@@ -25,9 +25,13 @@ pub(super) async fn accept(
     effect: Effect,
 ) -> Result<Outcome<GapAcceptance>, Fault> {
     // This comes first, because the position moves as soon as the gap is accepted.
+    let finished_ahead = match consumer {
+        Some(consumer) => tables.finished_ahead(consumer).await?,
+        None => 0,
+    };
     let loss = Box::pin(Loss::find(relay, consumer, replays)).await;
     let position = consumer.map_or(0, |consumer| consumer.position);
-    let advice = Advice { name, position, start: loss::start(consumer), loss };
+    let advice = Advice { name, position, finished_ahead, start: loss::start(consumer), loss };
     let fills = !replays.is_empty();
     let cost = if fills { advice.cost_with_replay() } else { advice.cost_without_replay() };
     let Cost { missed, repeated } = cost;

@@ -28,6 +28,8 @@ impl Cost {
 pub(super) struct Advice<'a> {
     pub(super) name: &'a str,
     pub(super) position: u64,
+    /// The events after the position that it has finished. They can come again like those before it.
+    pub(super) finished_ahead: u64,
     /// A time before the rows of all events that the consumer has not read.
     pub(super) start: Timestamp,
     pub(super) loss: Loss,
@@ -47,7 +49,7 @@ impl Advice<'_> {
             Some(Damage::Removed(messages)) => Cost { missed: Some(messages), repeated: Some(0) },
             Some(Damage::WentBack { stored_again }) => {
                 let missed = self.comparison().filter(|rows| !rows.may_be_cleaned_up).map(|rows| rows.lost);
-                Cost { missed, repeated: (!self.waits_for_relay()).then_some(stored_again) }
+                Cost { missed, repeated: (!self.waits_for_relay()).then_some(stored_again + self.finished_ahead) }
             }
         }
     }
@@ -58,7 +60,7 @@ impl Advice<'_> {
         let Cost { missed, repeated } = self.cost_without_replay();
         Cost {
             missed: missed.map(|missed| missed.saturating_sub(rows.lost + rows.only_copied)),
-            repeated: repeated.map(|repeated| repeated + rows.needless),
+            repeated: repeated.map(|repeated| repeated + rows.needless + self.finished_ahead.min(rows.lost)),
         }
     }
 
@@ -172,7 +174,13 @@ mod tests {
     const WENT_BACK: Damage = Damage::WentBack { stored_again: 2 };
 
     fn advice(damage: Damage, outbox: Outbox) -> Advice<'static> {
-        Advice { name: "billing", position: 7, start: Timestamp(0), loss: Loss { damage: Some(damage), outbox } }
+        Advice {
+            name: "billing",
+            position: 7,
+            finished_ahead: 0,
+            start: Timestamp(0),
+            loss: Loss { damage: Some(damage), outbox },
+        }
     }
 
     fn commands(advice: &Advice<'_>) -> usize {
@@ -193,6 +201,15 @@ mod tests {
         let advice = advice(WENT_BACK, Outbox::Compared(rows));
         assert_eq!(advice.cost_with_replay(), Cost { missed: None, repeated: Some(3) });
         assert!(advice.cannot_be_filled() && advice.choices()[0].contains("clean-up"));
+    }
+
+    #[test]
+    fn the_events_that_are_finished_after_the_position_may_repeat_too() {
+        let rows = || Outbox::Compared(Comparison { lost: 3, ..Comparison::default() });
+        let ahead = |damage| Advice { finished_ahead: 9, ..advice(damage, rows()) };
+        assert_eq!(ahead(WENT_BACK).cost_without_replay().repeated, Some(11));
+        assert_eq!(ahead(Damage::Removed(3)).cost_without_replay().repeated, Some(0));
+        assert_eq!(ahead(Damage::Removed(3)).cost_with_replay().repeated, Some(3));
     }
 
     #[test]

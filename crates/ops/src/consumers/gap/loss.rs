@@ -45,7 +45,7 @@ pub(super) enum Damage {
     Removed(u64),
     /// It has lost its newest messages, or all. Nothing says how many there were.
     WentBack {
-        /// The most messages that it has stored again after the consumer had read them.
+        /// The most messages up to the consumer's position that it stores again.
         stored_again: u64,
     },
 }
@@ -138,7 +138,8 @@ impl<'a> Search<'a> {
         if matches!(gap, Some(Gap::Recreated | Gap::WentBack)) {
             let read_at = consumer.stored_at.unwrap_or_default();
             let continues_after = stream.last_before(Timestamp(read_at.0 + 1)).await?;
-            let damage = Damage::WentBack { stored_again: position.min(stream.last).saturating_sub(continues_after) };
+            // The stream's end is no limit, since the relay may still be storing these events.
+            let damage = Damage::WentBack { stored_again: position.saturating_sub(continues_after) };
             return Ok(Self { relay, consumer, client, stream, damage, continues_after });
         }
         let in_front = stream.first.saturating_sub(position + 1);
