@@ -82,9 +82,12 @@ CREATE TABLE waljet.consumer_done (
     stored_at   bigint  NOT NULL,
     PRIMARY KEY (consumer, sequence, stored_at),
 
-    fingerprint bigint
+    fingerprint bigint,
+
+    id_hash     bigint
 );
 COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
+COMMENT ON COLUMN waljet.consumer_done.id_hash IS 'Identifies the event at any sequence. NULL if an older program has stored the row.';
 
 -- The events that wait in the database: those that have failed, those that were moved here so that they hold back no
 -- others, and the later ones of their aggregates. A row without a reason only waits for its turn.
@@ -318,7 +321,7 @@ $$;
 -- calls this function with the ticket, runs its handler in the same transaction, and commits. The function marks the
 -- events as done, so the mark and the handler's effect are committed together or not at all.
 --
--- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,-1,77,851040000000000,52719':
+-- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,-1,77,851040000000000,52719,-90412':
 --
 --   1                consumer_id     the consumer's row in waljet.consumer
 --   4                owner_epoch     the epoch of that row; each new owner raises it by one
@@ -332,6 +335,9 @@ $$;
 --                                    stream that lost messages has used a sequence again
 --   52719            fingerprints    for each of those, a number by which the next owner knows the event after a
 --                                    refill of the stream, which changes stored_at
+--   -90412           id_hashes       for each of those, a number by which the next owner knows the event after a
+--                                    restore of the database, which can change its sequence; they are negative, and
+--                                    the tickets of older dispatchers lack them
 --   (none here)      row_numbers     the rest: for each event that waits in waljet.consumer_event, such as a retry,
 --                                    the number of its row
 --
@@ -377,11 +383,13 @@ DECLARE
     task          constant bigint   := numbers[4];
     time_limit_ms constant bigint   := numbers[5];
     stream_count  constant integer  := abs(numbers[6]);
-    stream_end    constant integer  := 6 + stream_count * CASE WHEN numbers[6] < 0 THEN 3 ELSE 2 END;
+    stream_end    constant integer  :=
+        6 + stream_count * CASE WHEN numbers[6] >= 0 THEN 2 WHEN numbers[7 + 3 * stream_count] < 0 THEN 4 ELSE 3 END;
     waiting_count constant integer  := cardinality(numbers) - stream_end;
     sequences     constant bigint[] := numbers[7 : 6 + stream_count];
     stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
-    fingerprints  constant bigint[] := numbers[7 + 2 * stream_count : stream_end];
+    fingerprints  constant bigint[] := numbers[7 + 2 * stream_count : least(6 + 3 * stream_count, stream_end)];
+    id_hashes     constant bigint[] := numbers[7 + 3 * stream_count : stream_end];
     row_numbers bigint[];
     inserted integer := 0;
     deleted integer := 0;
@@ -435,14 +443,14 @@ BEGIN
 
         -- The two branches do the same. The first is faster, and most tickets have one event.
         IF stream_count = 1 THEN
-            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint)
-            SELECT c.id, sequences[1], stored_at[1], fingerprints[1] FROM waljet.consumer c
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+            SELECT c.id, sequences[1], stored_at[1], fingerprints[1], id_hashes[1] FROM waljet.consumer c
             WHERE c.id = consumer_id AND c.epoch = owner_epoch
             ON CONFLICT DO NOTHING;
             inserted := FOUND::integer;
         ELSIF stream_count > 1 THEN
-            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint)
-            SELECT c.id, sequences[i], stored_at[i], fingerprints[i]
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+            SELECT c.id, sequences[i], stored_at[i], fingerprints[i], id_hashes[i]
             FROM waljet.consumer c, generate_series(1, stream_count) i
             WHERE c.id = consumer_id AND c.epoch = owner_epoch
             ON CONFLICT DO NOTHING;
@@ -774,8 +782,62 @@ BEGIN
 END
 $$;
 
+-- The same as the function without the hash of the id, which older versions of the crate call.
+--
+-- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
+-- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
+-- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+CREATE OR REPLACE FUNCTION waljet.begin_event(
+    consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint,
+    id_hash bigint
+) RETURNS integer
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    setting text;
+BEGIN
+    IF $5 IS NOT NULL THEN
+        FOREACH setting IN ARRAY ARRAY['statement_timeout', 'idle_in_transaction_session_timeout'] LOOP
+            -- A shorter limit stays.
+            IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND $5 * interval '1 ms' THEN
+                setting := set_config(setting, $5::text, true);
+            END IF;
+        END LOOP;
+    END IF;
+    -- A new owner waits for this lock, and with it for the end of this transaction. 1463897418 is WALJ in ASCII.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
+    END IF;
+    -- At other levels the snapshot may be older than the lock. This fails if the consumer's row has changed since, and
+    -- otherwise does nothing. Fence 3 of waljet.claim explains why.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
+        SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = $1
+        ON CONFLICT (id) DO NOTHING;
+        IF FOUND THEN
+            RAISE serialization_failure USING MESSAGE = 'waljet.begin_event: the consumer has just been removed';
+        END IF;
+    END IF;
+    IF $4 IS NULL THEN
+        DELETE FROM waljet.consumer_event e USING waljet.consumer c
+        WHERE e.number = $3 AND e.consumer = $1 AND c.id = $1 AND c.epoch = $2;
+    ELSE
+        INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+        SELECT $1, $3, $4, $6, $7 FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2
+        ON CONFLICT DO NOTHING;
+    END IF;
+    IF FOUND THEN
+        RETURN 1;
+    END IF;
+    PERFORM FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2;
+    RETURN FOUND::integer - 1;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 11, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 12, '0.1.0' $$;
 
 -- ==== Triggers ====
 
@@ -804,6 +866,7 @@ REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text
     waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
 
 -- ==== Owners ====
 

@@ -78,7 +78,11 @@ CREATE TABLE waljet.delivery (
     head_fingerprint bigint      NOT NULL DEFAULT 0,
 
     -- The last gaps: when the deliverer continued, and which webhooks it had not sent by then.
-    given_up         jsonb       NOT NULL DEFAULT '[]'
+    given_up         jsonb       NOT NULL DEFAULT '[]',
+
+    -- The last position up to head that the journal covers. It names the head with which it was saved, since an older
+    -- program moves only that.
+    journaled        jsonb       NOT NULL DEFAULT '{}'
 ) WITH (fillfactor = 10);
 CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
 
@@ -475,7 +479,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
 
 -- ==== Triggers ====
 

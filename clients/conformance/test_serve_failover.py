@@ -9,8 +9,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("source", ["slot", "polling"])
-@pytest.mark.parametrize("lost", [0, 15])
-def test_each_event_of_the_new_primary_takes_effect_once_and_no_other(source: str, lost: int) -> None:
+@pytest.mark.parametrize(("lost", "is_killed"), [(0, False), (15, False), (15, True)])
+def test_each_event_of_the_new_primary_takes_effect_once_and_no_other(source: str, lost: int, is_killed: bool) -> None:
     with installed(has_slot=source == "slot") as shop:
         primary, level = shop.postgres, f"wal_level={shop.sql('SHOW wal_level')[0][0]}"
         standby = Postgres(shop.folder, primary.binaries, level, primary=primary.url())
@@ -35,9 +35,13 @@ def test_each_event_of_the_new_primary_takes_effect_once_and_no_other(source: st
             shop.check_effects()
 
             primary.crash()
+            if is_killed:
+                serve.kill()
             standby.start()
             with psycopg.connect(standby.url(), autocommit=True) as connection:
                 connection.execute("SELECT pg_promote()")
+            if is_killed:
+                serve = shop.lead()
             shop.place(5)
             shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence >= 25", 1)
             shop.check_effects()

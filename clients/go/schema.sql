@@ -447,7 +447,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 11 THEN RETURN; END IF;
+IF installed >= 12 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -538,9 +538,12 @@ CREATE TABLE waljet.consumer_done (
     stored_at   bigint  NOT NULL,
     PRIMARY KEY (consumer, sequence, stored_at),
 
-    fingerprint bigint
+    fingerprint bigint,
+
+    id_hash     bigint
 );
 COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
+COMMENT ON COLUMN waljet.consumer_done.id_hash IS 'Identifies the event at any sequence. NULL if an older program has stored the row.';
 
 -- The events that wait in the database: those that have failed, those that were moved here so that they hold back no
 -- others, and the later ones of their aggregates. A row without a reason only waits for its turn.
@@ -776,7 +779,7 @@ $$;
 -- calls this function with the ticket, runs its handler in the same transaction, and commits. The function marks the
 -- events as done, so the mark and the handler's effect are committed together or not at all.
 --
--- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,-1,77,851040000000000,52719':
+-- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,-1,77,851040000000000,52719,-90412':
 --
 --   1                consumer_id     the consumer's row in waljet.consumer
 --   4                owner_epoch     the epoch of that row; each new owner raises it by one
@@ -790,6 +793,9 @@ $$;
 --                                    stream that lost messages has used a sequence again
 --   52719            fingerprints    for each of those, a number by which the next owner knows the event after a
 --                                    refill of the stream, which changes stored_at
+--   -90412           id_hashes       for each of those, a number by which the next owner knows the event after a
+--                                    restore of the database, which can change its sequence; they are negative, and
+--                                    the tickets of older dispatchers lack them
 --   (none here)      row_numbers     the rest: for each event that waits in waljet.consumer_event, such as a retry,
 --                                    the number of its row
 --
@@ -835,11 +841,13 @@ DECLARE
     task          constant bigint   := numbers[4];
     time_limit_ms constant bigint   := numbers[5];
     stream_count  constant integer  := abs(numbers[6]);
-    stream_end    constant integer  := 6 + stream_count * CASE WHEN numbers[6] < 0 THEN 3 ELSE 2 END;
+    stream_end    constant integer  :=
+        6 + stream_count * CASE WHEN numbers[6] >= 0 THEN 2 WHEN numbers[7 + 3 * stream_count] < 0 THEN 4 ELSE 3 END;
     waiting_count constant integer  := cardinality(numbers) - stream_end;
     sequences     constant bigint[] := numbers[7 : 6 + stream_count];
     stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
-    fingerprints  constant bigint[] := numbers[7 + 2 * stream_count : stream_end];
+    fingerprints  constant bigint[] := numbers[7 + 2 * stream_count : least(6 + 3 * stream_count, stream_end)];
+    id_hashes     constant bigint[] := numbers[7 + 3 * stream_count : stream_end];
     row_numbers bigint[];
     inserted integer := 0;
     deleted integer := 0;
@@ -893,14 +901,14 @@ BEGIN
 
         -- The two branches do the same. The first is faster, and most tickets have one event.
         IF stream_count = 1 THEN
-            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint)
-            SELECT c.id, sequences[1], stored_at[1], fingerprints[1] FROM waljet.consumer c
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+            SELECT c.id, sequences[1], stored_at[1], fingerprints[1], id_hashes[1] FROM waljet.consumer c
             WHERE c.id = consumer_id AND c.epoch = owner_epoch
             ON CONFLICT DO NOTHING;
             inserted := FOUND::integer;
         ELSIF stream_count > 1 THEN
-            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint)
-            SELECT c.id, sequences[i], stored_at[i], fingerprints[i]
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+            SELECT c.id, sequences[i], stored_at[i], fingerprints[i], id_hashes[i]
             FROM waljet.consumer c, generate_series(1, stream_count) i
             WHERE c.id = consumer_id AND c.epoch = owner_epoch
             ON CONFLICT DO NOTHING;
@@ -1232,8 +1240,62 @@ BEGIN
 END
 $$;
 
+-- The same as the function without the hash of the id, which older versions of the crate call.
+--
+-- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
+-- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
+-- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+CREATE OR REPLACE FUNCTION waljet.begin_event(
+    consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint,
+    id_hash bigint
+) RETURNS integer
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    setting text;
+BEGIN
+    IF $5 IS NOT NULL THEN
+        FOREACH setting IN ARRAY ARRAY['statement_timeout', 'idle_in_transaction_session_timeout'] LOOP
+            -- A shorter limit stays.
+            IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND $5 * interval '1 ms' THEN
+                setting := set_config(setting, $5::text, true);
+            END IF;
+        END LOOP;
+    END IF;
+    -- A new owner waits for this lock, and with it for the end of this transaction. 1463897418 is WALJ in ASCII.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
+    END IF;
+    -- At other levels the snapshot may be older than the lock. This fails if the consumer's row has changed since, and
+    -- otherwise does nothing. Fence 3 of waljet.claim explains why.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
+        SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = $1
+        ON CONFLICT (id) DO NOTHING;
+        IF FOUND THEN
+            RAISE serialization_failure USING MESSAGE = 'waljet.begin_event: the consumer has just been removed';
+        END IF;
+    END IF;
+    IF $4 IS NULL THEN
+        DELETE FROM waljet.consumer_event e USING waljet.consumer c
+        WHERE e.number = $3 AND e.consumer = $1 AND c.id = $1 AND c.epoch = $2;
+    ELSE
+        INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+        SELECT $1, $3, $4, $6, $7 FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2
+        ON CONFLICT DO NOTHING;
+    END IF;
+    IF FOUND THEN
+        RETURN 1;
+    END IF;
+    PERFORM FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2;
+    RETURN FOUND::integer - 1;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 11, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 12, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1266,6 +1328,7 @@ REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text
     waljet.keep_declared_stream, waljet.note_database_history FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1545,6 +1608,20 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 12 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_done ADD COLUMN IF NOT EXISTS id_hash bigint;
+COMMENT ON COLUMN waljet.consumer_done.id_hash IS 'Identifies the event at any sequence. NULL if an older program has stored the row.';
+-- It has the privileges of its caller, so the grants on the tables decide who may use it.
+GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
+-- All objects of this part have one owner, also if a role with more privileges runs this.
+DO $$
+BEGIN
+    EXECUTE format('ALTER FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) OWNER TO %s',
+        (SELECT relowner::regrole FROM pg_class WHERE oid = 'waljet.consumer_type'::regclass));
+END
+$$;
+$sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
 FOR revocation IN
@@ -1586,7 +1663,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 8 THEN RETURN; END IF;
+IF installed >= 9 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part webhooks of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -1671,7 +1748,11 @@ CREATE TABLE waljet.delivery (
     head_fingerprint bigint      NOT NULL DEFAULT 0,
 
     -- The last gaps: when the deliverer continued, and which webhooks it had not sent by then.
-    given_up         jsonb       NOT NULL DEFAULT '[]'
+    given_up         jsonb       NOT NULL DEFAULT '[]',
+
+    -- The last position up to head that the journal covers. It names the head with which it was saved, since an older
+    -- program moves only that.
+    journaled        jsonb       NOT NULL DEFAULT '{}'
 ) WITH (fillfactor = 10);
 CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
 
@@ -2070,7 +2151,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2314,6 +2395,12 @@ IF installed < 7 THEN EXECUTE $sql$
 ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS head_fingerprint bigint NOT NULL DEFAULT 0;
 -- The last gaps: when the deliverer continued, and which webhooks it had not sent by then.
 ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS given_up jsonb NOT NULL DEFAULT '[]';
+$sql$; END IF;
+
+IF installed < 9 THEN EXECUTE $sql$
+-- The last position up to head that the journal covers. It names the head with which it was saved, since an older
+-- program moves only that.
+ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS journaled jsonb NOT NULL DEFAULT '{}';
 $sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.

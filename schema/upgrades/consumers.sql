@@ -242,3 +242,17 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 12 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_done ADD COLUMN IF NOT EXISTS id_hash bigint;
+COMMENT ON COLUMN waljet.consumer_done.id_hash IS 'Identifies the event at any sequence. NULL if an older program has stored the row.';
+-- It has the privileges of its caller, so the grants on the tables decide who may use it.
+GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
+-- All objects of this part have one owner, also if a role with more privileges runs this.
+DO $$
+BEGIN
+    EXECUTE format('ALTER FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) OWNER TO %s',
+        (SELECT relowner::regrole FROM pg_class WHERE oid = 'waljet.consumer_type'::regclass));
+END
+$$;
+$sql$; END IF;

@@ -125,3 +125,9 @@ ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS head_fingerprint bigint NOT
 -- The last gaps: when the deliverer continued, and which webhooks it had not sent by then.
 ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS given_up jsonb NOT NULL DEFAULT '[]';
 $sql$; END IF;
+
+IF installed < 9 THEN EXECUTE $sql$
+-- The last position up to head that the journal covers. It names the head with which it was saved, since an older
+-- program moves only that.
+ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS journaled jsonb NOT NULL DEFAULT '{}';
+$sql$; END IF;

@@ -13,6 +13,8 @@ def worker_of(consumer: str) -> waljet.Worker:
 
     @worker.on("order.changed")
     def note(event: waljet.Event, tx: psycopg.Connection) -> None:
+        if not event.data:
+            raise waljet.Rejected("the event has no data")
         values = [consumer, event.data["aggregate"], event.data["version"]]
         tx.execute("INSERT INTO effect (consumer, aggregate, version) VALUES (%s, %s, %s)", values)
 

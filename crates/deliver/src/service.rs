@@ -1,6 +1,7 @@
 //! The process: it stands by until it gets the lease, and then delivers until it is stopped or loses the lease.
 
 mod attempt_lines;
+mod journal_watch;
 mod maintenance;
 mod mark;
 mod notices;
@@ -36,6 +37,10 @@ const ASK_AGAIN: Duration = Duration::from_millis(500);
 const TRY_AGAIN: Duration = Duration::from_secs(2);
 /// The first start reads from this long before the oldest target, since the clocks of the two servers may differ.
 const CLOCKS_MAY_DIFFER: Duration = Duration::from_secs(3600);
+
+/// How long a new store of `waljet serve` may end before the head. The last messages need not come back at all: they may
+/// be copies of a replay.
+const REFILL_OF_THE_END: Duration = Duration::from_secs(5);
 
 /// What happens if the stream has lost events that were not read, or the database was restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +95,8 @@ struct Memory {
     /// A lost event that was not accepted, and what the database had then. The WAL soon grows beyond that event, so
     /// the finding counts until an owner has saved something else.
     restore: Option<(Restore, Progress)>,
+    /// Since when the stream has all that the journal covered, but ends before the head.
+    short_since: Option<Instant>,
 }
 
 impl Deliverer {
@@ -188,6 +195,7 @@ impl Deliverer {
                 self.pass(restore.fault(), is_closed, "rotations of secrets and deletions of targets may be undone")?;
                 memory.restore = None;
             }
+            self.return_to_journal(&stream, database, &mut lease, memory).await?;
             self.find_position(&stream, database, &mut lease).await?;
             marks.write(lease.progress()).await;
             Session::load(self, database, stream, (lease.clone(), taken), marks).await
@@ -195,6 +203,7 @@ impl Deliverer {
         let session = session.await;
         if session.is_ok() {
             self.on_gap = OnGap::Stop;
+            memory.short_since = None;
             info!(owner = self.owner, sequence = lease.head().sequence, "delivering");
         } else {
             // If this fails, too, the lease ends by itself.
@@ -221,6 +230,37 @@ impl Deliverer {
         Ok(())
     }
 
+    /// Goes back to the last position that the journal covered, if the stream differs only after that.
+    async fn return_to_journal(
+        &self,
+        stream: &Stream,
+        database: &Database,
+        lease: &mut Lease,
+        memory: &mut Memory,
+    ) -> Result<(), Fault> {
+        let Some((created, journaled)) = lease.stream_created.zip(lease.journaled()) else { return Ok(()) };
+        if stream.gap(created.0, journaled).await.map_err(stream_fault)?.is_some() {
+            return Ok(());
+        }
+        let head = lease.head();
+        match stream.gap(created.0, head).await {
+            Ok(Some(Gap::WentBack)) => {}
+            Ok(_) => return Ok(()),
+            Err(fault) => {
+                let is_overdue = memory.short_since.get_or_insert_with(Instant::now).elapsed() >= REFILL_OF_THE_END;
+                if !is_overdue || !database.journal_end(&self.source.stream).await?.is_some_and(|end| end.is_built_in) {
+                    return Err(stream_fault(fault));
+                }
+            }
+        }
+        info!(
+            after = journaled.sequence,
+            messages = head.sequence - journaled.sequence,
+            "the last messages have other sequences now; their events are sent again, with the same ids"
+        );
+        lease.return_to(database, created, journaled).await
+    }
+
     /// Proves that the stream continues where the last owner has stopped, or sets a new position.
     async fn find_position(&self, stream: &Stream, database: &Database, lease: &mut Lease) -> Result<(), Fault> {
         let since = match lease.stream_created {
@@ -230,9 +270,12 @@ impl Deliverer {
                     lease.identify_head(stream.identified(lease.head()).await.map_err(stream_fault)?);
                     return Ok(());
                 };
-                self.pass(self.source.gap_fault(gap), self.catch_up_closes(gap), "targets may miss events")?;
-                if !self.catch_up_closes(gap) {
-                    lease.note_given_up(database, gap).await?;
+                // The clean-up waits only for targets, and without one, nobody misses what it has removed.
+                if lease.first_target_at.is_some() || !matches!(gap, Gap::Expired { .. }) {
+                    self.pass(self.source.gap_fault(gap), self.catch_up_closes(gap), "targets may miss events")?;
+                    if !self.catch_up_closes(gap) {
+                        lease.note_given_up(database, gap).await?;
+                    }
                 }
                 Time(lease.head().stored_at)
             }

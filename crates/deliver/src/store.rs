@@ -7,6 +7,7 @@ mod database;
 mod dead_letters;
 mod decisions;
 mod history;
+mod journaled;
 mod lease;
 mod master_key;
 mod patience;

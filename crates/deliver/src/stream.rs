@@ -32,7 +32,7 @@ const SKIPPED: u64 = 1000;
 pub struct Source {
     pub(crate) context: Context,
     requests: Requests,
-    stream: String,
+    pub(crate) stream: String,
     subjects: String,
 }
 

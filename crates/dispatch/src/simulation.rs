@@ -24,6 +24,7 @@ use self::world::World;
 /// How many seeds a test run has. Together they take about half a minute.
 const SEEDS: u64 = 2_000;
 const SEEDS_WITH_WORKERS: u64 = 150;
+const SEEDS_WITH_RESTORES: u64 = 40;
 
 /// Names the seed if the rules themselves panic.
 struct Named(u64);
@@ -79,6 +80,15 @@ fn each_event_has_its_effect_once_and_in_order_whatever_workers_do() {
     let is_whole = run(SEEDS_WITH_WORKERS, |seed| World::new(seed).with_workers(), add);
     println!("{total:?}");
     assert!(!is_whole || total.len() == Incident::COUNT, "{total:?}");
+}
+
+#[test]
+fn each_event_has_its_effect_once_and_in_order_after_restores_of_the_database() {
+    let new = |seed: u64| {
+        let world = World::new(seed).with_restores();
+        if seed.is_multiple_of(10) { world.with_workers() } else { world }
+    };
+    run(SEEDS_WITH_RESTORES, new, |_| ());
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 mod due;
 mod failed_tries;
+mod marks;
 mod ownership;
 mod report;
 mod skip;
@@ -15,6 +16,7 @@ mod workers;
 
 pub use self::due::{DueCursor, DuePage, InventoryPage};
 pub use self::failed_tries::StoredTry;
+pub(crate) use self::marks::journal_end;
 pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
 pub(crate) use self::ownership::{STAND_BY, add, look, prepare, renew, take_over};
 pub use self::report::{Failures, HandlerReport, Hindrance, Report};

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, shell_option};
-use waljet_stream::Event;
+use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
 use crate::database::{
     Abandoned, Declaration, DueCursor, DuePage, InventoryPage, Issuer, Listing, Owned, OwnerStatus, Takeover, add,
-    look, prepare, take_over,
+    journal_end, look, prepare, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
-use crate::rules::{Command, EventLocation, Loaded, Opened, Position};
+use crate::rules::{Command, EventLocation, Loaded, MovedMark, Opened, Position};
 use crate::sql::{Connection, Pool, SqlError, error_text};
 
 /// How long one thing may take. A server that needs longer does not answer.
@@ -73,6 +73,8 @@ pub enum Job {
     },
     /// Continue at this position, in the stream that was created at this time.
     MoveTo(Owned, i64, Position),
+    /// Read the end of the journal of the stream with this name.
+    JournalEnd(Option<Owned>, String),
     /// Renew the lease, and move the position on.
     Heartbeat {
         /// Proves that this process is the owner.
@@ -83,6 +85,8 @@ pub enum Job {
         to: Position,
         /// The sequences between the two whose rows in `waljet.consumer_done` stay.
         keep: Vec<u64>,
+        /// The rows there that get other positions first.
+        moved: Vec<MovedMark>,
     },
     /// Do what the flow asks for.
     Command(Owned, Command<Event>),
@@ -131,6 +135,8 @@ pub enum Reply {
     Takeover(Option<Takeover>),
     /// What is finished, and what is stored.
     Opened(Opened),
+    /// `None` if this database has no journal of the stream, or the role may not read it.
+    JournalEnd(Option<JournalEnd>),
     /// The position that the database has now.
     Heartbeat(Position),
     /// The events are in the database.
@@ -275,6 +281,7 @@ impl Job {
     fn owned(&self) -> Option<Owned> {
         match self {
             Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } => None,
+            Self::JournalEnd(owned, _) => *owned,
             Self::Open(owned, _)
             | Self::Identify { owned, .. }
             | Self::MoveTo(owned, ..)
@@ -296,7 +303,7 @@ impl Job {
     /// Returns whether it needs no transaction. What a former owner reads does no harm: none of its claims succeeds.
     fn only_reads(&self) -> bool {
         let is_load = matches!(self, Self::Command(_, Command::Load { .. }));
-        is_load || matches!(self, Self::Look(_) | Self::Declaration(_) | Self::Check(..))
+        is_load || matches!(self, Self::Look(_) | Self::JournalEnd(..) | Self::Declaration(_) | Self::Check(..))
     }
 }
 
@@ -336,7 +343,9 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
             owned.identify(tx, (*created, *position), marks).await.map(done)
         }
         Job::MoveTo(owned, created, position) => owned.move_to(tx, *created, *position).await.map(done),
-        Job::Heartbeat { owned, from, to, keep } => {
+        Job::JournalEnd(_, stream) => journal_end(tx, stream).await.map(Reply::JournalEnd),
+        Job::Heartbeat { owned, from, to, keep, moved } => {
+            owned.move_marks(tx, moved).await?;
             owned.heartbeat(tx, (*from, *to), keep).await.map(|()| Reply::Heartbeat(*to))
         }
         Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),

@@ -24,6 +24,9 @@ use crate::session::Session;
 /// The pause after the broker gave no answer.
 const AGAIN: Duration = Duration::from_secs(1);
 
+/// How often a consumer that begins at the stream's end looks for the journal to get there, and the pause in between.
+const LOOKS_AT_JOURNAL: (u32, Duration) = (50, Duration::from_millis(100));
+
 /// Why an owner cannot continue.
 #[derive(Debug)]
 pub struct Halt {
@@ -108,9 +111,24 @@ impl Service {
         };
         // At a position before the loss, each owner finds the gap.
         let (created, position) = loss.unwrap_or((seen.created, position));
+        self.wait_for_journal(position).await?;
         let name = self.name.clone();
         let stream = self.broker.stream.clone();
         self.perform(Job::Add { name, stream, created, position }).await.map(drop)
+    }
+
+    /// Waits until a first position would mean the same in the next store of `waljet serve`.
+    async fn wait_for_journal(&self, position: Position) -> Result<(), Fault> {
+        let (looks, pause) = LOOKS_AT_JOURNAL;
+        for _ in 0..looks {
+            match self.perform(Job::JournalEnd(None, self.broker.stream.clone())).await? {
+                Reply::JournalEnd(Some(end)) if end.is_built_in && end.sequence < position.sequence => {
+                    sleep(pause).await;
+                }
+                _ => break,
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether the stream shows that it has lost nothing that it stored since a declaration.
@@ -196,9 +214,15 @@ impl Service {
                 return Ok(None);
             }
         }
-        let Reply::Opened(opened) = self.perform(Job::Open(takeover.owned, takeover.position)).await? else {
+        let Reply::Opened(mut opened) = self.perform(Job::Open(takeover.owned, takeover.position)).await? else {
             return Ok(None);
         };
+        match self.perform(Job::JournalEnd(Some(takeover.owned), takeover.stream.clone())).await? {
+            Reply::JournalEnd(Some(_)) => {}
+            // An outbox in another database can go back without the marks, and then gives their ids to other events.
+            Reply::JournalEnd(None) => opened.done_ids.clear(),
+            _ => return Ok(None),
+        }
         let Some((takeover, opened)) = self.identify(takeover, opened, &seen).await? else { return Ok(None) };
         Ok(Some((takeover, Flow::new(opened, self.limits))))
     }

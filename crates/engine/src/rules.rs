@@ -37,6 +37,8 @@ pub use flow::{Command, EarlyRetry, Flow, Limits, Opened, Read, Schedule, Work};
 pub use lane::{Arrived, EventLocation, Item, Loaded, StoredEvent, Waiting};
 pub use last_tries::{AttemptCounts, KEPT_TRIES, LONGEST_REASON, LONGEST_STACK, LastTries};
 pub(crate) use lease::{LEASE, Lease};
+pub(crate) use marks::ASIDE;
+pub use marks::{IdHash, MovedMark};
 pub use origin::Origin;
 pub use queues::{Queue, QueuePosition, Tenant};
 pub use recent::REMEMBERED;

@@ -5,11 +5,12 @@
 //!
 //! A message reaches the flow only when nothing before it is missing: see [`holes`].
 //!
-//! The position moves on in three steps, so that it never passes a message that the stream has lost:
+//! The position moves on in four steps, so that it passes no message that the stream has lost, or that a restore moves:
 //!
 //! 1. The flow has finished everything up to a position.
-//! 2. An inspection of the stream shows that nothing is missing up to there (`verified`).
-//! 3. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
+//! 2. An inspection of the stream shows that nothing is missing up to there.
+//! 3. The journal has reached it, if this database has one (`journaled`). No event waits for that.
+//! 4. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
 mod holes;
 mod search;
@@ -21,7 +22,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, Repeats};
-use waljet_stream::{Event, EventKey, Message, Refused};
+use waljet_stream::{Event, EventKey, Journaled, Message, Refused};
 
 use self::holes::{HoleCheck, Holes};
 use self::search::Search;
@@ -95,7 +96,9 @@ pub(crate) struct Session<O> {
     /// When the stream was created, which tells it from a later one with the same name.
     created: i64,
     /// The position for the next heartbeat.
-    verified: Position,
+    journaled: Journaled,
+    /// Whether a tick or an inspection has come since the end of the journal was read.
+    may_ask_journal: bool,
     last_heartbeat: Heartbeat,
     search: Search,
     /// Whether the search has had the last job about stored events.
@@ -144,7 +147,8 @@ impl<O: Outlet> Session<O> {
             ownership,
             messages,
             created: takeover.created,
-            verified: takeover.position,
+            journaled: Journaled::new(takeover.position),
+            may_ask_journal: false,
             last_heartbeat: Heartbeat { position: takeover.position, confirmed_at: since },
             search: Search::new(since),
             has_searched_last: false,
@@ -216,7 +220,10 @@ impl<O: Outlet> Session<O> {
                         return Ok(end);
                     }
                 }
-                _ = tick.tick() => self.inspect_stream(service),
+                _ = tick.tick() => {
+                    self.inspect_stream(service);
+                    self.may_ask_journal |= self.inspecting.is_none();
+                }
                 () = stopped(&mut service.stop), if !self.stopping => self.stopping = true,
             }
         }
@@ -229,6 +236,11 @@ impl<O: Outlet> Session<O> {
         let Ok(seen) = timeout(TICK, answer).await else { return End::Stopped };
         if let Err(end) = self.verify(service, progress, seen) {
             return end;
+        }
+        let end = timeout(TICK, service.keeper.clone().perform(self.journal_job(service))).await;
+        if let Ok(Ok(Reply::JournalEnd(end))) = end {
+            // On a shared server, the finished messages beyond the journal's end may expire before the next start.
+            self.journaled.advance(end.filter(|end| end.is_built_in), self.now());
         }
         let job = self.heartbeat();
         // If it fails, the next owner skips what is finished.
@@ -300,6 +312,8 @@ impl<O: Outlet> Session<O> {
         }
         let job = if self.is_heartbeat_due() {
             Some(self.heartbeat())
+        } else if std::mem::take(&mut self.may_ask_journal) && self.journaled.is_behind() {
+            Some(self.journal_job(service))
         } else if std::mem::take(&mut self.has_served_outlet) {
             // By turns, so that neither waits for ever.
             self.storage_job().or_else(|| self.outlet_job())
@@ -312,7 +326,7 @@ impl<O: Outlet> Session<O> {
 
     fn is_heartbeat_due(&self) -> bool {
         let Heartbeat { position, confirmed_at } = self.last_heartbeat;
-        let pause = if self.verified.sequence > position.sequence {
+        let pause = if self.journaled.position().sequence > position.sequence {
             TICK / 2
         } else if self.ownership.lease_age() < HEARTBEAT {
             HEARTBEAT_BESIDE_RENEWALS
@@ -324,8 +338,13 @@ impl<O: Outlet> Session<O> {
 
     fn heartbeat(&mut self) -> Job {
         let from = self.last_heartbeat.position;
-        let to = self.verified;
-        Job::Heartbeat { owned: self.ownership.owned, from, to, keep: self.outlet.rows_to_keep(to) }
+        let to = self.journaled.position();
+        let moved = self.flow.take_moved_marks(to);
+        Job::Heartbeat { owned: self.ownership.owned, from, to, keep: self.outlet.rows_to_keep(to), moved }
+    }
+
+    fn journal_job(&self, service: &Service) -> Job {
+        Job::JournalEnd(Some(self.ownership.owned), service.broker.stream.clone())
     }
 
     fn outlet_job(&mut self) -> Option<Job> {
@@ -364,6 +383,7 @@ impl<O: Outlet> Session<O> {
                 self.ownership.confirm(sent);
                 self.last_heartbeat = Heartbeat { position, confirmed_at: Instant::now() };
             }
+            Reply::JournalEnd(end) => self.journaled.advance(end, self.now()),
             Reply::Stored => self.flow.stored(),
             Reply::Loaded(answers) => self.flow.loaded(answers),
             Reply::Due(page) => {
@@ -412,7 +432,8 @@ impl<O: Outlet> Session<O> {
         if let Some(last) = end.filter(|_| !self.holes.holds_messages()) {
             self.flow.skip_to(last);
         }
-        self.verified = progress.finished;
+        self.journaled.reached(progress.finished);
+        self.may_ask_journal = true;
         Ok(())
     }
 

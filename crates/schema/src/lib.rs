@@ -4,11 +4,13 @@
 //! ones. Each [`Part`] of the schema has its own migrations. Its [`query`](Part::query) returns the [`State`] of a
 //! database, which tells whether this program can use it, and gives the statements that install or upgrade it.
 //!
-//! [`waiting`] says how the columns of an event that waits for a consumer make up its state.
+//! [`waiting`] says how the columns of an event that waits for a consumer make up its state, and [`journal`] how a
+//! reader of the stream finds the end of the journal.
 
 #![forbid(unsafe_code)]
 
 mod confined;
+pub mod journal;
 mod part;
 mod private;
 mod state;

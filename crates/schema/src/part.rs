@@ -45,6 +45,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0028_declared_values",
     "0031_fingerprints",
     "0034_unusual_declarations",
+    "0037_id_hashes",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -71,6 +72,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0031_fingerprints.up.sql"),
     "\n",
     include_str!("../migrations/0034_unusual_declarations.up.sql"),
+    "\n",
+    include_str!("../migrations/0037_id_hashes.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.
@@ -83,6 +86,7 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0027_target_patterns",
     "0032_delivery_fingerprint",
     "0035_unusual_target_types",
+    "0038_journaled_head",
 ]};
 
 /// The table and the functions of timers.

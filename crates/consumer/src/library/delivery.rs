@@ -140,9 +140,9 @@ impl Delivery {
         terms: Option<(Guard, Duration)>,
     ) -> Result<bool, Error> {
         let claim = match &mut self.source {
-            Source::Owner { location, ownership, .. } => {
+            Source::Owner { event, location, ownership, .. } => {
                 let guard = terms.map(|(guard, _)| [guard.before_claim(), REFUSE_COMMIT].concat()).unwrap_or_default();
-                let claim = begin_statement(ownership.owned, *location, terms.map(|(_, limit)| limit));
+                let claim = begin_statement(ownership.owned, (*location, event.id()), terms.map(|(_, limit)| limit));
                 begin(tx, &format!("{guard}{claim}")).await
             }
             Source::Dispatcher { task, .. } => {

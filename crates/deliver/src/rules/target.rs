@@ -5,6 +5,7 @@ mod answers;
 mod intake;
 mod resending;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -98,6 +99,8 @@ pub(super) struct Target<B> {
     pub(super) backlog: Backlog<B>,
     pub(super) lanes: Lanes<B>,
     pub(super) repeats: Repeats<B>,
+    /// The ids of the events that had failed or were discarded before a restore gave them other sequences.
+    pub(super) displaced: BTreeSet<Box<str>>,
     pub(super) health: Health,
     /// How many of its events have left the stream before they were delivered.
     expired: u64,
@@ -127,6 +130,7 @@ impl<B: Clone> Target<B> {
             backlog: Backlog::new(place.and_then(Place::of_others)),
             lanes: Lanes::new(policy.ordering),
             repeats: Repeats::new(policy.ordering, place),
+            displaced: BTreeSet::new(),
             health: record.map(|record| record.health.restored()).unwrap_or_default(),
             expired: record.map_or(0, |record| record.expired),
             in_flight: 0,
@@ -208,6 +212,9 @@ impl<B: Clone> Target<B> {
     fn admit(&mut self, shared: &Shared) -> bool {
         let next = if self.can_admit(shared) { self.backlog.ahead.pop_front() } else { None };
         let Some(arrival) = next else { return false };
+        if self.displaced.remove(&arrival.summary.event_id) {
+            return true;
+        }
         let position = arrival.summary.position();
         if self.lanes.add(arrival) {
             self.backlog.tail.push(position);

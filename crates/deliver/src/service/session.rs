@@ -14,6 +14,7 @@ use waljet_fault::Fault;
 use waljet_stream::reader::{Gap, Position, Stream};
 
 use self::intake::{Held, Scanner};
+use super::journal_watch::JournalWatch;
 use super::maintenance::Maintenance;
 use super::mark::Marks;
 use super::observer::State;
@@ -49,6 +50,7 @@ pub(super) struct Session {
     /// The same moment on the database's clock and on this process's, which never jumps.
     clock: (Time, Instant),
     head: Position,
+    journal: JournalWatch,
     began_after: Sequence,
     held: Held,
     scanner: Scanner,
@@ -75,6 +77,7 @@ impl Session {
         let (prepared, head) = (deliverer.settings.borrow_and_update().clone(), lease.head());
         let sender = Arc::new(Sender::new(stream, Database::sharing(&deliverer.database), deliverer.observer.clone()));
         let log = AttemptLog::new(&deliverer.source, &lease.installation);
+        let journaled = lease.journaled().unwrap_or(head);
         let mut session = Self {
             scheduler: Scheduler::new(
                 within_open_files(prepared.options.limits),
@@ -85,6 +88,7 @@ impl Session {
             registry: Registry::new(prepared),
             clock: (lease.now, taken),
             head,
+            journal: JournalWatch::start(sender.database.clone(), deliverer.source.stream.clone(), journaled),
             began_after: lease.began_after,
             held: Held::default(),
             scanner: Scanner::default(),
@@ -188,7 +192,8 @@ impl Session {
     fn save(&mut self, next: Next) {
         let (changes, recent, applied) =
             (self.scheduler.take_changes(), self.recent.take(), std::mem::take(&mut self.applied));
-        self.saver.begin(Save { number: self.saver.next_number(), head: self.head, changes, recent, applied, next });
+        let (head, journaled) = (self.head, self.journal.follow(self.head));
+        self.saver.begin(Save { number: self.saver.next_number(), head, journaled, changes, recent, applied, next });
     }
 
     /// Returns false if this process is not the owner any more.

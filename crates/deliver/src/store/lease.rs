@@ -9,7 +9,8 @@ use waljet_postgres::add_given_up;
 use waljet_postgres::sql::quote_literal;
 use waljet_stream::reader::{Gap, Position};
 
-use super::database::Database;
+use super::database::{Database, json};
+use super::journaled::{JournaledHead, displace_after};
 use crate::rules::{Handover, Sequence, Time};
 
 /// Another process takes over when the owner has not saved for this long.
@@ -60,6 +61,8 @@ pub(crate) struct Lease {
     head_stored_at: Option<Time>,
     /// `None` if the tables are older than version 7.
     head_fingerprint: Option<i64>,
+    /// `None` if they are older than version 9.
+    journaled: Option<JournaledHead>,
     applied: Option<i64>,
     key_fingerprint: Option<IgnoredAny>,
     /// When the oldest target was created.
@@ -100,9 +103,21 @@ impl Lease {
         self.head_fingerprint = self.head_fingerprint.map(|_| head.fingerprint);
     }
 
-    /// Returns the assignment that stores the fingerprint of a head, if the table has the column.
-    pub(super) fn set_fingerprint(&self, head: Position) -> String {
-        self.head_fingerprint.map(|_| format!("head_fingerprint = {},", head.fingerprint)).unwrap_or_default()
+    /// Returns the last position that the journal covered, if the head was beyond it.
+    pub(crate) fn journaled(&self) -> Option<Position> {
+        self.journaled?.before(self.head)
+    }
+
+    /// Returns the assignments that store both positions, as far as the table has the columns.
+    pub(super) fn set_head(&self, head: Position, journaled: Position) -> String {
+        let mut assignments = format!("head = {}, head_stored_at = '{}'", head.sequence, Time(head.stored_at));
+        if self.head_fingerprint.is_some() {
+            assignments += &format!(", head_fingerprint = {}", head.fingerprint);
+        }
+        if self.journaled.is_some() {
+            assignments += &format!(", journaled = {}", json(&JournaledHead::new(head, journaled)));
+        }
+        assignments
     }
 
     pub(crate) fn progress(&self) -> Progress {
@@ -171,21 +186,38 @@ impl Lease {
         created: Time,
         position: Position,
     ) -> Result<(), Fault> {
+        database.run("store the position in the stream", &self.move_to(created, position)).await.map(drop)
+    }
+
+    /// Goes back to the [journaled](Self::journaled) position, after which the same events come at other sequences.
+    pub(crate) async fn return_to(
+        &mut self,
+        database: &Database,
+        created: Time,
+        position: Position,
+    ) -> Result<(), Fault> {
+        let sql = displace_after(position, &self.is_mine()) + &self.move_to(created, position);
+        database.run("return to the end of the journal", &sql).await.map(drop)
+    }
+
+    /// Takes a position, and returns the statement that stores it.
+    fn move_to(&mut self, created: Time, position: Position) -> String {
         let (head, stored_at) = (position.sequence.cast_signed(), Time(position.stored_at));
         self.began_after = if self.stream_created.is_some() { self.began_after.min(head) } else { head };
         (self.stream_created, self.head, self.head_stored_at) = (Some(created), position.sequence, Some(stored_at));
         self.identify_head(position);
-        let sql = format!(
+        self.journaled = self.journaled.map(|_| JournaledHead::new(position, position));
+        format!(
             "WITH mine AS (
-                UPDATE waljet.delivery SET stream_created = '{created}', began_after = {}, head = {head}, head_stored_at = '{stored_at}'
+                UPDATE waljet.delivery SET stream_created = '{created}', began_after = {}, {}
                 WHERE {} RETURNING 1),
             kept AS (UPDATE waljet.target_event SET sequence = number - (1::bigint << 62) FROM mine WHERE sequence > {head} AND payload IS NOT NULL),
             lost AS (DELETE FROM waljet.target_event USING mine WHERE sequence > {head} AND payload IS NULL AND state <> 'discarded')
             UPDATE waljet.target_state SET filter = 0 FROM mine",
             self.began_after,
+            self.set_head(position, position),
             self.is_mine()
-        );
-        database.run("store the position in the stream", &sql).await.map(drop)
+        )
     }
 }
 

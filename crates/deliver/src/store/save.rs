@@ -85,6 +85,8 @@ pub(crate) struct Save {
     /// 1 for the first save of an owner.
     pub(crate) number: u64,
     pub(crate) head: Position,
+    /// The last head that the journal covers.
+    pub(crate) journaled: Position,
     pub(crate) changes: Changes,
     pub(crate) recent: Vec<Delivered>,
     /// The rows of `waljet.target_change` whose effects are in `changes`.
@@ -119,15 +121,13 @@ impl Save {
     }
 
     fn statement(&self, lease: &Lease) -> String {
-        let Self { number, head, .. } = self;
+        let Self { number, head, journaled, .. } = self;
         let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
         let applied = applied.map(|last| format!("applied = greatest(applied, {last}),")).unwrap_or_default();
         let mut sql = format!(
-            "WITH mine AS (UPDATE waljet.delivery SET saves = {number}, head = {}, head_stored_at = '{}', {} {applied} {}
+            "WITH mine AS (UPDATE waljet.delivery SET saves = {number}, {}, {applied} {}
                 WHERE {} AND saves IN ({number} - 1, {number}) RETURNING 1)",
-            head.sequence,
-            Time(head.stored_at),
-            lease.set_fingerprint(*head),
+            lease.set_head(*head, *journaled),
             if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
             lease.is_mine(),
         );

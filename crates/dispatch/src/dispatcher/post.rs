@@ -191,11 +191,10 @@ impl Post {
     }
 
     fn task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
-        let locations: Vec<_> = assignment.events.iter().map(|work| work.location).collect();
         let label = assignment.label.map(|label| format!("{label:x}")).unwrap_or_default();
         Task {
             id: format!("{}{}-{label}-{:x}", self.task_prefix, assignment.task, assignment.topic),
-            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &locations),
+            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &assignment.events),
             handler: assignment.handler,
             events: assignment.events.iter().map(head).collect(),
         }

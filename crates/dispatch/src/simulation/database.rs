@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses, Skip};
 use waljet_engine::rules::{
-    Command, EventLocation, Flow, Loaded, Opened, Position, Record, StoredEvent, Time, Tried, Waiting,
+    Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
+    Waiting,
 };
 use waljet_schema::waiting::is_no_handler_reason;
 
 use super::digest::Digest;
-use super::stream::Message;
+use super::stream::{Message, id_of};
 use crate::dispatcher::rules::{Beginning, Handover};
 
 /// After so many events, a load answers for no further key, as it does after so many bytes.
@@ -86,6 +87,8 @@ pub(super) struct Database {
     /// The JSON that the last owner has left, and when.
     handover: Option<(String, Time)>,
     done: BTreeSet<Position>,
+    /// The column `id_hash` of these marks.
+    id_hashes: BTreeMap<Position, IdHash>,
     rows: BTreeMap<i64, Row>,
     /// The keys with the numbers of their rows.
     index: BTreeSet<(Arc<str>, i64)>,
@@ -248,7 +251,10 @@ impl Database {
         let was_open = self.roll_back(transaction);
         if was_open {
             match transaction.location {
-                EventLocation::Stream(position) => drop(self.done.insert(position)),
+                EventLocation::Stream(position) => {
+                    self.done.insert(position);
+                    self.id_hashes.insert(position, IdHash::of(&id_of(effect)));
+                }
                 EventLocation::Stored(row) => self.delete(row),
             }
             self.effects.push(effect);
@@ -269,7 +275,15 @@ impl Database {
         self.done.retain(|done| done.sequence > self.position.sequence);
         let held: BTreeSet<_> = self.rows.values().map(|row| row.key.clone()).collect();
         let done = self.done.iter().copied().collect();
-        (self.epoch, Opened { done_to: self.position, done, held: held.into_iter().collect() })
+        let done_ids = self.done.iter().map(|mark| (self.id_hashes[mark], *mark)).collect();
+        (self.epoch, Opened { done_to: self.position, done, done_ids, held: held.into_iter().collect() })
+    }
+
+    pub(super) fn move_marks(&mut self, epoch: u64, moved: &[MovedMark]) {
+        for MovedMark { from, to } in moved.iter().filter(|_| epoch == self.epoch) {
+            assert!(self.done.remove(from) && self.done.insert(*to), "{from:?} cannot move to {to:?}");
+            self.id_hashes.insert(*to, self.id_hashes[from]);
+        }
     }
 
     /// Moves the position on, and forgets what it passes, except for some sequences.
@@ -285,6 +299,7 @@ impl Database {
 
     fn store(&mut self, events: &[Waiting<Message>], now: Time) {
         for event in events.iter().filter(|event| self.done.insert(event.position)) {
+            self.id_hashes.insert(event.position, IdHash::of(&event.message.id));
             if event.skipped.is_some() {
                 self.skipped.extend(event.message.event);
                 continue;

@@ -6,6 +6,7 @@ use waljet_engine::rules::gap::{Reading, Seen, same_stream};
 use waljet_engine::rules::{
     Command, EventLocation, FailedTry, Failure, Flow, Limits, Opened, Position, Read, Retries, Time,
 };
+use waljet_stream::{JournalEnd, Journaled};
 
 use super::counts::Counts;
 use super::crew::Crew;
@@ -44,6 +45,7 @@ pub(super) struct Process {
     created: i64,
     flow: Flow<Message>,
     reading: Reading,
+    journaled: Journaled,
     /// The reader's last message.
     cursor: u64,
     /// The last message that was read for certain, and how often the stream had lost its readers then.
@@ -69,6 +71,7 @@ impl Process {
             restarts: stream.restarts,
             flow: Flow::new(opened, LIMITS),
             reading: Reading::new(position),
+            journaled: Journaled::new(position),
             // A few messages before, whose ids are remembered.
             cursor: position.sequence.saturating_sub(waljet_engine::rules::REMEMBERED),
             handlers: Vec::new(),
@@ -133,7 +136,7 @@ impl Process {
                 self.handle(database, now, random, chaos, counts)
             }
             7 | 8 => self.command(database, now, random, chaos, counts),
-            _ => self.heartbeat(stream, database),
+            _ => self.heartbeat(stream, database, now),
         }
     }
 
@@ -266,7 +269,7 @@ impl Process {
     }
 
     /// Asks the stream, and at the next time moves the position on.
-    fn heartbeat(&mut self, stream: &Stream, database: &mut Database) -> Result<(), End> {
+    fn heartbeat(&mut self, stream: &Stream, database: &mut Database, now: Time) -> Result<(), End> {
         let Some((read, position, seen)) = self.asked.take() else {
             let position = self.flow.done_to();
             self.asked = Some((self.reading.read(), position, stream.seen(position)));
@@ -277,6 +280,10 @@ impl Process {
         if let Some(last) = idle {
             self.flow.skip_to(last);
         }
+        self.journaled.reached(position);
+        self.journaled.advance(stream.journal_end.map(|sequence| JournalEnd { sequence, is_built_in: true }), now);
+        let position = self.journaled.position();
+        database.move_marks(self.epoch, &self.flow.take_moved_marks(position));
         let keep = self.dispatcher.as_mut().map(|dispatcher| dispatcher.rules.rows_to_keep(position.sequence));
         if database.heartbeat(self.epoch, position, &keep.unwrap_or_default()) { Ok(()) } else { Err(End::TakenOver) }
     }

@@ -29,6 +29,10 @@ pub(super) fn kind((aggregate, event): (usize, u32)) -> &'static str {
     KINDS[[0, 0, 1, 1, 0, 2, 3, 1, 4, 2, 2][(3 * aggregate + event as usize) % 11]]
 }
 
+pub(super) fn id_of((aggregate, event): (usize, u32)) -> String {
+    format!("{aggregate}-{event}")
+}
+
 impl Message {
     pub(super) fn tenant(&self) -> Tenant {
         self.tenant.map(|tenant| tenant.to_string().into())
@@ -65,6 +69,8 @@ pub(super) struct Stream {
     pub(super) messages: VecDeque<Message>,
     pub(super) last: Position,
     pub(super) clock: i64,
+    /// Set if the consumer's database has a journal.
+    pub(super) journal_end: Option<u64>,
     /// How many events each aggregate has.
     pub(super) events: Vec<u32>,
 }
@@ -77,6 +83,7 @@ impl Stream {
             messages: VecDeque::new(),
             last: Position::default(),
             clock: 1,
+            journal_end: None,
             events: vec![0; aggregates],
         }
     }
@@ -92,7 +99,7 @@ impl Stream {
     pub(super) fn publish(&mut self, aggregate: usize) {
         self.events[aggregate] += 1;
         let event = (aggregate, self.events[aggregate]);
-        self.store(format!("{}-{}", event.0, event.1).into(), Some(event), false);
+        self.store(id_of(event).into(), Some(event), false);
     }
 
     /// Stores an event of any aggregate, with this type and tenant.
@@ -137,6 +144,20 @@ impl Stream {
             .first()
             .map_or(self.last, |first| Position::new(first.position.sequence - 1, first.position.stored_at - 1));
         lost
+    }
+
+    /// Is filled from the database. Beyond the journal's end, only events come back, in the order of each aggregate.
+    pub(super) fn fill_anew(&mut self, journal_end: u64, random: &mut fastrand::Rng) {
+        let lost = self.go_back((self.last.sequence - journal_end) as usize);
+        self.last = self.messages.back().map_or_else(Position::default, |last| last.position);
+        let is_missing = |lost: &&Message| !lost.copy && self.messages.iter().all(|kept| kept.id != lost.id);
+        let mut events: Vec<_> = lost.iter().filter(is_missing).filter_map(|message| message.event).collect();
+        let ranks: Vec<_> = self.events.iter().map(|_| random.u8(..)).collect();
+        events.sort_unstable_by_key(|event| (ranks[event.0], *event));
+        events.dedup();
+        for event in events {
+            self.store(id_of(event).into(), Some(event), false);
+        }
     }
 
     /// Is deleted and created again.

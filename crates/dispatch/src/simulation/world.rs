@@ -59,6 +59,13 @@ impl World {
         }
     }
 
+    /// Lets the stream be the built-in store, and the database be restored again and again.
+    pub(super) fn with_restores(mut self) -> Self {
+        self.loses = false;
+        self.stream.journal_end = Some(0);
+        self
+    }
+
     /// Lets workers process the events.
     pub(super) fn with_workers(mut self) -> Self {
         let declared = |pattern: &str| DeclaredType::new(pattern, None);
@@ -83,6 +90,7 @@ impl World {
             crew.calm_down(&self.database);
             self.database.resume("*");
         }
+        self.stream.journal_end = self.stream.journal_end.map(|_| self.stream.last.sequence);
         for _ in 0..STEPS_TO_THE_END {
             self.now += Time::from_millis(100);
             self.step(false);
@@ -134,7 +142,8 @@ impl World {
                 let lost = self.stream.recreate();
                 self.lose(lost);
             }
-            529..533 if self.database.types.len() == 3 => {
+            // A type counts from the time of a message here, which a restore changes.
+            529..533 if self.database.types.len() == 3 && self.stream.journal_end.is_none() => {
                 let pattern = KINDS[3].to_owned();
                 let since = Some(self.stream.clock + 1);
                 self.database.types.push(DeclaredType::new(pattern, since));
@@ -142,8 +151,25 @@ impl World {
             533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
             600..604 => self.database.pauses.paused_types.push(KINDS[self.random.usize(..3)].to_owned()),
             604..612 => self.database.resume(KINDS[self.random.usize(..3)]),
+            612..650 => self.write_journal(),
+            650..660 => self.restore(),
             _ => {}
         }
+    }
+
+    /// The journal is slower than the consumer.
+    fn write_journal(&mut self) {
+        if let Some(end) = &mut self.stream.journal_end {
+            *end = self.stream.last.sequence.min(*end + self.random.u64(..4));
+        }
+    }
+
+    /// The database is restored to this moment. What would have happened after it leaves no trace, so it is left out.
+    fn restore(&mut self) {
+        let Some(end) = self.stream.journal_end else { return };
+        self.processes.clear();
+        self.stream.fill_anew(end, &mut self.random);
+        self.take_over();
     }
 
     fn publish(&mut self) {

@@ -2,8 +2,9 @@
 
 use waljet_engine::database::Skip;
 use waljet_fault::Fault;
+use waljet_schema::journal;
 use waljet_schema::waiting::{IS_BLOCKED, KEPT_WHEN_DISCARDED};
-use waljet_stream::StoredHead;
+use waljet_stream::{JournalEnd, StoredHead};
 
 use super::{ConsumerRow, ConsumerTables};
 
@@ -33,6 +34,17 @@ impl ConsumerTables {
         );
         let entry = serde_json::json!(skip).to_string();
         self.query("note the skip", &sql, &[&consumer.name, &skip.skip_id, &entry], |_| Ok(())).await.map(drop)
+    }
+
+    /// Reads the end of the journal of a consumer's stream, if this database has one that the role may read.
+    pub async fn journal_end(&self, consumer: &ConsumerRow) -> Result<Option<JournalEnd>, Fault> {
+        let context = "read the end of the journal";
+        if self.query(context, journal::IS_READABLE, &[], |_| Ok(())).await?.is_empty() {
+            return Ok(None);
+        }
+        let rows: Vec<String> =
+            self.query(context, &journal::end_of("$1"), &[&consumer.stream], |row| row.try_get(0)).await?;
+        Ok(rows.first().and_then(|row| serde_json::from_str(row).ok()))
     }
 
     /// Returns those of these messages that the consumer has neither processed nor moved into the database.

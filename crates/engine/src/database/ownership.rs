@@ -12,7 +12,7 @@ use waljet_schema::{CONSUMERS, LOCK, State};
 use super::NO_FULL_SCAN;
 use super::tickets::{end_former, list};
 use crate::LOG;
-use crate::rules::{EventLocation, LEASE, Opened, Position};
+use crate::rules::{EventLocation, IdHash, LEASE, Opened, Position};
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
 /// How long a new owner waits for open transactions of the last one, before it ends the old ones.
@@ -30,6 +30,11 @@ pub(super) const HAS_LIMITS: &str = "EXISTS (SELECT FROM pg_attribute
 /// Whether the tables have the columns of [`Owned::has_fingerprints`].
 pub(super) const HAS_FINGERPRINTS: &str = "EXISTS (SELECT FROM pg_attribute
     WHERE attrelid = 'waljet.consumer_done'::regclass AND attname = 'fingerprint' AND NOT attisdropped)";
+
+/// Whether the tables have the column of [`Owned::has_id_hashes`].
+pub(super) const HAS_ID_HASHES: &str = "EXISTS (SELECT FROM pg_attribute
+    WHERE attrelid = 'waljet.consumer_done'::regclass AND attname = 'id_hash' AND NOT attisdropped)";
+
 /// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease
 /// ($2).
 const FREE: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
@@ -69,6 +74,8 @@ pub struct Owned {
     pub has_limits: bool,
     /// Whether they can store fingerprints, which came with their version 10. If not, a refill stops the consumer.
     pub(crate) has_fingerprints: bool,
+    /// Whether marks have the hashes of ids, which came with version 12. If not, a restore can repeat effects.
+    pub(crate) has_id_hashes: bool,
 }
 
 /// Whether an event is to be processed.
@@ -83,18 +90,21 @@ pub enum Claim {
 }
 
 /// Returns the statement that claims an event, at the beginning of the transaction that has its effect.
-pub fn begin_statement(owned: Owned, location: EventLocation, limit: Option<Duration>) -> String {
+pub fn begin_statement(owned: Owned, (location, id): (EventLocation, &str), limit: Option<Duration>) -> String {
     let event = match location {
         EventLocation::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
         EventLocation::Stored(number) => format!("{number}, NULL"),
     };
     let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
-    let fingerprint = match location {
+    let identity = match location {
+        EventLocation::Stream(position) if owned.has_id_hashes => {
+            format!(", {}, {}", position.fingerprint, IdHash::of(id).0)
+        }
         EventLocation::Stream(position) if owned.has_fingerprints => format!(", {}", position.fingerprint),
         _ => String::new(),
     };
     // All values are numbers. Without parameters, every driver needs one round trip only.
-    format!("SELECT waljet.begin_event({}, {}, {event}, {limit}{fingerprint})", owned.consumer, owned.epoch)
+    format!("SELECT waljet.begin_event({}, {}, {event}, {limit}{identity})", owned.consumer, owned.epoch)
 }
 
 /// Runs statements that end with a [`begin_statement`], and of which no other one returns rows.
@@ -198,7 +208,8 @@ pub(crate) async fn take_over(
         FROM waljet.consumer_position p
         WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
         RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text,
-            {HAS_LIMITS}::text, {HAS_FINGERPRINTS}::text, coalesce(to_jsonb(p) ->> 'fingerprint', '0')"
+            {HAS_LIMITS}::text, {HAS_FINGERPRINTS}::text, coalesce(to_jsonb(p) ->> 'fingerprint', '0'),
+            {HAS_ID_HASHES}::text"
     );
     let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
     let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
@@ -208,7 +219,13 @@ pub(crate) async fn take_over(
     );
     tx.rows(&seen, &[]).await?;
     let position = Position { sequence: row.get(3)?, stored_at: row.get(4)?, fingerprint: row.get(7)? };
-    let owned = Owned { consumer, epoch: row.get(0)?, has_limits: row.get(5)?, has_fingerprints: row.get(6)? };
+    let owned = Owned {
+        consumer,
+        epoch: row.get(0)?,
+        has_limits: row.get(5)?,
+        has_fingerprints: row.get(6)?,
+        has_id_hashes: row.get(8)?,
+    };
     Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position }))
 }
 
@@ -272,6 +289,7 @@ impl Owned {
         for row in tx.rows(&statement, &[]).await? {
             done.insert(Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? });
         }
+        let done_ids = self.done_ids(tx, position).await?;
         // In one piece, the rows of the result would need several times the memory of the keys.
         let keys = format!("SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = {consumer}");
         tx.rows(&format!("DECLARE held NO SCROLL CURSOR FOR {keys}"), &[]).await?;
@@ -281,7 +299,7 @@ impl Owned {
             let is_last = rows.len() < KEYS_AT_ONCE;
             held.extend(rows.iter().filter_map(|row| row.text(0)).map(Arc::from));
             if is_last {
-                return Ok(Opened { done_to: position, done, held });
+                return Ok(Opened { done_to: position, done, done_ids, held });
             }
         }
     }
@@ -348,6 +366,14 @@ impl Owned {
     pub(crate) async fn move_to(self, tx: &mut dyn Connection, created: i64, to: Position) -> Result<(), SqlError> {
         let consumer = self.consumer;
         let sequence = to.sequence;
+        if self.has_id_hashes {
+            // An outbox that has begun anew may use ids again.
+            let statement = format!(
+                "UPDATE waljet.consumer_done d SET id_hash = NULL FROM waljet.consumer c
+                WHERE c.id = {consumer} AND d.consumer = c.id AND c.stream_created <> {created}"
+            );
+            tx.rows(&statement, &[]).await?;
+        }
         // Other messages have the sequences of these waiting events now. A rewind must not expect to read the events
         // again.
         let statements = format!(

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use waljet_fault::INSUFFICIENT_PRIVILEGE;
 use waljet_schema::LOCK;
+use waljet_stream::Event;
 
 use super::{NO_FULL_SCAN, Owned};
 use crate::LOG;
-use crate::rules::{EventLocation, Position};
+use crate::rules::{EventLocation, IdHash, Position, Work};
 use crate::sql::{Connection, SqlError};
 
 /// The server's limit for a statement is this much longer than the handler's, so that the handler's is reported.
@@ -41,14 +42,16 @@ impl Issuer {
     }
 
     /// Returns the argument of `waljet.claim`.
-    pub fn ticket(self, task: u64, timeout: Duration, events: &[EventLocation]) -> String {
-        let Owned { consumer, epoch, has_fingerprints, .. } = self.owned;
+    pub fn ticket(self, task: u64, timeout: Duration, events: &[Work<Event>]) -> String {
+        let Owned { consumer, epoch, has_fingerprints, has_id_hashes, .. } = self.owned;
         let limit = (timeout + SERVER_MARGIN).as_millis();
-        let (streamed, stored) = split(events);
+        let (streamed, stored) = split(&events.iter().map(|work| work.location).collect::<Vec<_>>());
         let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
         let times = streamed.iter().map(|position| position.stored_at);
         let fingerprints = streamed.iter().filter(|_| has_fingerprints).map(|position| position.fingerprint);
-        let events = list(sequences.chain(times).chain(fingerprints).chain(stored));
+        let with_id = events.iter().filter(|work| has_id_hashes && matches!(work.location, EventLocation::Stream(_)));
+        let id_hashes = with_id.map(|work| IdHash::of(work.message.id()).0);
+        let events = list(sequences.chain(times).chain(fingerprints).chain(id_hashes).chain(stored));
         let sign = if has_fingerprints && !streamed.is_empty() { "-" } else { "" };
         format!("{consumer},{epoch},{},{task},{limit},{sign}{},{events}", self.token, streamed.len())
     }

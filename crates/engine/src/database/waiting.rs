@@ -13,7 +13,7 @@ use waljet_stream::{Event, StoredHead};
 
 use super::{BY_INDEX, Owned, failed_tries};
 use crate::LOG;
-use crate::rules::{EarlyRetry, LONGEST_REASON, Loaded, Record, StoredEvent, Tried, Waiting};
+use crate::rules::{EarlyRetry, IdHash, LONGEST_REASON, Loaded, Record, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, Row, SqlError, base64, like_pattern};
 
 /// After so many bytes, a load reads no further event.
@@ -74,6 +74,8 @@ impl TriesJson {
 struct EventJson<'a> {
     sequence: u64,
     stored_at: i64,
+    fingerprint: i64,
+    id_hash: i64,
     key: &'a str,
     event_id: Cow<'a, str>,
     event_type: String,
@@ -92,6 +94,8 @@ impl<'a> EventJson<'a> {
         Self {
             sequence: event.position.sequence,
             stored_at: event.position.stored_at,
+            fingerprint: event.position.fingerprint,
+            id_hash: IdHash::of(event.message.id()).0,
             key: &event.key,
             event_id: headers::encoded(event.message.id()),
             event_type: base64(&*event.message.full_type()),
@@ -118,15 +122,17 @@ impl Owned {
             more_columns = format!(", event_type, published_at, {RECORD}");
             more_values = format!(", decode(event_type, 'base64'), {published_at}, {RECORD}");
         }
+        let fingerprint = if self.has_fingerprints { ", fingerprint" } else { "" };
+        let id_hash = if self.has_id_hashes { ", id_hash" } else { "" };
         // What is finished has a row already: its effect is committed, or it was stored, and only the answer got lost.
         let statement = format!(
             "WITH t AS (
                 SELECT * FROM json_to_recordset($1::json) t(
                     sequence bigint, stored_at bigint, key text, event_id text, event_type text, head text, payload text,
-                    {TRIES})),
+                    fingerprint bigint, id_hash bigint, {TRIES})),
             fresh AS (
-                INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
-                SELECT {consumer}, sequence, stored_at FROM t ORDER BY sequence
+                INSERT INTO waljet.consumer_done (consumer, sequence, stored_at {fingerprint} {id_hash})
+                SELECT {consumer}, sequence, stored_at {fingerprint} {id_hash} FROM t ORDER BY sequence
                 ON CONFLICT DO NOTHING RETURNING sequence)
             INSERT INTO waljet.consumer_event
                 (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason, history {more_columns})

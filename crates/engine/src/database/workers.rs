@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 use waljet_stream::{Event, WrittenRow};
 
-use super::ownership::{HAS_FINGERPRINTS, HAS_LIMITS};
+use super::ownership::{HAS_FINGERPRINTS, HAS_ID_HASHES, HAS_LIMITS};
 use super::{Failures, Owned, Report, Skip};
 use crate::rules::AttemptCounts;
 use crate::sql::{Connection, SqlError};
@@ -110,14 +110,14 @@ impl Owned {
     /// Prepares the query of [`Owned::declaration`] on the owner's connection. A consumer that wants only some events of
     /// an aggregate repeats it all the time, and planning would be most of its cost.
     pub(crate) async fn prepare_declaration(self, db: &mut dyn Connection) -> Result<(), SqlError> {
-        let Self { consumer, has_limits, has_fingerprints, .. } = self;
+        let Self { consumer, has_limits, has_fingerprints, has_id_hashes, .. } = self;
         let pauses = if has_limits {
             "json_build_object('paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)"
         } else {
             "''"
         };
-        let next_version = if has_limits { HAS_FINGERPRINTS } else { HAS_LIMITS };
-        let is_same_version = if has_fingerprints { "true".to_owned() } else { format!("NOT {next_version}") };
+        let versions = [(has_limits, HAS_LIMITS), (has_fingerprints, HAS_FINGERPRINTS), (has_id_hashes, HAS_ID_HASHES)];
+        let is_upgraded = versions.into_iter().find(|(has, _)| !has).map_or("false", |(_, condition)| condition);
         // Older versions of the tables lack these columns, and `to_jsonb` gives NULL for them.
         let [counts_after, unsure_until, oldest_transaction] =
             [("counts_after", "bigint"), ("unsure_until", "timestamptz"), ("oldest_transaction", "text")].map(
@@ -137,7 +137,7 @@ impl Owned {
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id LEFT JOIN waljet.consumer_type t USING (name)
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
-            WHERE c.id = {consumer} AND {is_same_version} WINDOW in_order AS (ORDER BY t.pattern) ORDER BY t.pattern"
+            WHERE c.id = {consumer} AND NOT {is_upgraded} WINDOW in_order AS (ORDER BY t.pattern) ORDER BY t.pattern"
         );
         db.rows(&statement, &[]).await.map(drop)
     }

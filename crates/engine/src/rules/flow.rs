@@ -17,7 +17,7 @@ mod sharing;
 mod skipping;
 mod storage;
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::mem::take;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use self::room::Amount;
 pub use self::schedule::Schedule;
 pub use self::storage::{Command, EarlyRetry};
 use super::lane::{Held, Item, Lane, State};
-use super::marks::Marks;
+use super::marks::{IdHash, Marks, MovedMark};
 use super::queues::Queues;
 use super::recent::Recent;
 use super::retry::{Moment, Next};
@@ -68,6 +68,8 @@ pub struct Opened {
     pub done_to: Position,
     /// What is finished after it.
     pub done: HashSet<Position>,
+    /// Those of these marks that also count for their events at other sequences.
+    pub done_ids: BTreeMap<IdHash, Position>,
     /// The keys that have stored events.
     pub held: Vec<Arc<str>>,
 }
@@ -148,7 +150,7 @@ impl<M> Flow<M> {
             limits,
             window: Window::new(opened.done_to),
             recent: Recent::default(),
-            done: Marks::new(opened.done),
+            done: Marks::new(opened.done, opened.done_ids),
             lanes: HashMap::new(),
             stored_events: opened.held.len(),
             held: opened.held.into_iter().map(|key| (key, Held::default())).collect(),
@@ -181,6 +183,11 @@ impl<M> Flow<M> {
     /// Returns the last position up to which everything is finished.
     pub fn done_to(&self) -> Position {
         self.window.done_to()
+    }
+
+    /// Returns the marks that have to move, in the transaction that stores this position.
+    pub fn take_moved_marks(&mut self, position: Position) -> Vec<MovedMark> {
+        self.done.take_moved(position)
     }
 
     /// Moves the position on to where nothing more has to be read, if everything is finished.
@@ -250,7 +257,7 @@ impl<M> Flow<M> {
         if !self.window.push(arrived.position) {
             return Read::Known;
         }
-        if self.done.take(arrived.position) || !is_first || arrived.ignored {
+        if self.done.take(arrived.position, &arrived.id) || !is_first || arrived.ignored {
             self.pass_over(arrived.position);
             return if is_first && arrived.ignored { Read::Ignored } else { Read::Known };
         }

@@ -1,27 +1,72 @@
-//! The events after the position that earlier owners have finished.
+//! The events after the position that earlier owners have finished, or have moved into the database.
+//!
+//! After a restore, the events beyond the journal's end come back at other sequences, so a mark also counts for its
+//! event's id. The position deletes the marks that it passes. Therefore a mark moves to the new sequence of its event,
+//! and is *set aside* if the position reaches it before that event has come.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::Position;
 
-/// The rows of `waljet.consumer_done` at the takeover. A sequence can have several, if the stream has used it again.
+/// **Stored data**: a mark that is set aside has this added to its sequence, so that no position reaches it.
+pub(crate) const ASIDE: u64 = 1 << 62;
+
+/// Stands for the id of an event in a ticket, which has only numbers. It is negative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IdHash(pub(crate) i64);
+
+impl IdHash {
+    /// Computes FNV-1a. Databases store the result, so it must never change.
+    pub fn of(id: &str) -> Self {
+        let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        Self(id.bytes().fold(0xcbf2_9ce4_8422_2325, add).cast_signed() | i64::MIN)
+    }
+}
+
+/// A change of a row in `waljet.consumer_done`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MovedMark {
+    /// What the row has.
+    pub from: Position,
+    /// What it gets.
+    pub to: Position,
+}
+
+/// The rows of `waljet.consumer_done` at the takeover, until their events are read.
 #[derive(Debug, Default)]
-pub(crate) struct Marks(HashMap<u64, Vec<Position>>);
+pub(crate) struct Marks {
+    /// A sequence can have several, if the stream has used it again.
+    by_sequence: HashMap<u64, Vec<Position>>,
+    by_id: BTreeMap<IdHash, Position>,
+    moved: Vec<MovedMark>,
+}
 
 impl Marks {
-    pub(crate) fn new(all: impl IntoIterator<Item = Position>) -> Self {
-        let mut marks = Self::default();
+    pub(crate) fn new(all: impl IntoIterator<Item = Position>, by_id: BTreeMap<IdHash, Position>) -> Self {
+        let mut marks = Self { by_id, ..Self::default() };
         for mark in all {
-            marks.0.entry(mark.sequence).or_default().push(mark);
+            marks.by_sequence.entry(mark.sequence).or_default().push(mark);
         }
         marks
     }
 
-    /// Returns whether a message is finished, and forgets the marks of its sequence.
-    pub(crate) fn take(&mut self, message: Position) -> bool {
-        self.0
-            .remove(&message.sequence)
-            .is_some_and(|marks| marks.into_iter().any(|mark| mark.is_same_message(message)))
+    /// Returns whether a message is finished, and forgets its marks.
+    pub(crate) fn take(&mut self, message: Position, id: &str) -> bool {
+        let here = self.by_sequence.remove(&message.sequence).unwrap_or_default();
+        let is_here = here.into_iter().any(|mark| mark.is_same_message(message));
+        let of_id = if self.by_id.is_empty() { None } else { self.by_id.remove(&IdHash::of(id)) };
+        self.moved.extend(of_id.filter(|_| !is_here).map(|from| MovedMark { from, to: message }));
+        is_here || of_id.is_some()
+    }
+
+    /// Returns the marks that have to move before the stored position does.
+    pub(crate) fn take_moved(&mut self, position: Position) -> Vec<MovedMark> {
+        for mark in self.by_id.values_mut().filter(|mark| mark.sequence <= position.sequence) {
+            let from = *mark;
+            mark.sequence += ASIDE;
+            self.moved.push(MovedMark { from, to: *mark });
+        }
+        std::mem::take(&mut self.moved)
     }
 }
 
@@ -32,10 +77,15 @@ mod tests {
     #[test]
     fn a_mark_counts_for_its_event_after_a_refill_and_for_no_other_event() {
         let marked = Position { sequence: 7, stored_at: 100, fingerprint: 42 };
-        let takes = |mark, message| Marks::new([mark]).take(message);
+        let takes = |mark, message| Marks::new([mark], BTreeMap::new()).take(message, "a");
         assert!(takes(marked, Position { stored_at: 900, ..marked }));
         assert!(!takes(marked, Position { sequence: 7, stored_at: 900, fingerprint: 43 }));
         assert!(takes(Position::new(7, 100), marked), "an older program has stored no fingerprint");
         assert!(!takes(Position::new(7, 100), Position::new(7, 900)));
+    }
+
+    #[test]
+    fn the_hash_of_an_id_is_the_one_that_databases_have_stored() {
+        assert_eq!(IdHash::of("foobar").0.cast_unsigned(), 0x8594_4171_f739_67e8);
     }
 }

@@ -31,6 +31,9 @@ const POLL: Duration = Duration::from_millis(200);
 /// How long the stream and the dispatcher may be silent.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// How long a skip waits for the journal, which is usually a second behind.
+const FOR_JOURNAL: Duration = Duration::from_secs(5);
+
 /// Which events are given up.
 #[derive(Clone, Debug)]
 pub struct SkipRequest<'a> {
@@ -93,6 +96,7 @@ impl Consumers {
             let events = in_stream.count() + in_database;
             let skipped = effect.is_confirmed();
             if skipped {
+                wait_for_journal(&tables, &consumer, &skip).await?;
                 tables.write_skip(&consumer, &skip).await?;
                 confirmation(&tables, name, &skip).await?;
                 tables.discard_skipped(&consumer, &skip).await?;
@@ -183,6 +187,17 @@ fn is_wanted(event: &Event, committed: i64, types: &[DeclaredType], replays: &[S
     };
     let is_taken = event.replay().is_none_or(|run| replays.iter().any(|accepted| *accepted == *run));
     is_taken && event.header(MARKER_REASON).is_none() && types.iter().any(is_declared)
+}
+
+/// Waits until the sequences of a skip would mean the same events in the next store of `waljet serve`.
+async fn wait_for_journal(tables: &ConsumerTables, consumer: &ConsumerRow, skip: &Skip) -> Result<(), Fault> {
+    let deadline = Instant::now() + FOR_JOURNAL;
+    while Instant::now() < deadline
+        && tables.journal_end(consumer).await?.is_some_and(|end| end.is_built_in && end.sequence < skip.to)
+    {
+        sleep(POLL).await;
+    }
+    Ok(())
 }
 
 /// Waits until the running dispatcher follows a skip. The next dispatcher does so from its start.

@@ -71,6 +71,11 @@ impl<B: Clone> Scheduler<B> {
         });
     }
 
+    /// Lets a target pass over an event of the stream, because it has a row for it from before a restore.
+    pub(crate) fn restore_displaced(&mut self, id: TargetId, event_id: Box<str>) {
+        self.update(id, |target, _| target.displaced.insert(event_id));
+    }
+
     /// Returns whether requests or readers wait for the next save.
     pub(crate) fn needs_save(&self) -> bool {
         !self.saving.unsaved.is_empty() || self.has_large_save()

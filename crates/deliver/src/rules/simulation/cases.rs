@@ -39,6 +39,19 @@ fn a_target_that_fails_all_gets_single_probes_and_then_more_and_more_requests() 
 }
 
 #[test]
+fn an_event_that_was_discarded_before_a_restore_comes_only_with_a_resend() {
+    let mut world = world(3, |_| Answer::Status(200));
+    world.database.displaced.push((0, 2));
+    world.run(5);
+    assert_eq!(sent(&world), [1, 3]);
+    world.crash();
+    world.instruct(0, Instruction::Discard(2));
+    world.instruct(0, Instruction::Resend(0));
+    world.run(5);
+    assert_eq!(sent(&world), [1, 3, 1, 2, 3]);
+}
+
+#[test]
 fn five_events_that_always_fail_do_not_keep_a_target_unhealthy() {
     let mut world = world(100, |sequence| Answer::Status(if sequence <= 5 { 500 } else { 200 }));
     world.run(60);

@@ -53,6 +53,8 @@ pub(super) struct Database {
     pub(super) rows: BTreeMap<TargetId, (Policy, Sequence)>,
     pub(super) targets: BTreeMap<TargetId, TargetRecord>,
     pub(super) events: BTreeMap<(TargetId, Sequence), EventRecord>,
+    /// The events that have a row from before a restore. The id of an event is its sequence.
+    pub(super) displaced: Vec<(TargetId, Sequence)>,
     instructions: Vec<(TargetId, Wish)>,
 }
 
@@ -215,6 +217,9 @@ impl World {
             }
         }
         self.database.events.values().for_each(|record| scheduler.restore_event(record));
+        for (id, event) in &self.database.displaced {
+            scheduler.restore_displaced(*id, event.to_string().into());
+        }
         scheduler.restored();
         let (in_flight, scan, save, instructions, delivered) = Default::default();
         let mut process =
@@ -236,7 +241,7 @@ impl World {
     fn summary(&self, sequence: Sequence) -> Arc<Summary> {
         let (key, targets) = &self.stream[sequence as usize - 1];
         let bytes = targets.first().and_then(|id| self.bytes.get(id)).copied().unwrap_or(1000);
-        let (event_id, event_type, key) = ("".into(), "".into(), key.to_string().into());
+        let (event_id, event_type, key) = (sequence.to_string().into(), "".into(), key.to_string().into());
         Arc::new(Summary { sequence, stored_at: Time(sequence), event_id, event_type, key, bytes })
     }
 

@@ -36,6 +36,9 @@ impl Session {
             }
             lease.renew(database).await?;
         }
+        for (target, event_id) in database.displaced().await? {
+            self.scheduler.restore_displaced(target, event_id);
+        }
         self.scheduler.restored();
         self.warn_of_unknown_targets();
         Ok(())

@@ -1,0 +1,12 @@
+"""Brings part `consumers` to version 12, and `webhooks` to 9. The script changes only what is older."""
+
+from django.db import migrations
+
+import waljet
+
+
+class Migration(migrations.Migration):
+    dependencies = [("waljet", "0010_unusual_values")]
+
+    # In a list, so that Django does not split it.
+    operations = [migrations.RunSQL(sql=[waljet.schema()], reverse_sql=migrations.RunSQL.noop)]

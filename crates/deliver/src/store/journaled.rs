@@ -1,0 +1,77 @@
+//! What lets the deliverer return to the journal's end, after a restore has given the later events other sequences.
+//!
+//! It reads these events again. Those that have failed or were discarded keep their rows, which are then *displaced*:
+//! they get sequences before all others, and their targets know them by their ids.
+
+use serde::{Deserialize, Serialize};
+use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
+use waljet_schema::journal::{IS_READABLE, WITHOUT_WAITING, end_of};
+use waljet_stream::JournalEnd;
+use waljet_stream::reader::Position;
+
+use super::database::Database;
+use crate::message::LONGEST_TEXT;
+use crate::rules::{Sequence, TargetId, Time};
+
+/// **Stored data**: the sequence of a displaced row is its number plus this. The rows of a stream that was replaced have
+/// even lower ones, and other events may have their ids.
+const DISPLACED: Sequence = -(1 << 61);
+
+/// The column `journaled` of `waljet.delivery`.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct JournaledHead {
+    head: u64,
+    sequence: u64,
+    stored_at: i64,
+    fingerprint: i64,
+}
+
+impl JournaledHead {
+    pub(super) fn new(head: Position, Position { sequence, stored_at, fingerprint }: Position) -> Self {
+        Self { head: head.sequence, sequence, stored_at, fingerprint }
+    }
+
+    /// Returns the position if it is before this head, and no older program has moved the head since.
+    pub(super) fn before(self, head: u64) -> Option<Position> {
+        let Self { sequence, stored_at, fingerprint, .. } = self;
+        (self.head == head && sequence < head).then_some(Position { sequence, stored_at, fingerprint })
+    }
+}
+
+/// Returns the statements that displace the rows after a position, if a condition holds for `waljet.delivery`.
+///
+/// The instructions that are not applied yet would hit other events. A retry or a discard has changed its row already,
+/// and an event that should be sent again comes anyway.
+pub(super) fn displace_after(position: Position, is_mine: &str) -> String {
+    let (after, stored_at) = (position.sequence, Time(position.stored_at));
+    format!(
+        "WITH mine AS (SELECT FROM waljet.delivery WHERE {is_mine} FOR UPDATE),
+        outdated AS (
+            DELETE FROM waljet.target_change USING mine
+            WHERE sequence > {after} AND kind IN ('retry', 'discard', 'event'))
+        UPDATE waljet.target_event SET sequence = number + {DISPLACED} FROM mine
+        WHERE sequence > {after} AND (payload IS NOT NULL OR state = 'discarded' AND stored_at >= '{stored_at}');"
+    )
+}
+
+impl Database {
+    /// Reads the end of the journal of a stream, if there is one that the role may read.
+    pub(crate) async fn journal_end(&self, stream: &str) -> Result<Option<JournalEnd>, Fault> {
+        let context = "read the end of the journal";
+        if !self.run(context, IS_READABLE).await? {
+            return Ok(None);
+        }
+        Ok(self.rows(context, &format!("{WITHOUT_WAITING}; {}", end_of(&quote_literal(stream)))).await?.pop())
+    }
+
+    /// Reads the ids of the displaced rows. An id that is cut off could be that of another event.
+    pub(crate) async fn displaced(&self) -> Result<Vec<(TargetId, Box<str>)>, Fault> {
+        let sql = format!(
+            "SELECT json_build_array(target, event_id) FROM waljet.target_event
+            WHERE sequence BETWEEN {DISPLACED} AND -1 AND length(event_id) < {LONGEST_TEXT}"
+        );
+        self.rows("read the waiting events", &sql).await
+    }
+}

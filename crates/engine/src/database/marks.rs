@@ -1,0 +1,80 @@
+//! The statements with which the marks of finished events survive a restore of the database.
+
+use std::collections::BTreeMap;
+
+use waljet_fault::LOCK_NOT_AVAILABLE;
+use waljet_schema::journal::{IS_READABLE, WITHOUT_WAITING, end_of};
+use waljet_stream::JournalEnd;
+
+use super::Owned;
+use super::tickets::list;
+use crate::rules::{ASIDE, IdHash, MovedMark, Position};
+use crate::sql::{Connection, SqlError, base64};
+
+/// Reads the end of the journal of a stream, if this database has one. It runs outside of a transaction.
+pub(crate) async fn journal_end(db: &mut dyn Connection, stream: &str) -> Result<Option<JournalEnd>, SqlError> {
+    if db.rows(IS_READABLE, &[]).await?.is_empty() {
+        return Ok(None);
+    }
+    let query = end_of(&format!("convert_from(decode('{}', 'base64'), 'UTF8')", base64(stream)));
+    match db.rows(&format!("{WITHOUT_WAITING}; {query}"), &[]).await {
+        // While the journal is locked, no position moves, but the events go on.
+        Err(error) if error.state.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
+            Ok(Some(JournalEnd { sequence: 0, is_built_in: true }))
+        }
+        rows => rows?.first().and_then(|row| row.text(0)).map(serde_json::from_str).transpose().map_err(SqlError::of),
+    }
+}
+
+impl Owned {
+    /// Reads the marks after a position by their ids. Only an event of a relay, which has a fingerprint, can come back.
+    pub(super) async fn done_ids(
+        self,
+        tx: &mut dyn Connection,
+        position: Position,
+    ) -> Result<BTreeMap<IdHash, Position>, SqlError> {
+        let mut marks = BTreeMap::new();
+        if self.has_id_hashes {
+            let statement = format!(
+                "SELECT sequence, stored_at, fingerprint, id_hash FROM waljet.consumer_done
+                WHERE consumer = {} AND sequence > {} AND fingerprint <> 0 AND id_hash IS NOT NULL",
+                self.consumer, position.sequence
+            );
+            for row in tx.rows(&statement, &[]).await? {
+                let mark = Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? };
+                marks.insert(IdHash(row.get(3)?), mark);
+            }
+        }
+        Ok(marks)
+    }
+
+    /// Moves marks. The events among them that wait get their new sequences, too, since a rewind goes by those.
+    pub(crate) async fn move_marks(self, tx: &mut dyn Connection, moved: &[MovedMark]) -> Result<(), SqlError> {
+        if moved.is_empty() {
+            return Ok(());
+        }
+        let consumer = self.consumer;
+        let rows = list(moved.iter().map(|MovedMark { from, to }| {
+            format!("({}, {}, {}, {}, {})", from.sequence, from.stored_at, to.sequence, to.stored_at, to.fingerprint)
+        }));
+        let time = |column| format!("timestamptz '2000-01-01 00:00+00' + m.{column} * interval '1 us'");
+        // A restored table may have no statistics. A row that a handler has locked must not hold back the heartbeat.
+        let statements = format!(
+            "SET LOCAL enable_nestloop = off;
+            WITH m (old_sequence, old_stored_at, sequence, stored_at, fingerprint) AS (VALUES {rows}),
+            marks AS (
+                UPDATE waljet.consumer_done d
+                SET sequence = m.sequence, stored_at = m.stored_at, fingerprint = m.fingerprint
+                FROM m WHERE (d.consumer, d.sequence, d.stored_at) = ({consumer}, m.old_sequence, m.old_stored_at)),
+            waiting AS (
+                SELECT e.number, m.sequence, {} AS published_at
+                FROM waljet.consumer_event e JOIN m ON e.sequence = m.old_sequence % {ASIDE} AND e.published_at = {}
+                WHERE e.consumer = {consumer} AND m.sequence < {ASIDE} FOR UPDATE OF e SKIP LOCKED)
+            UPDATE waljet.consumer_event e SET sequence = w.sequence, published_at = w.published_at
+            FROM waiting w WHERE e.number = w.number",
+            time("stored_at"),
+            time("old_stored_at"),
+        );
+        tx.rows(&statements, &[]).await.map(drop)
+    }
+}

@@ -1,0 +1,32 @@
+//! How a reader of a stream finds the end of the journal in its own database. Each query has one column of JSON.
+
+/// Has a row if the role may read the journal. A statement that fails would be in the server's log each time.
+///
+/// The owner of a table chooses the code that reading it runs. So a superuser trusts only another superuser, or the
+/// schema's owner, who could replace the reader's own tables as well.
+pub const IS_READABLE: &str = "
+    SELECT 'true' FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE nspname = 'waljet' AND relname IN ('journal', 'journal_page', 'store_lease')
+        AND has_table_privilege(c.oid, 'SELECT')
+        AND (current_setting('is_superuser') = 'off' OR relowner = nspowner
+            OR pg_has_role(relowner, current_user, 'USAGE'))
+    HAVING count(*) = 3";
+
+/// Comes before [`end_of`] on a connection for which events may wait.
+pub const WITHOUT_WAITING: &str = "SET LOCAL lock_timeout = '10ms'";
+
+/// Returns the query for the end of the journal, which has no row if there is none. `stream` is an expression for the
+/// name of the stream.
+///
+/// A slot that is not used any more may have left a journal, too, and a killed `waljet serve` its lease.
+#[must_use]
+pub fn end_of(stream: &str) -> String {
+    format!(
+        "SELECT to_json(found)::text FROM (
+            SELECT greatest(floor - 1, (SELECT max(last_sequence) FROM waljet.journal_page WHERE slot = j.slot), 0)
+                    AS sequence,
+                EXISTS (SELECT FROM waljet.store_lease
+                    WHERE slot = j.slot AND store <> 'shared' AND renewed_at > now() - interval '1 min') AS is_built_in
+            FROM waljet.journal j WHERE stream = {stream} ORDER BY is_built_in DESC, sequence DESC LIMIT 1) found"
+    )
+}
