@@ -265,11 +265,14 @@ fn select(table: &PolledTable, role: Option<&str>) -> String {
 ///
 /// Nothing can be revoked from superusers, nor from the administrators of managed services, who have
 /// `pg_write_all_data` through a group. A group whose only member is the relay's role counts as that role. If the owner
-/// of `waljet.round` runs the check, so do the roles that it has allowed to record rounds.
+/// of `waljet.round` runs the check, so do the roles that it has allowed to record rounds. That owner itself counts for
+/// an ordinary role that inherits its privileges, as the logins do that take turns when passwords are rotated.
 fn deleters(role: &str) -> String {
     let rounds = TableName::new("waljet", "round").oid();
     format!(
         "WITH other AS (SELECT oid, rolcanlogin FROM pg_roles r WHERE NOT rolsuper AND rolname <> {role} \
+           AND NOT EXISTS (SELECT FROM pg_class c, pg_roles relay WHERE c.oid = {rounds} AND c.relowner = r.oid \
+             AND relay.rolname = {role} AND NOT relay.rolsuper AND pg_has_role(relay.oid, r.oid, 'USAGE')) \
            AND NOT (SELECT coalesce(bool_and(pg_get_userbyid(member) = {role}), false) AND NOT rolcanlogin \
              FROM pg_auth_members WHERE roleid = r.oid) AND NOT EXISTS (SELECT FROM pg_class, aclexplode(relacl) \
              WHERE pg_class.oid = {rounds} AND privilege_type = 'INSERT' \
