@@ -219,6 +219,9 @@ impl Control {
                 text(&control.row("identify the database", INCARNATION).await?, "incarnation"),
                 control.standby,
             )?;
+            if let Some(mut local) = control.local() {
+                local.stay_with_server(&control.started);
+            }
         }
         Ok(control)
     }
@@ -357,6 +360,9 @@ impl Control {
         if fault.code == ROW_SECURITY {
             self.is_outdated.store(true, Ordering::Relaxed);
             return fault.hint(see_all_rows(&self.role));
+        }
+        if ServerError::is_behind(&fault, pooled::SERVER_REPLACED) {
+            self.is_outdated.store(true, Ordering::Relaxed);
         }
         if self.standby && ServerError::is_behind(&fault, READ_ONLY) {
             return Fault { code: STANDBY, action: STANDBY.action(), ..fault }.hint("connect to the primary");

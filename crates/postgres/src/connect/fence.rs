@@ -1,7 +1,8 @@
 //! Keeps the parts of a process from continuing with a database that may have lost commits.
 //!
 //! A failover or a restore ends all sessions. So it is enough to check each new one, before its first use. The snapshot
-//! of a disk cannot be told from a restart, and so a restart counts, too.
+//! of a disk cannot be told from a restart, and so a restart counts, too. A connection to a pooler outlives its
+//! server, so it is given up when a transaction finds another one.
 
 use std::sync::{Arc, OnceLock};
 

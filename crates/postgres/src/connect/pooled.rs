@@ -20,6 +20,9 @@ pub(crate) const FIRST_QUERY: &str = "SELECT pg_catalog.current_setting('server_
 /// The first version with `transaction_timeout`.
 const TRANSACTION_TIMEOUT: u32 = 170_000;
 
+/// The SQLSTATE `admin_shutdown`, with which a direct connection would have ended.
+pub(crate) const SERVER_REPLACED: &str = "57P01";
+
 /// What each transaction begins with.
 #[derive(Debug)]
 pub(crate) struct LocalSettings {
@@ -31,13 +34,15 @@ pub(crate) struct LocalSettings {
     pub(crate) policies: bool,
     /// Whether a transaction is open that already has the settings.
     pub(crate) in_transaction: bool,
+    /// The statement of [`stay_with_server`](Self::stay_with_server).
+    guard: Option<String>,
 }
 
 impl LocalSettings {
     /// Returns the same settings as a session of its own has. `path` comes from [`FIRST_QUERY`].
     pub(crate) fn new(version: u32, path: Option<String>) -> Self {
         let values = vec![("search_path", path.unwrap_or_else(|| "''".to_owned()))];
-        let mut settings = Self { values, writes: false, policies: false, in_transaction: false };
+        let mut settings = Self { values, writes: false, policies: false, in_transaction: false, guard: None };
         settings.set(PINNED);
         // These come too late for a transaction that has begun.
         settings.values.retain(|(name, _)| !name.starts_with("default_transaction"));
@@ -55,6 +60,17 @@ impl LocalSettings {
         self.values.extend(settings.iter().map(|(name, value)| (*name, quote_literal(value))));
     }
 
+    /// Lets all later transactions fail unless their server was `started` at this time. A pooler keeps its clients
+    /// connected through a failover.
+    pub(crate) fn stay_with_server(&mut self, started: &str) {
+        let body = format!(
+            "BEGIN IF extract(epoch FROM pg_postmaster_start_time()) <> {} THEN \
+             RAISE 'the server was restarted or replaced' USING ERRCODE = '{SERVER_REPLACED}'; END IF; END",
+            quote_literal(started)
+        );
+        self.guard = Some(format!("DO {};", quote_literal(&body)));
+    }
+
     /// Returns the first statements of a transaction with this isolation level. They return no rows. `locks` runs
     /// before any of them takes a snapshot.
     pub(crate) fn statements(&self, isolation: &str, locks: &str) -> String {
@@ -64,6 +80,7 @@ impl LocalSettings {
             let _ = write!(sql, "SET LOCAL {name}={value};");
         }
         sql.push_str(locks);
+        sql.extend(self.guard.as_deref());
         if self.policies {
             let allow = ALLOW_POLICIES.replace("'on', false)", "'on', true)");
             let _ = write!(sql, "SELECT FROM ({allow}) allowed WHERE set_config IS NULL;");
