@@ -42,6 +42,9 @@ pub struct SourceOptions {
     pub feedback_interval: Duration,
     /// How long the server may be silent; `None` for its `wal_sender_timeout`.
     pub dead_after: Option<Duration>,
+    /// How long the server keeps the slot for a silent relay, at most. A `wal_sender_timeout` that is set for the role
+    /// or in the URL has priority.
+    pub longest_sender_timeout: Option<Duration>,
     /// How many bytes of received frames may wait.
     pub read_budget: usize,
     /// How often publication and slot are checked.
@@ -138,6 +141,7 @@ impl SourceOptions {
             messages: Messages::Off,
             feedback_interval: DEFAULT_FEEDBACK_INTERVAL,
             dead_after: None,
+            longest_sender_timeout: None,
             read_budget: DEFAULT_READ_BUDGET,
             watch_interval: DEFAULT_WATCH_INTERVAL,
             heartbeat: DEFAULT_HEARTBEAT,

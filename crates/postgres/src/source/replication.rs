@@ -124,6 +124,9 @@ impl ReplicationSource {
             warn_of_change(&options, from, to);
         }
         let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
+        if let Some(limit) = limits.own_sender_timeout {
+            wire.query("set wal_sender_timeout", &format!("SET wal_sender_timeout = {}", limit.as_millis())).await?;
+        }
         let system = commands::identity(&mut wire).await?;
         let slot_confirmed = slot.confirmed_flush.unwrap_or(Lsn::ZERO);
         let identity = Identity {

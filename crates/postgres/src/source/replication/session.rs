@@ -10,7 +10,7 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::{Frame, Horizon};
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::{Control, flag, text};
 use crate::connect::dial::Stream;
 use crate::connect::wire::Wire;
 use crate::error;
@@ -197,15 +197,23 @@ pub(crate) fn unconnected() -> Fault {
 pub(crate) struct Limits {
     pub(crate) feedback_interval: Duration,
     pub(crate) dead_after: Duration,
+    /// The `wal_sender_timeout` that the session sets for itself.
+    pub(crate) own_sender_timeout: Option<Duration>,
 }
 
 impl Limits {
     /// Reads the server's settings.
     pub(crate) async fn read(control: &Control, options: &SourceOptions) -> Result<Self, Fault> {
-        let sql = "SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout'";
+        let sql = "SELECT setting, source IN ('client', 'user', 'database user') AS is_for_relay
+            FROM pg_settings WHERE name = 'wal_sender_timeout'";
         let row = control.row("read wal_sender_timeout", sql).await?;
         let millis = text(&row, "setting").parse().map_err(error::protocol)?;
-        Ok(Self::new(Duration::from_millis(millis), options))
+        let of_server = Duration::from_millis(millis);
+        let is_needed = |own: &Duration| !flag(&row, "is_for_relay") && (of_server.is_zero() || *own < of_server);
+        let own_sender_timeout = options.longest_sender_timeout.filter(is_needed);
+        // A server that is busy with decoding may be silent for as long as before.
+        let dead_after = Self::new(of_server, options).dead_after;
+        Ok(Self { dead_after, own_sender_timeout, ..Self::new(own_sender_timeout.unwrap_or(of_server), options) })
     }
 
     /// A `sender_timeout` of zero means that the server has none.
@@ -214,6 +222,7 @@ impl Limits {
         Self {
             feedback_interval: options.feedback_interval.min(timeout / 4).max(Duration::from_millis(10)),
             dead_after: options.dead_after.unwrap_or(timeout),
+            own_sender_timeout: None,
         }
     }
 }
@@ -236,6 +245,6 @@ mod tests {
         assert_eq!(limits(60_000).feedback_interval, DEFAULT_FEEDBACK_INTERVAL);
         assert_eq!(limits(60_000).dead_after, Duration::from_secs(60));
         assert_eq!(limits(2_000).feedback_interval, Duration::from_millis(500));
-        assert_eq!(limits(0), Limits { feedback_interval: DEFAULT_DEAD_AFTER / 4, dead_after: DEFAULT_DEAD_AFTER });
+        assert_eq!((limits(0).feedback_interval, limits(0).dead_after), (DEFAULT_DEAD_AFTER / 4, DEFAULT_DEAD_AFTER));
     }
 }
