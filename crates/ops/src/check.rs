@@ -5,6 +5,7 @@ mod dispatcher;
 mod publishing;
 mod roles;
 mod second_slot;
+mod standby;
 mod streams;
 
 use serde::Serialize;
@@ -15,6 +16,7 @@ use waljet_postgres::error::COLUMN_MISSING;
 use waljet_postgres::{Duty, SharedControl, subscribers};
 use waljet_relay::preflight::Preflight;
 
+pub use self::standby::could_lead;
 use crate::init::Parts;
 use crate::overview::durable_consumers;
 use crate::{Operation, Outcome, copy, durable, proposed_columns, running_relay, timers};

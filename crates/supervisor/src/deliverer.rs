@@ -29,7 +29,7 @@ use self::observer::ProcessObserver;
 const CONNECT_AGAIN: Duration = Duration::from_secs(1);
 
 /// A deliverer that has not connected to anything yet.
-pub struct Service {
+pub(crate) struct Service {
     config: Arc<Config>,
     /// Where the configuration is read again.
     inputs: Inputs,
@@ -44,7 +44,12 @@ impl Service {
     /// # Errors
     ///
     /// A file of the configuration cannot be used.
-    pub fn new(config: Arc<Config>, inputs: Inputs, on_gap: OnGap, traces: Option<&Traces>) -> Result<Self, Failure> {
+    pub(crate) fn new(
+        config: Arc<Config>,
+        inputs: Inputs,
+        on_gap: OnGap,
+        traces: Option<&Traces>,
+    ) -> Result<Self, Failure> {
         let prepared = prepared(&config)?;
         if let Some((what, hint)) = missing_headers(&config) {
             warn!(hint, "{what}");
@@ -57,12 +62,12 @@ impl Service {
     }
 
     /// Returns what shows its state, from any thread.
-    pub fn handle(&self) -> DelivererHandle {
+    pub(crate) fn handle(&self) -> DelivererHandle {
         DelivererHandle::new(&self.config, &self.observer, self.settings.subscribe())
     }
 
     /// Runs until it is stopped. If it is alone in its process, it also ends at a gap, and if it cannot start.
-    pub fn run(self, company: Company, mut shutdown: Shutdown) -> Job<'static, ()> {
+    pub(crate) fn run(self, company: Company, mut shutdown: Shutdown) -> Job<'static, ()> {
         Box::pin(async move {
             let Self { config, inputs, on_gap, settings: changes, observer } = self;
             let settings = changes.subscribe();

@@ -82,6 +82,11 @@ pub(crate) fn can_serve(monitor: &Monitor) -> bool {
     unreadable < databases.len() && problems.len() == unreadable
 }
 
+/// Returns `false` if it is certain that no consumer has a worker.
+pub(crate) fn may_have_workers(monitor: &Monitor) -> bool {
+    monitor.status().consumers.iter().any(|consumer| consumer.state != ConsumerState::Owner || consumer.workers > 0)
+}
+
 pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
     let status = monitor.status();
     let (mut process, mut consumers) = (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER));

@@ -1,7 +1,9 @@
 //! What a part says about itself.
 
+use waljet_fault::Fault;
+
 /// The answers to probes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Health {
     /// Why the process should be restarted, if it should.
     pub dead: Option<&'static str>,
@@ -28,6 +30,13 @@ impl Health {
     /// Returns the same without a reason against readiness.
     pub(crate) fn excused(self) -> Self {
         Self { not_ready: None, code: None, ..self }
+    }
+}
+
+impl From<&Fault> for Health {
+    fn from(fault: &Fault) -> Self {
+        let reason = with_hint(&format!("{} [{}]", fault.summary(), fault.code), fault.hint.as_deref());
+        Self { dead: None, not_ready: Some(reason), code: Some(fault.code.to_string()), standby: false }
     }
 }
 

@@ -22,8 +22,8 @@ use waljet_relay::assemble::RelayStatus;
 use waljet_relay::process_state::ProcessHistory;
 use waljet_relay::service::RelayHandle;
 
+pub use self::companions::CompanionHandles;
 use self::companions::CompanionsStatus;
-pub use self::companions::{CompanionHandles, Companions};
 use crate::deliverer::DelivererHandle;
 use crate::dispatcher;
 pub use crate::health::{Health, Readiness};
@@ -31,7 +31,7 @@ pub use crate::health::{Health, Readiness};
 /// An answer that may wait for a server, for a limited time.
 type Answer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The program around a command that starts and stops its parts by itself.
+/// The program around the supervisor.
 pub trait Host: StepReporter {
     /// Serves the status page and the probes until the result is dropped.
     ///
@@ -134,7 +134,7 @@ impl Process {
     /// Begins to watch what the process shows besides its own part. The tasks for this run on the caller's runtime.
     ///
     /// Only an admin endpoint calls this, and it may be off. So these tasks only read. Work that must be done in every
-    /// process belongs to the main part, or to its [`Companions`].
+    /// process belongs to a part.
     pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
         let readings = match main {
             MainPart::Relay(_) if companions.dispatcher().is_some() => {
@@ -167,6 +167,9 @@ impl Process {
     }
 
     fn health_of_main_part(&self) -> Health {
+        if let Some(obstacle) = self.companions.obstacle.borrow().clone() {
+            return obstacle;
+        }
         match &self.main {
             MainPart::Relay(relay) => {
                 let status = relay.views().snapshot();
@@ -193,13 +196,13 @@ impl Process {
                 }
                 MainPart::Dispatcher(monitor) => {
                     let (Health { not_ready: reason, code, .. }, dispatch) =
-                        (dispatcher::health(monitor), monitor.status());
+                        (self.health_of_main_part(), monitor.status());
                     let version = env!("CARGO_PKG_VERSION");
                     MainStatus::Dispatcher { version, ready: reason.is_none(), reason, code, dispatch }
                 }
                 MainPart::Deliverer(deliverer) => {
                     let webhooks = deliverer.webhooks().await;
-                    let Health { not_ready: reason, code, standby, .. } = deliverer.health();
+                    let Health { not_ready: reason, code, standby, .. } = self.health_of_main_part();
                     let version = env!("CARGO_PKG_VERSION");
                     MainStatus::Deliverer { version, ready: reason.is_none(), standby, reason, code, webhooks }
                 }

@@ -1,10 +1,10 @@
 //! All parts in production, with nothing but PostgreSQL to keep.
 //!
 //! A process sets up the database, and starts the user's command. It then stands by until no other store of NATS is in
-//! use, and leads: it runs the parts. If it loses its lease, or the database may have lost commits, it begins again with
-//! an empty store.
+//! use, and leads: it runs the parts. If it loses its lease, its store breaks, or the database may have lost commits, it
+//! begins again with an empty store.
 
-mod own_nats;
+mod after_dev;
 mod set_up;
 mod settings;
 mod turn;
@@ -13,17 +13,21 @@ use std::ffi::OsString;
 use std::sync::Arc;
 
 use waljet_config::{Command, Config, Inputs};
-use waljet_job::{Failure, Job, Shutdown, Trigger};
+use waljet_job::{Failure, Job, Shutdown};
+use waljet_ops::init::Parts;
 use waljet_ops::served::APPLICATION_NAME;
 use waljet_postgres::installation::served::Served;
 use waljet_relay::spans::Traces;
 
-use self::own_nats::OwnNats;
 use self::set_up::SetUp;
 use self::settings::Base;
-use self::turn::{Ended, Turn};
-use crate::machine::command::{Phases, UserCommand};
+use self::turn::ServeTurn;
+use crate::machine::command::UserCommand;
+use crate::nats::Nats;
+use crate::plan::{AtFailure, AtGap, Installation, Plan, Role, Turn};
+use crate::probes::Probes;
 use crate::process::Host;
+use crate::supervisor::supervise;
 
 /// What the command line asks for.
 #[derive(Debug, Default)]
@@ -45,12 +49,7 @@ struct Context<'a> {
     base: &'a Base,
     database: &'a Served,
     request: &'a Request,
-    traces: Option<&'a Traces>,
     host: &'a dyn Host,
-    /// Begins at a signal, or when the command has ended.
-    stop: Shutdown,
-    /// Begins when the command has ended.
-    command_ended: Shutdown,
 }
 
 impl Serve {
@@ -90,40 +89,35 @@ impl Serve {
         host: &'a dyn Host,
     ) -> Job<'a, u8> {
         Box::pin(async move {
-            let mut nats = OwnNats::start(self.base.own_nats.as_ref()).await?;
             let (base, database) = (&self.base, &self.database);
-            let parts = async |Phases { tables_exist, stop, command_ended }| {
-                let context = Context { base, database, request, traces, host, stop, command_ended };
-                context.work(&mut nats, &tables_exist).await
+            let plan = Plan {
+                config: &base.while_waiting()?,
+                role: Role::Relay(Parts { dispatch: true, deliver: base.config.deliver.is_used() }),
+                nats: base.own_nats.as_ref().map_or(Nats::Shared, Nats::Temporary),
+                at_gap: if request.accepts_gap { AtGap::AcceptOnce } else { AtGap::AsConfigured },
+                at_failure: AtFailure::Wait,
+                command: Some(UserCommand {
+                    line: &request.command,
+                    nats_url: base.nats_url(),
+                    beside: Command::Serve,
+                }),
+                installation: &Context { base, database, request, host },
+                probes: Probes::new(host, base.admin_port.take()),
+                traces,
             };
-            let command = UserCommand { line: &request.command, nats_url: base.nats_url(), beside: Command::Serve };
-            let ended = command.run_with(parts, signals).await;
-            nats.stop().await;
-            ended
+            supervise(plan, signals).await
         })
     }
 }
 
-impl Context<'_> {
-    /// Sets up, stands by and leads, until the process stops. `tables_exist` is drained when the command may start.
-    async fn work(&self, nats: &mut OwnNats<'_>, tables_exist: &Trigger) -> Result<(), Failure> {
-        let mut is_first = true;
-        loop {
-            let turn = async {
-                let Some(prepared) = Box::pin(SetUp::new(self, is_first).finish(tables_exist)).await? else {
-                    return Ok(Ended::Stopped);
-                };
-                Box::pin(Turn::new(self, &prepared, is_first)?.take()).await
-            };
-            let ended: Result<Ended, Failure> = tokio::select! {
-                ended = turn => ended,
-                never = nats.keep_running() => match never {},
-            };
-            if ended? == Ended::Stopped || self.stop.has_begun() {
-                return Ok(());
+impl Installation for Context<'_> {
+    fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
+        Box::pin(async move {
+            let mut prepared = Box::pin(SetUp { context: self }.attempt()).await?;
+            if !self.request.command.is_empty() {
+                prepared.without_workers = self.base.why_workers_may_be_elsewhere();
             }
-            nats.empty().await?;
-            is_first = false;
-        }
+            Ok(Box::new(ServeTurn::new(self, prepared)) as Box<dyn Turn>)
+        })
     }
 }

@@ -1,60 +1,50 @@
 //! Waits until it is known which servers have the installation.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::info;
 use waljet_config::Config;
+use waljet_dispatch::Monitor;
 use waljet_fault::{Action, Fault};
-use waljet_job::{Failure, Job, Reporter};
+use waljet_job::{Failure, Job};
 use waljet_ops::servers::{Access, Choice, Load};
-use waljet_relay::assemble::Idle;
-use waljet_relay::service::{OnGap, Service};
 
-use crate::process::{CompanionHandles, Host, MainPart};
+use crate::deliverer;
+use crate::plan::Role;
+use crate::probes::Probes;
+use crate::process::{Host, MainPart};
 
-/// The pause before a process asks the servers again.
-const AGAIN: Duration = Duration::from_secs(1);
-
-/// Makes the final choice, and waits for a server that does not answer. With a `host`, its probes say so.
-pub fn settle<'a>(
-    choice: &'a mut Choice,
-    load: Load<'a>,
-    reporter: &'a dyn Reporter,
-    host: Option<&'a dyn Host>,
-) -> Job<'a, ()> {
+/// Makes the final choice. While a server does not answer, the probes of the process say so.
+pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a dyn Host) -> Job<'a, ()> {
     Box::pin(async move {
-        if let Some(fault) = may_heal(choice.settle(Access::Writes, load, reporter).await)? {
-            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "waiting until this is fixed");
-            let config = Arc::new(choice.config.clone());
-            let relay = Service::new(&config.relay, OnGap::AsConfigured)?;
-            let waiting = relay.idle(async |views| {
-                views.show_idle(Idle::from(&fault));
-                // An address that is taken is reported when the work begins.
-                let _admin = host.map(|host| {
-                    host.start_admin(&config, MainPart::Relay(relay.handle()), CompanionHandles::default())
-                });
-                while let Some(fault) = may_heal(choice.settle(Access::Writes, load, reporter).await)? {
-                    views.show_idle(Idle::from(&fault));
-                    sleep(AGAIN).await;
-                }
-                Ok::<_, Failure>(())
-            });
-            Box::pin(waiting).await??;
-        }
+        Box::pin(wait_for(choice, role, host, async |choice| choice.settle(Access::Writes, load, host).await)).await?;
         let Config { relay, servers, .. } = &choice.config;
         info!(database = relay.source.connect.describe(), from = servers.database_origin, "using the database");
         Ok(())
     })
 }
 
-/// Separates a fault for which a process waits from those that end it.
-fn may_heal(result: Result<(), Failure>) -> Result<Option<Fault>, Failure> {
-    match result {
-        Err(mut failure) if failure.faults.iter().all(|fault| fault.action == Action::Retry) => {
-            Ok(failure.faults.pop())
+/// Repeats a step for as long as its faults may be temporary.
+async fn wait_for(
+    choice: &mut Choice,
+    role: Role,
+    host: &dyn Host,
+    step: impl AsyncFn(&mut Choice) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let may_heal = |fault: &Fault| fault.action == Action::Retry;
+    let mut first = match step(choice).await {
+        Err(failure) if failure.faults.iter().all(may_heal) => Some(failure),
+        ended => return ended,
+    };
+    let (config, inputs, probes) = (Arc::new(choice.config.clone()), choice.inputs.clone(), Probes::new(host, None));
+    let step = async || if let Some(failure) = first.take() { Err(failure) } else { step(choice).await };
+    let main = match role {
+        Role::Relay(_) => return probes.repeat_as_relay(&config, step, may_heal).await,
+        Role::Dispatcher => MainPart::Dispatcher(Monitor::default()),
+        Role::Deliverer => {
+            let deliverer = deliverer::Service::new(Arc::clone(&config), inputs, waljet_deliver::OnGap::Stop, None)?;
+            MainPart::Deliverer(Box::new(deliverer.handle()))
         }
-        other => other.map(|()| None),
-    }
+    };
+    probes.repeat_as((&config, main), step, may_heal).await
 }

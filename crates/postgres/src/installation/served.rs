@@ -183,6 +183,32 @@ impl Served {
         Ok(self.rows(CONTEXT, &sql).await?.first().map_or(Source::Slot, taken))
     }
 
+    /// Returns whether the only relay that has used the database is the one with this other checkpoint.
+    pub async fn has_only_checkpoint(&self, other: &str) -> Result<bool, Fault> {
+        if !self.has("installation").await? {
+            return Ok(false);
+        }
+        let (slot, other) = (&self.slot, quote_literal(other));
+        let sql = format!(
+            "SELECT 1 FROM waljet.checkpoint HAVING bool_and(slot = {other} AND slot <> {slot}) AND NOT EXISTS (
+                SELECT FROM pg_replication_slots WHERE slot_name = {slot} AND database = current_database())"
+        );
+        Ok(!self.rows("read the names of the checkpoints", &sql).await?.is_empty())
+    }
+
+    /// Takes over the position, the journal and the dead letters of that relay, in one transaction.
+    pub async fn continue_checkpoint(&self, other: &str) -> Result<(), Fault> {
+        let (slot, other) = (&self.slot, quote_literal(other));
+        let tables = ["checkpoint", "round", "journal", "journal_page", "dead_letter", "dead_letter_relay"];
+        let mut sql = String::new();
+        for table in tables {
+            if self.has(table).await? {
+                sql.push_str(&format!("UPDATE waljet.{table} SET slot = {slot} WHERE slot = {other};"));
+            }
+        }
+        self.rows("continue the checkpoint of another relay", &sql).await.map(drop)
+    }
+
     /// Returns a fence that admits sessions until the database is restarted or replaced.
     pub async fn fence(&self) -> Result<Fence, Fault> {
         // An old session may still lead to a server that has been replaced.

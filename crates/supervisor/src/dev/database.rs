@@ -29,6 +29,7 @@ pub(super) struct Database<'a> {
 }
 
 /// The object ids of the database, of our own tables, and of the outbox tables. A missing table has none.
+#[derive(Clone)]
 pub(super) struct Identity {
     own: Vec<String>,
     outbox: Vec<String>,

@@ -13,7 +13,7 @@ use super::project::Project;
 use crate::machine::ports::{ADMIN_PORT, reserve, reserve_from};
 
 /// The name of the checkpoint. It tells a developer's database from that of a server, in all releases.
-pub(super) const CHECKPOINT: &str = "waljet_dev";
+pub(crate) const CHECKPOINT: &str = "waljet_dev";
 /// The name of the sessions. Commands in a second terminal get it, too, so they do not look like another installation.
 pub(super) const APPLICATION_NAME: &str = "waljet dev";
 
@@ -40,6 +40,8 @@ const DEFAULTS: [(&str, &str); 7] = [
 ];
 
 const NATS_PORT: u16 = 4222;
+/// The two ports after the relay's are the defaults of `deliver.listen` and `dispatch.listen`.
+const SECOND_ADMIN_PORT: u16 = ADMIN_PORT + 3;
 
 /// Reads what the developer has set, without the settings of another process in the folder. Faults are reported when
 /// the whole configuration is loaded.
@@ -59,7 +61,7 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
         set("postgres.url", url);
     }
     let listen = given.text_if("admin.listen").filter(|_| given.is_given("admin.listen"));
-    set("admin.listen", &listen.unwrap_or_else(|| format!("127.0.0.1:{}", free_port(ADMIN_PORT))));
+    set("admin.listen", &listen.unwrap_or_else(|| format!("127.0.0.1:{}", admin_port())));
     let (mut port, mut nats_url) = (None, given.urls("nats.url").join(","));
     if !given.is_given("nats.url") {
         let named = project.nats_url.as_deref();
@@ -93,7 +95,7 @@ pub(super) fn give_way(settings: &mut Settings, others: &[Settings]) -> Option<u
         (first..u16::MAX).find(is_unused).unwrap_or(first)
     };
     if settings.values.get("admin.listen").is_some_and(|listen| listen != "off" && pages.contains(listen)) {
-        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(ADMIN_PORT + 1, &pages)));
+        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(SECOND_ADMIN_PORT, &pages)));
         settings.fixed.push("admin.listen".to_owned());
     }
     let is_shared = settings.nats_url.split(',').any(|url| brokers.contains(&nats_server(url)));
@@ -144,6 +146,10 @@ pub(super) fn check_nats_port(given: &Effective, port: u16) -> Result<(), Failur
     Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint(hint)]))
 }
 
+fn admin_port() -> u16 {
+    if reserve(ADMIN_PORT).is_some() { ADMIN_PORT } else { free_port(SECOND_ADMIN_PORT) }
+}
+
 fn free_port(first: u16) -> u16 {
     reserve_from(first).0
 }
@@ -168,6 +174,18 @@ mod tests {
         assert!(free_port(port) > port);
         assert_eq!(unused_local_port(&format!("nats://127.0.0.1:{port}")), None);
         assert_eq!(unused_local_port(&format!("nats://broker.example:{}", free_port(port))), None);
+    }
+
+    #[test]
+    fn a_second_process_leaves_the_default_ports_to_dispatcher_and_deliverer() {
+        let defaults = waljet_config::parsed("[postgres]\nurl = 'postgres://a@b/c'");
+        let mut first = Settings::default();
+        first.set("admin.listen", defaults.admin_listen.as_deref().unwrap());
+        let mut second = Settings { nats_url: "nats://127.0.0.1:1".to_owned(), ..first.clone() };
+        give_way(&mut second, &[first]);
+        let of_parts = [defaults.dispatch.listen, defaults.deliver.listen].map(|listen| listen.unwrap().address);
+        let page = &second.values["admin.listen"];
+        assert!(!of_parts.contains(page) && Some(page) != defaults.admin_listen.as_ref(), "{page}");
     }
 
     #[test]

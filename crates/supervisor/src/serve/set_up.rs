@@ -3,89 +3,30 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tracing::{error, info, warn};
+use tracing::info;
 use waljet_fault::{Action, Fault};
-use waljet_job::{Failure, Trigger, halt};
+use waljet_job::{Failure, halt};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles};
 use waljet_pipeline::Columns;
 use waljet_postgres::installation::served::{Record, Served, Source};
 use waljet_postgres::timers::TimerOptions;
-use waljet_relay::assemble::Idle;
-use waljet_relay::service::{OnGap, Service};
 use waljet_relay::{RelayOptions, journal};
 
-use super::Context;
-use super::settings::{Base, Installed, Prepared};
-use crate::process::{CompanionHandles, MainPart};
+use super::settings::{Base, Installed};
+use super::{Context, after_dev};
+use crate::plan::Prepared;
 
-/// The pause before the next try.
-const AGAIN: Duration = Duration::from_secs(1);
 /// The pause while another process sets up.
 const LOOK: Duration = Duration::from_millis(100);
 
 pub(super) struct SetUp<'a> {
-    context: &'a Context<'a>,
-    /// At the start of the process, a fault that needs a person ends it. Later, its command is running.
-    is_first: bool,
+    pub(super) context: &'a Context<'a>,
 }
 
-impl<'a> SetUp<'a> {
-    pub(super) fn new(context: &'a Context<'a>, is_first: bool) -> Self {
-        Self { context, is_first }
-    }
-
-    /// Tries until it succeeds, and shows the fault on the status page meanwhile. `None` if the process stops.
-    pub(super) async fn finish(&self, tables_exist: &Trigger) -> Result<Option<Prepared>, Failure> {
-        let (Context { base, host, .. }, mut stop) = (self.context, self.context.stop.clone());
-        let config = base.while_waiting()?;
-        let relay = Service::new(&config.relay, OnGap::AsConfigured)?;
-        let (mut admin, mut logged, mut may_end) = (None, None, self.is_first);
-        let tries = relay.idle(async |views| {
-            loop {
-                let failure = match Box::pin(self.attempt()).await {
-                    Ok(prepared) => return Ok(prepared),
-                    Err(failure) => failure,
-                };
-                let Some(fault) = failure.faults.iter().max_by_key(|fault| fault.action != Action::Retry) else {
-                    return Err(failure);
-                };
-                if fault.code == MAY_BE_COPY {
-                    tables_exist.drain();
-                    may_end = false;
-                } else if may_end && fault.action != Action::Retry {
-                    return Err(failure);
-                }
-                if logged.replace(fault.code) != Some(fault.code) {
-                    let (code, hint) = (fault.code, fault.hint.as_deref());
-                    if fault.action == Action::Retry {
-                        warn!(%code, error = fault.summary(), hint, "waiting until this is fixed");
-                    } else {
-                        error!(%code, error = fault.summary(), hint, "no event is processed until this is fixed");
-                    }
-                }
-                views.show_idle(Idle::from(fault));
-                if admin.is_none() {
-                    admin = Some(base.start_admin(
-                        *host,
-                        &config,
-                        MainPart::Relay(relay.handle()),
-                        CompanionHandles::default(),
-                    ));
-                }
-                sleep(AGAIN).await;
-            }
-        });
-        let prepared = tokio::select! {
-            prepared = tries => prepared??,
-            () = stop.draining() => return Ok(None),
-        };
-        tables_exist.drain();
-        Ok(Some(prepared))
-    }
-
-    async fn attempt(&self) -> Result<Prepared, Failure> {
+impl SetUp<'_> {
+    pub(super) async fn attempt(&self) -> Result<Prepared, Failure> {
         let Context { base, database, host, .. } = self.context;
         let _lock = loop {
             match database.lock_set_up().await? {
@@ -96,6 +37,7 @@ impl<'a> SetUp<'a> {
         if let Some(doubt) = database.own_or_inherited_record().await?.and_then(|record| doubt(base, &record)) {
             return Err(doubt.into());
         }
+        Box::pin(after_dev::take_over(base, database)).await?;
         let source = database.source(&base.complete(Installed::default())?.config.relay.source).await?;
         let polls = matches!(source, Source::Kept { polls: true } | Source::Polling(_));
         let is_new = !matches!(source, Source::Kept { .. });

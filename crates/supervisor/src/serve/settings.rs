@@ -1,31 +1,33 @@
 //! What `waljet serve` adds to the configuration. All of it is a default: the user's own values have priority.
 
-use std::any::Any;
 use std::cell::Cell;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tracing::warn;
 use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use waljet_config::error::CONFIG_MISSING;
-use waljet_config::{Command, Config, Effective, Inputs, Settings};
+use waljet_config::{Command, Config, Effective, Inputs, Kept, Settings};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::SERVE;
 use waljet_postgres::Fence;
+use waljet_relay::service::OnGap;
 use waljet_relay::{DeadLetterStore, RelayOptions};
 
-use super::own_nats::Login;
 use crate::machine::nats_server::NATS_URL;
 use crate::machine::ports::{ADMIN_PORT, reserve_from};
 use crate::machine::random_bytes;
-use crate::process::{CompanionHandles, Host, MainPart};
+use crate::nats::Login;
+use crate::plan::Prepared;
 
 /// The ports of the own NATS server. They are below those that Linux gives to outgoing connections, so the port is
 /// still free if the server has to start again.
 const NATS_PORTS: std::ops::Range<u16> = 20_000..30_000;
+/// How long PostgreSQL keeps the slot for a leader that is cut off. The lease of a polling relay lasts as long.
+const SLOT_LEASE: Duration = waljet_pipeline::poll::LEASE;
 
 /// The settings that do not depend on the database.
 pub(super) struct Base {
@@ -34,17 +36,10 @@ pub(super) struct Base {
     /// A name that no other process has, also not in another container.
     pub(super) process: String,
     /// Keeps the port of the admin endpoint from another process that starts at the same moment.
-    admin_port: Cell<Option<TcpListener>>,
+    pub(super) admin_port: Cell<Option<TcpListener>>,
     given: Effective,
     inputs: Inputs,
     settings: Settings,
-}
-
-/// The whole configuration.
-pub(super) struct Prepared {
-    pub(super) config: Arc<Config>,
-    /// Where it is read again, with the settings.
-    pub(super) inputs: Inputs,
 }
 
 /// What the database decides.
@@ -122,20 +117,20 @@ impl Base {
         self.config.serve_name.clone().unwrap_or_else(|| database_name(&self.config.relay.source.connect))
     }
 
-    /// Starts the admin endpoint. Its address may be taken by the process that this one is to replace, so the work goes
-    /// on without it. It is tried again when this process takes over.
-    pub(super) fn start_admin(
-        &self,
-        host: &dyn Host,
-        config: &Arc<Config>,
-        main: MainPart,
-        others: CompanionHandles,
-    ) -> Option<Box<dyn Any>> {
-        drop(self.admin_port.take());
-        let log = |fault: &Fault| {
-            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "continuing without the page and the probes");
-        };
-        host.start_admin(config, main, others).inspect_err(log).ok()
+    /// Says so if the process has kept the database of `PGHOST`, while its command gets a `DATABASE_URL` of another one.
+    /// That is right for a worker that reads `PGHOST`, too, and for an installation that only sends webhooks.
+    pub(super) fn why_workers_may_be_elsewhere(&self) -> Option<String> {
+        if !self.inputs.kept.database || self.config.dispatch.names_databases || self.config.deliver.is_used() {
+            return None;
+        }
+        let inputs = Inputs { kept: Kept { database: false, ..self.inputs.kept }, ..self.inputs.clone() };
+        let (own, named) = (&self.config.servers.database, waljet_config::load(&inputs).ok()?.servers.database);
+        (*own != named).then(|| {
+            format!(
+                "no worker uses {own}, which PGHOST names, and the command has {named} in {DATABASE_URL}; for the \
+                 database of {DATABASE_URL}, unset PGHOST; for the other one, set {DATABASE_URL} to it"
+            )
+        })
     }
 
     pub(super) fn is_given(&self, key: &str) -> bool {
@@ -159,6 +154,7 @@ impl Base {
             (self.own_nats.is_some() && relay.retention.mode.is_some()).then_some(("retention.stream", "true")),
         );
         let (mut config, inputs) = self.load_with(defaults)?;
+        config.relay.source.longest_sender_timeout = Some(SLOT_LEASE);
         config.relay.retention.rows_since = rows_since;
         for database in &mut config.dispatch.options.databases {
             database.fence = installed.fence.as_ref().map(Fence::for_another_address);
@@ -168,7 +164,9 @@ impl Base {
         if !config.dispatch.names_databases {
             config.dispatch.options.databases = vec![config.relay.source.connect.direct()];
         }
-        Ok(Prepared { config: Arc::new(config), inputs })
+        // The set-up has made sure that the database is no copy.
+        let on_gap = if config.relay.catches_up { OnGap::CatchUp } else { OnGap::AsConfigured };
+        Ok(Prepared::new(Arc::new(config), inputs, on_gap))
     }
 
     /// Returns the configuration of a process that only waits.

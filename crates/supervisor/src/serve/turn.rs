@@ -1,126 +1,197 @@
-//! One turn of a process: it stands by until it gets a lease for its store, and then runs the parts.
+//! One turn of `waljet serve`: how it gets the lease for its store, keeps it, and gives it back.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 use waljet_config::Settings;
-use waljet_dispatch::Monitor;
-use waljet_fault::{Action, Code, Fault};
-use waljet_job::{Failure, Shutdown, Trigger};
+use waljet_fault::{Action, Fault};
+use waljet_job::Job;
+use waljet_ops::check::could_lead;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::create_stream;
-use waljet_pipeline::error::{JOURNAL, NOT_DRAINED, OTHER_CLUSTER, STREAM_AHEAD};
+use waljet_ops::served::APPLICATION_NAME;
+use waljet_pipeline::error::JOURNAL;
+use waljet_pipeline::journal::Progress;
 use waljet_postgres::installation::served::STORE_LEASE;
 use waljet_relay::assemble::{Idle, Views};
 use waljet_relay::journal::{self, Filled, Spare};
-use waljet_relay::service::{OnGap, Service};
+use waljet_relay::service::Service;
 use waljet_relay::source::is_read;
 
-use super::settings::Prepared;
-use super::{APPLICATION_NAME, Context};
-use crate::deliverer;
+use super::Context;
 use crate::machine::settings_file::{SettingsFile, create_own};
-use crate::process::{CompanionHandles, Companions, MainPart};
+use crate::plan::{Prepared, Turn, Waited};
+use crate::probes::Probes;
+use crate::process::{CompanionHandles, MainPart};
+use crate::standby::{Next, Standby};
 
 /// The pause between two looks of a process that stands by.
 const LOOK: Duration = Duration::from_millis(200);
 /// The pause between two renewals of the lease, and after a fault.
 const RENEW: Duration = Duration::from_secs(1);
-/// The pause before a relay starts again that has ended. An operator may have repaired something meanwhile.
-const START_AGAIN: Duration = Duration::from_secs(10);
 
-/// Why a turn has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
-    /// The process stops.
-    Stopped,
-    /// The store may have events that the journal gives other sequences, or the database is another one.
-    Outdated,
-}
-
-pub(super) struct Turn<'a> {
+pub(super) struct ServeTurn<'a> {
     context: &'a Context<'a>,
-    prepared: &'a Prepared,
-    relay: Service<'a>,
-    on_gap: OnGap,
+    prepared: Prepared,
     place: String,
+    has_lease: Cell<bool>,
 }
 
-impl<'a> Turn<'a> {
-    pub(super) fn new(context: &'a Context<'a>, prepared: &'a Prepared, is_first: bool) -> Result<Self, Fault> {
-        let on_gap = match prepared.config.relay.catches_up {
-            _ if is_first && context.request.accepts_gap => OnGap::Accept,
-            // The set-up has made sure that the database is no copy.
-            true => OnGap::CatchUp,
-            false => OnGap::AsConfigured,
-        };
-        let relay = Service::new(&prepared.config.relay, on_gap)?;
-        Ok(Self { context, prepared, relay, on_gap, place: context.base.place() })
+/// What a process has while it stands by.
+struct Waiting<'a> {
+    views: &'a Views,
+    spare: Option<Spare<'a>>,
+    since: Instant,
+    rules: Standby,
+    /// The result of its last checks.
+    checked: Option<Result<(), Fault>>,
+}
+
+impl Turn for ServeTurn<'_> {
+    fn prepared(&self) -> &Prepared {
+        &self.prepared
     }
 
-    pub(super) async fn take(&self) -> Result<Ended, Failure> {
-        let (Context { base, host, database, .. }, config) = (self.context, &self.prepared.config);
-        let mut spare = base.own_nats.is_some().then(|| Spare::new(&config.relay));
-        let admin = base.start_admin(*host, config, MainPart::Relay(self.relay.handle()), CompanionHandles::default());
-        let mut stop = self.context.stop.clone();
-        let outdated = async {
-            self.database_changed().await;
-            // The process that leads needs its lease to complete the journal.
-            sleep(STORE_LEASE).await;
-        };
-        let has_lease = tokio::select! {
-            biased;
-            () = stop.draining() => return Ok(Ended::Stopped),
-            () = outdated => false,
-            has_lease = self.relay.idle(async |views| Box::pin(self.stand_by(spare.as_mut(), views)).await) => has_lease?,
-        };
-        if !has_lease {
-            return Ok(Ended::Outdated);
-        }
-
-        let [(stopping, shutdown), (releasing, mut workers_ended)] = [(); 2].map(|()| Trigger::new());
-        let parts = async {
-            // The other process has written the end of its journal since the last look.
-            if let Some(mut spare) = spare.take()
-                && let Ok(Ok(Filled::Outdated)) = timeout(STORE_LEASE, spare.fill(&mut |_| {})).await
-            {
-                return Ok(Ended::Outdated);
+    fn stand_by<'a>(&'a self, relay: &'a Service<'a>, probes: &'a Probes<'a>) -> Job<'a, Waited> {
+        Box::pin(async move {
+            let main = MainPart::Relay(relay.handle());
+            let _admin = probes.start_if_possible(&self.prepared.config, main, CompanionHandles::default());
+            let outdated = async {
+                self.database_changed().await;
+                // The process that leads needs its lease to complete the journal.
+                sleep(STORE_LEASE).await;
+            };
+            tokio::select! {
+                biased;
+                () = outdated => Ok(Waited::Outdated),
+                waited = relay.idle(async |views| Box::pin(self.wait_for_lease(views)).await) => Ok(waited?),
             }
-            drop(admin);
-            Box::pin(self.run_parts(workers_ended.draining(), shutdown)).await?;
-            Ok(if self.context.stop.has_begun() { Ended::Stopped } else { Ended::Outdated })
-        };
-        let lease = async {
+        })
+    }
+
+    fn watch<'a>(&'a self, relay: &'a Service<'a>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            let _settings = self.prepared.inputs.settings.as_ref().and_then(publish);
             tokio::select! {
                 () = self.keep_lease() => {}
                 // This cannot wait until the parts have stopped: the lease may have ended by then.
                 () = self.database_changed() => self.complete_journal().await,
+                never = self.keep_stream(relay) => match never {},
             }
-            stopping.drain();
-            releasing.drain();
+        })
+    }
+
+    fn release(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.has_lease.take() {
+                self.complete_journal().await;
+                // If this fails, the lease ends by itself.
+                let _ = timeout(STORE_LEASE, self.context.database.end_lease()).await;
+            }
+        })
+    }
+}
+
+impl<'a> ServeTurn<'a> {
+    pub(super) fn new(context: &'a Context<'a>, prepared: Prepared) -> Self {
+        Self { context, prepared, place: context.base.place(), has_lease: Cell::new(false) }
+    }
+
+    /// Keeps the store filled until the process has a lease, or has to begin again.
+    async fn wait_for_lease(&self, views: &Views) -> Waited {
+        let spare = self.context.base.own_nats.is_some().then(|| Spare::new(&self.prepared.config.relay));
+        let mut waiting = Waiting { views, spare, since: Instant::now(), rules: Standby::default(), checked: None };
+        let mut logged = None;
+        views.show_idle(Idle::Filling(Progress::default()));
+        loop {
+            match Box::pin(self.look(&mut waiting)).await {
+                Ok(Some(waited)) => return waited,
+                Ok(None) => {
+                    logged = None;
+                    if let Some(checked) = &waiting.checked {
+                        views.show_idle(checked.as_ref().map_or_else(Idle::from, |()| Idle::StandingBy));
+                    }
+                    sleep(LOOK).await;
+                }
+                Err(fault) => {
+                    if logged.replace(fault.code) != Some(fault.code) {
+                        warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "waiting until this is fixed");
+                    }
+                    waiting.rules.look_failed();
+                    views.show_idle(Idle::from(&fault));
+                    sleep(RENEW).await;
+                    self.create_missing_stream().await;
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if the process goes on standing by.
+    async fn look(&self, waiting: &mut Waiting<'_>) -> Result<Option<Waited>, Fault> {
+        let Context { base, database, .. } = self.context;
+        if !database.is_installed_at(&self.place).await? || self.fill(waiting).await? == Filled::Outdated {
+            return Ok(Some(Waited::Outdated));
+        }
+        // `waljet run` takes no such lease, and its NATS server is another one.
+        let is_taken = database.is_used_by_another(base.store()).await?
+            || base.own_nats.is_some() && is_read(&self.prepared.config.relay).await?;
+        let now = waiting.since.elapsed();
+        match if is_taken { waiting.rules.lease_is_taken(now) } else { waiting.rules.lease_is_free(now) } {
+            Next::Wait => {}
+            Next::Check => self.check(waiting).await,
+            Next::WarnOfLongWait => {
+                let hint = "to let workers on several machines share the work, set NATS_URL to the same server for all \
+                            processes; a spare process needs no change";
+                warn!(code = %SERVE, hint, "still standing by: the workers of this process get no events");
+            }
+            Next::TakeLease => return self.take_lease(waiting).await,
+        }
+        Ok(None)
+    }
+
+    /// Adds the newest events to the store. Only the first time takes long, and keeps the process from being ready.
+    async fn fill(&self, Waiting { views, spare, checked, .. }: &mut Waiting<'_>) -> Result<Filled, Fault> {
+        let Some(spare) = spare else { return Ok(Filled::UpToDate) };
+        let (host, is_first, mut shown) = (self.context.host, checked.is_none(), None);
+        let mut show = |progress: Progress| {
+            if is_first {
+                views.show_idle(Idle::Filling(progress));
+                shown
+                    .get_or_insert_with(|| host.begin("filling the store of NATS"))
+                    .show(progress.done, progress.total);
+            }
         };
-        let signals = async {
-            stop.draining().await;
-            stopping.drain();
-            stop.aborting().await;
-            stopping.advance();
-        };
-        let command = async {
-            self.context.command_ended.clone().draining().await;
-            releasing.drain();
-        };
-        let ended = tokio::select! {
-            ended = parts => ended,
-            (never, ..) = async { tokio::join!(self.keep_stream(), lease, signals, command) } => match never {},
-        };
-        self.complete_journal().await;
-        // If this fails, the lease ends by itself.
-        let _ = timeout(STORE_LEASE, database.end_lease()).await;
-        ended
+        spare.fill(&mut show).await
+    }
+
+    async fn check(&self, waiting: &mut Waiting<'_>) {
+        let result = could_lead(&self.prepared.config).await;
+        let code = |result: &Result<(), Fault>| result.as_ref().err().map(|fault| fault.code);
+        match &result {
+            _ if waiting.checked.as_ref().map(code) == Some(code(&result)) => {}
+            Ok(()) => info!("standing by: another process works with this database"),
+            Err(fault) => {
+                error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "this process could not take over");
+            }
+        }
+        waiting.rules.checked(waiting.since.elapsed(), &result);
+        waiting.checked = Some(result);
+    }
+
+    async fn take_lease(&self, waiting: &mut Waiting<'_>) -> Result<Option<Waited>, Fault> {
+        if !self.context.database.take_lease(self.context.base.store(), &self.place).await? {
+            return Ok(None);
+        }
+        self.has_lease.set(true);
+        // The other process has written the end of its journal since the last look. Nobody renews the lease yet, so
+        // what takes longer is left to the relay.
+        let filled = timeout(STORE_LEASE / 2, self.fill(waiting)).await;
+        Ok(Some(if matches!(filled, Ok(Ok(Filled::Outdated))) { Waited::Outdated } else { Waited::MayLead }))
     }
 
     /// Ends when the built-in store may have events that the database has lost. No part can connect to it from then on.
@@ -149,67 +220,6 @@ impl<'a> Turn<'a> {
         warn!(code = %JOURNAL, error, "the journal may lack the last events of the store");
     }
 
-    /// Keeps the store filled until the process has a lease. Returns `false` if it has to begin again instead.
-    async fn stand_by(&self, mut spare: Option<&mut Spare<'_>>, views: &Views) -> bool {
-        let (mut logged, mut is_back, mut has_said): (Option<Code>, _, _) = (None, None, false);
-        views.show_idle(Idle::Filling(Default::default()));
-        loop {
-            let look = async {
-                if !self.context.database.is_installed_at(&self.place).await? {
-                    return Ok(Some(false));
-                }
-                if let Some(spare) = &mut spare
-                    && self.fill(spare, views, has_said).await? == Filled::Outdated
-                {
-                    return Ok(Some(false));
-                }
-                // After a restart of the database, the process that leads gets the time to renew its lease.
-                let is_patient = logged.is_some() && is_back.get_or_insert_with(Instant::now).elapsed() < STORE_LEASE;
-                Ok::<_, Fault>((!is_patient && self.take_lease().await?).then_some(true))
-            };
-            match look.await {
-                Ok(Some(has_lease)) => return has_lease,
-                Ok(None) => {
-                    if !std::mem::replace(&mut has_said, true) {
-                        info!("standing by: another process works with this database");
-                    }
-                    views.show_idle(Idle::StandingBy);
-                    sleep(LOOK).await;
-                }
-                Err(fault) => {
-                    if is_back.take().is_some() | (logged.replace(fault.code) != Some(fault.code)) {
-                        warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "waiting until this is fixed");
-                    }
-                    views.show_idle(Idle::from(&fault));
-                    sleep(RENEW).await;
-                    self.create_missing_stream().await;
-                }
-            }
-        }
-    }
-
-    /// Adds the newest events to the store. Only the first time takes long, and keeps the process from being ready.
-    async fn fill(&self, spare: &mut Spare<'_>, views: &Views, is_ready: bool) -> Result<Filled, Fault> {
-        let mut shown = None;
-        let mut show = |progress: waljet_pipeline::journal::Progress| {
-            if !is_ready {
-                views.show_idle(Idle::Filling(progress));
-                shown
-                    .get_or_insert_with(|| self.context.host.begin("filling the store of NATS"))
-                    .show(progress.done, progress.total);
-            }
-        };
-        spare.fill(&mut show).await
-    }
-
-    async fn take_lease(&self) -> Result<bool, Fault> {
-        let Context { base, database, .. } = self.context;
-        // `waljet run` takes no such lease, and its NATS server is another one.
-        let is_used = database.is_used_by_another(base.store()).await?
-            || base.own_nats.is_some() && is_read(&self.prepared.config.relay).await?;
-        Ok(!is_used && database.take_lease(base.store(), &self.place).await?)
-    }
-
     /// Ends when the lease is lost. While the database does not answer, no part can do anything, so that is no reason.
     async fn keep_lease(&self) {
         let database = self.context.database.beside_parts(&self.prepared.config.relay.source.connect).await;
@@ -233,10 +243,10 @@ impl<'a> Turn<'a> {
     }
 
     /// Creates the stream again whenever NATS has lost it.
-    async fn keep_stream(&self) -> Infallible {
+    async fn keep_stream(&self, relay: &Service<'_>) -> Infallible {
         loop {
             sleep(2 * RENEW).await;
-            let status = self.relay.handle().views().snapshot();
+            let status = relay.handle().views().snapshot();
             if !status.pipeline.ready && !status.is_standby() {
                 self.create_missing_stream().await;
             }
@@ -248,50 +258,6 @@ impl<'a> Turn<'a> {
         if let Err(fault) = Box::pin(create_stream(&self.prepared.config.relay)).await {
             debug!(code = %fault.code, error = fault.summary(), "could not look for the stream");
         }
-    }
-
-    /// Runs relay, dispatcher and deliverer. After the `shutdown`, the dispatcher stays for the `workers`.
-    async fn run_parts(&self, workers: impl Future<Output = ()>, shutdown: Shutdown) -> Result<(), Failure> {
-        let (Context { base, host, traces, .. }, Prepared { config, inputs }) = (self.context, self.prepared);
-        let of_deliverer =
-            if self.on_gap == OnGap::Accept { waljet_deliver::OnGap::Accept } else { waljet_deliver::OnGap::Stop };
-        let deliverer = || deliverer::Service::new(Arc::clone(config), inputs.clone(), of_deliverer, *traces);
-        let deliverer = config.deliver.is_used().then(deliverer).transpose()?;
-        let _settings = inputs.settings.as_ref().and_then(publish);
-        let (companions, handles) = Companions::start(config, self.on_gap, Some(Monitor::default()), deliverer)?;
-        let _admin = base.start_admin(*host, config, MainPart::Relay(self.relay.handle()), handles);
-        Ok(companions.beside_and_until(self.keep_relay_running(shutdown.clone()), workers, shutdown).await?)
-    }
-
-    /// Runs the relay. If it ends, the process shows why, and its command continues.
-    async fn keep_relay_running(&self, mut shutdown: Shutdown) -> Result<(), Fault> {
-        let mut logged = Vec::new();
-        while let Err(Failure { mut faults, .. }) =
-            self.relay.run(shutdown.clone(), self.context.traces, self.context.host).await
-        {
-            // The next process continues where the checkpoint is.
-            faults.retain(|fault| fault.code != NOT_DRAINED);
-            for fault in &mut faults {
-                if let Some(hint) = fault.hint.as_mut().filter(|_| fault.action == Action::Gap) {
-                    if fault.code == STREAM_AHEAD || fault.code == OTHER_CLUSTER {
-                        hint.insert_str(0, "after a move to another server, WALJET_POSTGRES__SOURCE=poll continues from the table; or ");
-                    }
-                    hint.push_str("; waljet serve takes the flag --accept-gap, too: add it for one start");
-                }
-                if !logged.contains(&fault.code) {
-                    error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the relay has stopped");
-                }
-            }
-            logged = faults.iter().map(|fault| fault.code).collect();
-            let wait = self.relay.idle(async |views| {
-                faults.first().into_iter().for_each(|fault| views.show_idle(fault.into()));
-                timeout(START_AGAIN, shutdown.draining()).await
-            });
-            if wait.await?.is_ok() {
-                break;
-            }
-        }
-        Ok(())
     }
 }
 

@@ -4,18 +4,13 @@ use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
 use tracing::error;
-use waljet_admin::Admin;
 use waljet_config::{Config, Inputs};
-use waljet_deliver::Company;
-use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::copy;
 use waljet_ops::init::Parts;
 use waljet_ops::servers::{Choice, Load};
-use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
-use waljet_supervisor::process::{CompanionHandles, Companions, Host, MainPart};
-use waljet_supervisor::{deliverer, servers};
+use waljet_supervisor::{AtGap, Role, run, servers};
 
 use super::{Global, load, until_stopped};
 use crate::progress::Log;
@@ -61,44 +56,29 @@ pub(crate) struct Deliver {
 
 /// Runs the relay.
 pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
-    let on_gap = match args {
-        Run { accept_gap: true, .. } => OnGap::Accept,
-        Run { catch_up: true, .. } => OnGap::CatchUp,
-        _ => OnGap::AsConfigured,
+    let at_gap = match args {
+        Run { accept_gap: true, .. } => AtGap::AcceptOnce,
+        Run { catch_up: true, .. } => AtGap::CatchUp,
+        _ => AtGap::AsConfigured,
     };
-    process(global, Kind { name: "relay", load: &load, host: Some(&Log) }, async |config, inputs, traces, shutdown| {
-        let relay = Service::new(&config.relay, on_gap)?;
-        let of_deliverer = if args.accept_gap { waljet_deliver::OnGap::Accept } else { waljet_deliver::OnGap::Stop };
-        let deliverer = || deliverer::Service::new(Arc::clone(config), inputs, of_deliverer, traces);
-        let deliverer = args.with.contains(&Part::Deliver).then(deliverer).transpose()?;
-        let dispatcher = args.with.contains(&Part::Dispatch).then(Monitor::default);
-        let (companions, handles) = Companions::start(config, on_gap, dispatcher, deliverer)?;
-        let _admin = Admin::start(config, MainPart::Relay(relay.handle()), handles)?;
-        companions.beside(relay.run(shutdown.clone(), traces, &Log), shutdown).await
-    })
-    .map(|()| Exit::Done)
+    parts(global, "relay", Role::Relay(Part::all(&args.with)), at_gap)
 }
 
 /// Runs the dispatcher.
 pub(crate) fn dispatch(global: &Global) -> Result<Exit, Failure> {
-    process(global, Kind { name: "dispatcher", load: &load, host: None }, async |config, _, _, shutdown| {
-        let monitor = Monitor::default();
-        let _admin = Admin::start(config, MainPart::Dispatcher(monitor.clone()), CompanionHandles::default())?;
-        Ok(waljet_dispatch::run(&config.dispatch.options, &monitor, shutdown).await?)
-    })
-    .map(|()| Exit::Done)
+    parts(global, "dispatcher", Role::Dispatcher, AtGap::AsConfigured)
 }
 
 /// Runs the deliverer.
 pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> {
-    let on_gap = if args.accept_gap { waljet_deliver::OnGap::Accept } else { waljet_deliver::OnGap::Stop };
-    process(global, Kind { name: "deliverer", load: &load, host: None }, async |config, inputs, traces, shutdown| {
-        let deliverer = deliverer::Service::new(Arc::clone(config), inputs, on_gap, traces)?;
-        let _admin =
-            Admin::start(config, MainPart::Deliverer(Box::new(deliverer.handle())), CompanionHandles::default())?;
-        deliverer.run(Company::Alone, shutdown).await
-    })
-    .map(|()| Exit::Done)
+    parts(global, "deliverer", Role::Deliverer, if args.accept_gap { AtGap::AcceptOnce } else { AtGap::AsConfigured })
+}
+
+fn parts(global: &Global, name: &str, role: Role, at_gap: AtGap) -> Result<Exit, Failure> {
+    let ended = process(global, Kind { name, load: &load, role }, async |config, inputs, traces, shutdown| {
+        run::Run { config: Arc::clone(config), inputs, role, at_gap }.run(shutdown, traces, &Log).await
+    });
+    ended.map(|()| Exit::Done)
 }
 
 /// What differs between the processes before their work begins.
@@ -106,14 +86,14 @@ pub(super) struct Kind<'a> {
     /// What the log calls it.
     pub(super) name: &'a str,
     pub(super) load: Load<'a>,
-    /// Serves the probes of a relay while the servers are not chosen.
-    pub(super) host: Option<&'a dyn Host>,
+    /// Whose probes it serves while the servers are not chosen.
+    pub(super) role: Role,
 }
 
 /// Gives a part what a process has: its servers, the log, traces and signals.
 pub(super) fn process<T: Default>(
     global: &Global,
-    Kind { name, load, host }: Kind<'_>,
+    Kind { name, load, role }: Kind<'_>,
     part: impl AsyncFnOnce(&Arc<Config>, Inputs, Option<&Traces>, Shutdown) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let mut choice = Choice::preliminary(global.inputs(), load)?;
@@ -121,7 +101,7 @@ pub(super) fn process<T: Default>(
     telemetry::start(&log).map_err(|fault| Failure::usage([fault]))?;
     let mut result = until_stopped(async |mut shutdown| {
         tokio::select! {
-            settled = servers::settle(&mut choice, load, &Log, host) => settled?,
+            settled = servers::settle(&mut choice, load, role, &Log) => settled?,
             () = shutdown.draining() => return Ok(T::default()),
         }
         let config = Arc::new(choice.config);

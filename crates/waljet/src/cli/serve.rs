@@ -10,7 +10,9 @@ use waljet_admin::Admin;
 use waljet_config::{Config, Inputs};
 use waljet_fault::Fault;
 use waljet_job::Failure;
+use waljet_ops::init::Parts;
 use waljet_ops::servers::{Access, Choice};
+use waljet_supervisor::Role;
 use waljet_supervisor::process::{CompanionHandles, Host, MainPart};
 use waljet_supervisor::serve::{Request, Serve};
 
@@ -42,7 +44,7 @@ pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure
         return data(&format!("{}\n", wait(serve.confirm_original())?)).map(|()| ExitCode::SUCCESS);
     }
     let request = Request { command: args.command.clone(), accepts_gap: args.accept_gap };
-    let kind = Kind { name: "process", load: &load, host: Some(&Log) };
+    let kind = Kind { name: "process", load: &load, role: Role::Relay(Parts::default()) };
     let ended = run::process(global, kind, async |_, inputs, traces, shutdown| {
         Serve::open(inputs)?.run(&request, shutdown, traces, &Log).await
     });

@@ -1,0 +1,198 @@
+//! The turns of `waljet dev`. It begins anew whenever the database has become another one, or was reset.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use tokio::time::sleep;
+use waljet_fault::Fault;
+use waljet_jetstream::Begin;
+use waljet_job::{Exit, Failure, Job, Shutdown, Silent, Trigger};
+use waljet_ops::Redaction;
+use waljet_ops::dev_locks::{LOOK, Lock, Locks};
+use waljet_ops::tail::{Event, TailRequest, tail};
+use waljet_relay::service::{OnGap, Service};
+
+use super::admission::{Origin, admit, until_used_by_another};
+use super::database::{self, Database, Identity};
+use super::notices::{Notice, Watch, leftovers};
+use super::{Dev, Host};
+use crate::plan::{Installation, Prepared, Turn};
+
+/// So many of the events that a new database has already are shown.
+const FIRST_EVENTS: u64 = 100;
+
+/// What one turn leaves to the next.
+pub(super) struct Turns<'a> {
+    dev: &'a Dev,
+    host: &'a dyn Host,
+    database: Database<'a>,
+    known: RefCell<Identity>,
+    /// Whether the project's migrations create the outbox.
+    is_migrated: bool,
+    cause: Cell<Cause>,
+}
+
+/// Why a turn begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// The process has started, or the database is back.
+    NewDatabase,
+    Reset,
+    /// A catch-up cannot close a gap, so the parts accept it.
+    Gap,
+}
+
+struct DevTurn<'a> {
+    turns: &'a Turns<'a>,
+    prepared: Prepared,
+    /// The first event that is shown.
+    begin: Begin,
+    /// They keep a reset waiting.
+    _locks: Locks,
+}
+
+impl Installation for Turns<'_> {
+    fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
+        Box::pin(async move {
+            let follows_reset = self.cause.get() == Cause::Reset;
+            if follows_reset {
+                self.cause.set(Cause::NewDatabase);
+            }
+            let (database::Prepared { identity, origin, is_stream_new, .. }, locks) = Box::pin(self.prepare()).await?;
+            self.known.replace(identity);
+            if origin == Origin::Copy {
+                // In a table without times, a catch-up cannot tell the original's rows from new ones.
+                self.cause.set(Cause::Gap);
+            }
+            if !follows_reset {
+                Box::pin(self.greet(origin)).await;
+            } else if is_stream_new && !self.host.is_quiet() {
+                self.host.remark("reset: all events, timers and dead letters are forgotten");
+            }
+            let on_gap = if self.cause.get() == Cause::Gap { OnGap::Accept } else { OnGap::CatchUp };
+            let prepared = Prepared::new(Arc::clone(&self.dev.config), self.dev.inputs.clone(), on_gap);
+            let begin = if is_stream_new { Begin::Last(FIRST_EVENTS) } else { Begin::Since(waljet_job::now()) };
+            Ok(Box::new(DevTurn { turns: self, prepared, begin, _locks: locks }) as Box<dyn Turn>)
+        })
+    }
+
+    fn recover(&self, ended: Result<(), Failure>) -> Job<'_, ()> {
+        Box::pin(async move {
+            if self.cause.get() == Cause::Reset {
+                return Ok(());
+            }
+            let is_same = self.database.identity().await.is_ok_and(|now| now.continues(&self.known.borrow()));
+            match ended.err().filter(|_| is_same) {
+                Some(failure) if failure.exit != Exit::Gap || self.cause.get() == Cause::Gap => return Err(failure),
+                Some(failure) => {
+                    let gaps = failure.faults.iter().map(Fault::summary).collect::<Vec<_>>().join("; ");
+                    self.host.remark(&format!("warning: continuing, though events may be missing: {gaps}"));
+                    self.cause.set(Cause::Gap);
+                }
+                None => {
+                    self.known.replace(self.database.wait(self.is_migrated, self.host).await);
+                    self.cause.set(Cause::NewDatabase);
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+impl<'a> Turns<'a> {
+    pub(super) async fn connect(dev: &'a Dev, host: &'a dyn Host) -> Result<Self, Fault> {
+        let database = Database::connect(&dev.config).await?;
+        let known = database.identity().await?;
+        let (is_migrated, cause) = (known.has_outbox(), Cell::new(Cause::NewDatabase));
+        Ok(Self { dev, host, database, known: RefCell::new(known), is_migrated, cause })
+    }
+
+    /// Changes nothing until it is known that no other installation has the database.
+    async fn prepare(&self) -> Result<(database::Prepared, Locks), Failure> {
+        let (Self { dev, database, .. }, host) = (self, self.host);
+        let locks = Locks::connect(&dev.config.relay.source.connect).await?;
+        let origin = loop {
+            while database.is_reset_wanted().await? {
+                sleep(LOOK).await;
+            }
+            // If a `waljet dev` in another folder has the lock, the admission refuses the database.
+            let has_turn = locks.try_take(Lock::Work).await?;
+            let origin = Box::pin(admit(&dev.config, dev.inputs.file.as_deref(), host)).await?;
+            if has_turn {
+                break origin;
+            }
+            sleep(LOOK).await;
+        };
+        let prepared = Box::pin(database.prepare(origin, dev.starts_nats(), no_shutdown(), host)).await?;
+        if !prepared.is_stream_own {
+            locks.take(Lock::ForeignStream).await?;
+        }
+        locks.take(Lock::Ready).await?;
+        Ok((prepared, locks))
+    }
+
+    async fn greet(&self, origin: Origin) {
+        if origin == Origin::Copy {
+            self.host.remark("this database is a copy: waljet status shows what is paused, and how to resume it");
+        }
+        self.tell_of_leftovers().await;
+        self.host.ready(&self.dev.config);
+    }
+
+    async fn tell_of_leftovers(&self) {
+        Box::pin(leftovers(&self.dev.config)).await.iter().for_each(|text| self.host.remark(text));
+    }
+}
+
+impl Turn for DevTurn<'_> {
+    fn prepared(&self) -> &Prepared {
+        &self.prepared
+    }
+
+    fn watch<'a>(&'a self, _: &'a Service<'a>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            let (Turns { dev, host, database, cause, .. }, known) = (self.turns, self.turns.known.borrow().clone());
+            let reason = tokio::select! {
+                () = database.reset_wanted() => return cause.set(Cause::Reset),
+                () = database.changed(&known) => "the database is away, or its tables were dropped",
+                () = Box::pin(until_used_by_another(&dev.config)) => "another installation has begun to use the database",
+                never = Box::pin(self.show_events()), if !host.is_quiet() => match never {},
+            };
+            host.remark(&format!("{reason}; the parts stop"));
+        })
+    }
+}
+
+impl DevTurn<'_> {
+    /// Shows each event, why it has had no effect, and what is left when the outbox was truncated.
+    async fn show_events(&self) -> Infallible {
+        let (Turns { host, database, .. }, config, watch) = (self.turns, &self.prepared.config, Watch::default());
+        let (begin, redaction) = (self.begin, Some(Redaction::of(config)));
+        let request = TailRequest { begin, subject: None, aggregate: None, event_type: None, count: None, redaction };
+        let mut show = |event: &Event| {
+            host.event(event);
+            watch.add(event.sequence);
+            Ok(())
+        };
+        let events = async {
+            if let Err(failure) = tail(&config.relay, request, no_shutdown(), &Silent, &mut show).await {
+                failure.faults.iter().for_each(|fault| host.remark(&format!("warning: {}", fault.summary())));
+            }
+        };
+        let truncations = async {
+            loop {
+                database.truncated().await;
+                self.turns.tell_of_leftovers().await;
+            }
+        };
+        let notice = |notice: &Notice<'_>| host.notice(notice);
+        tokio::join!(Box::pin(watch.run(config, &notice)), events, truncations).0
+    }
+}
+
+/// The supervisor ends the work of a turn by dropping it.
+fn no_shutdown() -> Shutdown {
+    Trigger::new().1
+}

@@ -1,0 +1,208 @@
+//! Starts and stops the parts of one turn.
+//!
+//! The main part runs on the supervisor's thread. Each part beside a relay has a thread of its own, and none ends
+//! before the relay: one that has a fault shows it, and keeps trying.
+
+mod threads;
+
+use std::any::Any;
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tracing::error;
+use waljet_deliver::Company;
+use waljet_dispatch::Monitor;
+use waljet_fault::Fault;
+use waljet_job::{Failure, Shutdown, Trigger};
+use waljet_ops::consumers::cleanup;
+use waljet_ops::init::Parts;
+use waljet_pipeline::error::NOT_DRAINED;
+use waljet_relay::service::Service;
+
+use self::threads::Threads;
+use crate::plan::{AtFailure, AtGap, Gaps, Plan, Prepared, Role};
+use crate::process::{CompanionHandles, MainPart};
+use crate::{deliverer, dispatcher};
+
+/// The pause before a relay starts again that has ended. An operator may have repaired something meanwhile.
+const START_AGAIN: Duration = Duration::from_secs(10);
+
+pub(crate) struct TurnParts<'a> {
+    plan: &'a Plan<'a>,
+    prepared: &'a Prepared,
+    gaps: Gaps,
+    main: Main<'a>,
+    monitor: Monitor,
+    stop_main: (Trigger, Shutdown),
+    main_ended: (Trigger, Shutdown),
+    /// The dispatcher can stay longer than the `others`.
+    dispatcher: Threads,
+    others: Threads,
+    admin: Cell<Option<Box<dyn Any>>>,
+}
+
+enum Main<'a> {
+    Relay(Service<'a>, Parts),
+    Dispatcher,
+    Deliverer,
+}
+
+impl<'a> TurnParts<'a> {
+    /// Starts nothing yet.
+    pub(crate) fn new(plan: &'a Plan<'a>, prepared: &'a Prepared, at_gap: AtGap) -> Result<Self, Fault> {
+        let gaps = at_gap.for_parts(prepared);
+        let main = match plan.role {
+            Role::Relay(with) => Main::Relay(Service::new(&prepared.config.relay, gaps.relay)?, with),
+            Role::Dispatcher => Main::Dispatcher,
+            Role::Deliverer => Main::Deliverer,
+        };
+        Ok(Self {
+            plan,
+            prepared,
+            gaps,
+            main,
+            monitor: Monitor::default(),
+            stop_main: Trigger::new(),
+            main_ended: Trigger::new(),
+            dispatcher: Threads::new(),
+            others: Threads::new(),
+            admin: Cell::new(None),
+        })
+    }
+
+    pub(crate) fn relay(&self) -> Option<&Service<'a>> {
+        if let Main::Relay(relay, _) = &self.main { Some(relay) } else { None }
+    }
+
+    /// Starts all parts, and waits until the main one has ended.
+    pub(crate) async fn run(&self) -> Result<(), Failure> {
+        let ended = self.run_main(self.stop_main.1.clone()).await;
+        self.main_ended.0.drain();
+        ended
+    }
+
+    /// Asks all parts to stop, except for a dispatcher beside the relay.
+    pub(crate) fn drain(&self) {
+        self.stop_main.0.drain();
+        self.others.drain();
+    }
+
+    /// Waits until they have, and until the dispatcher has only long jobs left.
+    pub(crate) async fn hand_over(&self) {
+        tokio::join!(self.drained(), self.unless_aborted(self.dispatcher.ended()));
+        // The next process may need the address.
+        self.admin.set(None);
+    }
+
+    /// Stops the dispatcher, too, and waits for all parts.
+    pub(crate) async fn stop(&self) {
+        self.dispatcher.drain();
+        self.drained().await;
+        self.unless_aborted(self.dispatcher.ended()).await;
+        self.admin.set(None);
+    }
+
+    /// Drops the work of the main part, and waits for no thread any more.
+    pub(crate) fn abort(&self) {
+        self.drain();
+        self.stop_main.0.advance();
+    }
+
+    async fn run_main(&self, shutdown: Shutdown) -> Result<(), Failure> {
+        match &self.main {
+            Main::Relay(relay, with) => {
+                self.show(MainPart::Relay(relay.handle()), self.start_beside_relay(*with)?)?;
+                if self.plan.at_failure == AtFailure::Wait {
+                    Ok(self.keep_relay_running(relay, shutdown).await?)
+                } else {
+                    relay.run(shutdown, self.plan.traces, self.plan.probes.host).await
+                }
+            }
+            Main::Dispatcher => {
+                self.show(MainPart::Dispatcher(self.monitor.clone()), CompanionHandles::default())?;
+                Ok(waljet_dispatch::run(&self.prepared.config.dispatch.options, &self.monitor, shutdown).await?)
+            }
+            Main::Deliverer => {
+                let deliverer = self.deliverer()?;
+                self.show(MainPart::Deliverer(Box::new(deliverer.handle())), CompanionHandles::default())?;
+                deliverer.run(Company::Alone, shutdown).await
+            }
+        }
+    }
+
+    fn start_beside_relay(&self, with: Parts) -> Result<CompanionHandles, Failure> {
+        let (Prepared { config, without_workers, .. }, gaps) = (self.prepared, self.gaps);
+        let mut handles = CompanionHandles { without_workers: without_workers.clone(), ..CompanionHandles::default() };
+        if with.deliver {
+            let deliverer = self.deliverer()?;
+            handles.deliverer = Some(deliverer.handle());
+            self.others.spawn("deliverer", async move |shutdown| deliverer.run(gaps.company, shutdown).await)?;
+        }
+        if with.dispatch {
+            let (config, monitor) = (Arc::clone(config), self.monitor.clone());
+            handles.dispatcher = Some(monitor.clone());
+            self.dispatcher.spawn("dispatcher", async move |shutdown| {
+                dispatcher::beside_relay::run(&config.dispatch.options, &monitor, gaps.relay, shutdown).await;
+                Ok(())
+            })?;
+        }
+        if !config.consumer_databases.is_empty() {
+            let config = Arc::clone(config);
+            self.others.spawn("clean-up", async move |shutdown| {
+                cleanup::run(&config, shutdown).await;
+                Ok(())
+            })?;
+        }
+        Ok(handles)
+    }
+
+    fn deliverer(&self) -> Result<deliverer::Service, Failure> {
+        let Prepared { config, inputs, .. } = self.prepared;
+        deliverer::Service::new(Arc::clone(config), inputs.clone(), self.gaps.deliverer, self.plan.traces)
+    }
+
+    fn show(&self, main: MainPart, others: CompanionHandles) -> Result<(), Fault> {
+        let (probes, config) = (&self.plan.probes, &self.prepared.config);
+        self.admin.set(match self.plan.at_failure {
+            AtFailure::Wait => probes.start_if_possible(config, main, others),
+            AtFailure::Exit | AtFailure::Recover => Some(probes.start(config, main, others)?),
+        });
+        Ok(())
+    }
+
+    /// Runs the relay. If it ends, the process shows why, and its command continues.
+    async fn keep_relay_running(&self, relay: &Service<'_>, mut shutdown: Shutdown) -> Result<(), Fault> {
+        let (Plan { traces, probes, .. }, mut logged) = (self.plan, Vec::new());
+        while let Err(Failure { mut faults, .. }) = relay.run(shutdown.clone(), *traces, probes.host).await {
+            // The next process continues where the checkpoint is.
+            faults.retain(|fault| fault.code != NOT_DRAINED);
+            for fault in faults.iter().filter(|fault| !logged.contains(&fault.code)) {
+                error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the relay has stopped");
+            }
+            logged = faults.iter().map(|fault| fault.code).collect();
+            let wait = relay.idle(async |views| {
+                faults.first().into_iter().for_each(|fault| views.show_idle(fault.into()));
+                timeout(START_AGAIN, shutdown.draining()).await
+            });
+            if wait.await?.is_ok() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn drained(&self) {
+        self.main_ended.1.clone().draining().await;
+        self.unless_aborted(self.others.ended()).await;
+    }
+
+    async fn unless_aborted(&self, wait: impl Future<Output = ()>) {
+        let mut shutdown = self.stop_main.1.clone();
+        tokio::select! {
+            () = wait => {}
+            () = shutdown.aborting() => {}
+        }
+    }
+}

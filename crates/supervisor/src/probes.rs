@@ -1,0 +1,124 @@
+//! The admin endpoint of a process, also while its parts cannot start.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::{error, warn};
+use waljet_config::Config;
+use waljet_fault::{Action, Fault};
+use waljet_job::Failure;
+use waljet_relay::assemble::RelayStatus;
+use waljet_relay::service::{OnGap, RelayHandle, Service};
+
+use crate::process::{CompanionHandles, Host, MainPart};
+
+/// The pause before a step is repeated.
+const AGAIN: Duration = Duration::from_secs(1);
+
+pub(crate) struct Probes<'a> {
+    pub(crate) host: &'a dyn Host,
+    /// Keeps the port from another process that starts at the same moment.
+    reserved: Cell<Option<TcpListener>>,
+    shown: RefCell<Option<RelayHandle>>,
+}
+
+impl<'a> Probes<'a> {
+    pub(crate) fn new(host: &'a dyn Host, reserved: Option<TcpListener>) -> Self {
+        Self { host, reserved: Cell::new(reserved), shown: RefCell::default() }
+    }
+
+    /// Serves the endpoint until the result is dropped.
+    pub(crate) fn start(
+        &self,
+        config: &Arc<Config>,
+        main: MainPart,
+        others: CompanionHandles,
+    ) -> Result<Box<dyn Any>, Fault> {
+        self.reserved.set(None);
+        if let MainPart::Relay(relay) = &main {
+            self.shown.replace(Some(relay.clone()));
+        }
+        self.host.start_admin(config, main, others)
+    }
+
+    /// The same, but the work goes on without it. The process that this one is to replace may have the address.
+    pub(crate) fn start_if_possible(
+        &self,
+        config: &Arc<Config>,
+        main: MainPart,
+        others: CompanionHandles,
+    ) -> Option<Box<dyn Any>> {
+        let log = |fault: &Fault| {
+            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "continuing without the page and the probes");
+        };
+        self.start(config, main, others).inspect_err(log).ok()
+    }
+
+    /// Returns what the endpoint says about the relay, or would say if it were on.
+    pub(crate) fn relay_status(&self) -> Option<RelayStatus> {
+        self.shown.borrow().as_ref().map(|relay| relay.views().snapshot())
+    }
+
+    /// Repeats a step for as long as it has a fault that the process `waits_for`, and shows that as the relay's.
+    pub(crate) async fn repeat_as_relay<T>(
+        &self,
+        config: &Arc<Config>,
+        step: impl AsyncFnMut() -> Result<T, Failure>,
+        waits_for: impl Fn(&Fault) -> bool,
+    ) -> Result<T, Failure> {
+        self.shown.replace(None);
+        let (relay, mut admin) = (Service::new(&config.relay, OnGap::AsConfigured)?, None);
+        let start = || self.start_if_possible(config, MainPart::Relay(relay.handle()), CompanionHandles::default());
+        let repeated = relay.idle(async |views| {
+            let show = |fault: &Fault| {
+                views.show_idle(fault.into());
+                admin.get_or_insert_with(start);
+            };
+            Box::pin(repeat(step, waits_for, show)).await
+        });
+        repeated.await?
+    }
+
+    /// The same for a process without a relay. Its `main` part has not started.
+    pub(crate) async fn repeat_as<T>(
+        &self,
+        (config, main): (&Arc<Config>, MainPart),
+        step: impl AsyncFnMut() -> Result<T, Failure>,
+        waits_for: impl Fn(&Fault) -> bool,
+    ) -> Result<T, Failure> {
+        let others = CompanionHandles::default();
+        let obstacle = others.obstacle.clone();
+        let _admin = self.start_if_possible(config, main, others);
+        repeat(step, waits_for, |fault| drop(obstacle.send_replace(Some(fault.into())))).await
+    }
+}
+
+async fn repeat<T>(
+    mut step: impl AsyncFnMut() -> Result<T, Failure>,
+    waits_for: impl Fn(&Fault) -> bool,
+    mut show: impl FnMut(&Fault),
+) -> Result<T, Failure> {
+    let mut logged = None;
+    loop {
+        let failure = match step().await {
+            Ok(done) => return Ok(done),
+            Err(failure) => failure,
+        };
+        let worst = failure.faults.iter().max_by_key(|fault| fault.action != Action::Retry);
+        let Some(fault) = worst.filter(|fault| waits_for(fault)) else { return Err(failure) };
+        if logged.replace(fault.code) != Some(fault.code) {
+            let (code, hint) = (fault.code, fault.hint.as_deref());
+            if fault.action == Action::Retry {
+                warn!(%code, error = fault.summary(), hint, "waiting until this is fixed");
+            } else {
+                error!(%code, error = fault.summary(), hint, "no event is processed until this is fixed");
+            }
+        }
+        show(fault);
+        sleep(AGAIN).await;
+    }
+}

@@ -1,0 +1,38 @@
+//! Continues in a database that only `waljet dev` has used, as when a developer tries the command of production.
+//!
+//! The consumers there have their positions in the stream of `waljet dev`. A new installation would have another
+//! stream, and they would stop at a gap.
+
+use tracing::info;
+use waljet_fault::{Action, Fault};
+use waljet_job::Failure;
+use waljet_ops::consumers::database_name;
+use waljet_ops::dev_locks::{Lock, Locks};
+use waljet_ops::error::DATABASE_IN_USE;
+use waljet_postgres::installation::served::Served;
+use waljet_relay::journal;
+
+use super::settings::Base;
+use crate::dev::CHECKPOINT;
+
+/// Makes the checkpoint of `waljet dev` that of this process. It does nothing in any other database.
+pub(super) async fn take_over(base: &Base, database: &Served) -> Result<(), Failure> {
+    let mut of_dev = base.config.relay.clone();
+    CHECKPOINT.clone_into(&mut of_dev.source.slot);
+    if of_dev.against_journal().is_some()
+        || !database.has_only_checkpoint(CHECKPOINT).await?
+        || !journal::covers_stream(&of_dev).await?
+    {
+        return Ok(());
+    }
+    let (locks, name) = (Locks::connect(&of_dev.source.connect).await?, database_name(&of_dev.source.connect));
+    if !locks.try_take(Lock::Work).await? {
+        let fault = Fault::acting(DATABASE_IN_USE, Action::Retry, format!("waljet dev is running with {name}"));
+        return Err(fault.hint("stop it with Ctrl-C, or give this process another DATABASE_URL").into());
+    }
+    // This comes first, so that the installation gets its clean-up even if the process is killed in between.
+    database.store_place(&base.place(), true).await?;
+    database.continue_checkpoint(CHECKPOINT).await?;
+    info!(database = name, "continuing where waljet dev has stopped; from now on, waljet dev refuses this database");
+    Ok(())
+}

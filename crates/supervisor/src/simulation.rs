@@ -1,0 +1,186 @@
+//! Three processes share a database, through deployments, crashes, freezes and broken stores.
+//!
+//! [`Lifecycle`] and [`Standby`] are the real ones. The work of each state takes a random time. Whether the ticket of a
+//! job that survives a handover can be claimed twice is the subject of the dispatcher's simulation. Here, such a job
+//! must keep its dispatcher, without which it would be started again.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+use waljet_postgres::installation::served::STORE_LEASE;
+
+use crate::standby::{Next, Standby};
+use crate::state::{Event, Lifecycle, State};
+
+const TICK: Duration = Duration::from_millis(200);
+const FAULTS_END: Duration = Duration::from_secs(600);
+const LONGEST_WORK: Duration = Duration::from_secs(6);
+const LONGEST_JOB: Duration = Duration::from_secs(120);
+
+#[derive(Default)]
+struct Process {
+    /// Its name in the lease, which no other process ever has.
+    name: u64,
+    life: Lifecycle,
+    standby: Standby,
+    work_ends: Duration,
+    /// Whether its parts take events from its store.
+    leads: bool,
+    has_dispatcher: bool,
+    /// Whether its store may have events that the journal lacks.
+    has_used_store: bool,
+    job_ends: Duration,
+    is_asked_to_stop: bool,
+    frozen_until: Duration,
+    /// Whether it was frozen since it last renewed its lease. Only the leases of its parts protect against that.
+    was_frozen: bool,
+    /// Whether a fault has cost it this turn.
+    has_lost_turn: bool,
+    fails_checks: bool,
+}
+
+/// What the processes share.
+struct World {
+    random: Rng,
+    now: Duration,
+    /// The holder, and its last renewal.
+    lease: Option<(u64, Duration)>,
+    jobs_beside_new_leader: u32,
+    expired_leases: u32,
+}
+
+impl World {
+    fn within(&mut self, longest: Duration) -> Duration {
+        self.now + longest.mul_f64(self.random.f64())
+    }
+
+    fn start_process(&mut self) -> Process {
+        Process { name: self.random.u64(..), fails_checks: self.random.u8(..4) == 0, ..Process::default() }
+    }
+
+    fn disturb(&mut self, process: &mut Process) {
+        match self.random.u32(..1500) {
+            0 => *process = self.start_process(),
+            1 => (process.frozen_until, process.was_frozen) = (self.within(4 * STORE_LEASE), true),
+            2 | 3 => {
+                process.has_lost_turn |= !process.is_asked_to_stop;
+                self.tell(process, Event::StoreBroke);
+            }
+            4..10 => {
+                process.is_asked_to_stop = true;
+                self.tell(process, Event::Stop);
+            }
+            10..40 if process.life.state() == State::Leading => process.job_ends = self.within(LONGEST_JOB),
+            40 => process.standby.look_failed(),
+            _ => {}
+        }
+    }
+
+    fn tell(&mut self, process: &mut Process, event: Event) {
+        let before = process.life.state();
+        process.life.handle(event);
+        if process.life.state() != before {
+            process.work_ends = self.within(LONGEST_WORK);
+        }
+    }
+
+    fn advance(&mut self, process: &mut Process) {
+        if process.life.state().keeps_lease() {
+            self.renew_lease(process);
+        }
+        if process.is_asked_to_stop && self.now >= process.job_ends {
+            self.tell(process, Event::CommandEnded);
+        }
+        if self.now >= process.work_ends && self.finish_work(process) {
+            self.tell(process, Event::Done);
+        }
+    }
+
+    fn renew_lease(&mut self, process: &mut Process) {
+        if self.lease.is_some_and(|(holder, _)| holder == process.name) {
+            (self.lease, process.was_frozen) = (Some((process.name, self.now)), false);
+        } else {
+            process.has_lost_turn = true;
+            self.tell(process, Event::Outdated);
+            assert_eq!(process.life.state(), State::Stopping, "it goes on without its lease");
+        }
+    }
+
+    /// Does what the supervisor does in a state. Returns whether that is done.
+    fn finish_work(&mut self, process: &mut Process) -> bool {
+        match process.life.state() {
+            State::Starting => (process.has_used_store, process.standby) = (false, Standby::default()),
+            State::SettingUp | State::Recovering => {}
+            State::StandingBy => return self.look(process),
+            State::Leading | State::FinishingJobs => return false,
+            State::Draining => process.leads = false,
+            State::HandingOver | State::Releasing => self.lease = self.lease.filter(|lease| lease.0 != process.name),
+            State::Stopping | State::Exiting => {
+                assert!(self.now >= process.job_ends || process.has_lost_turn, "a healthy job has lost its dispatcher");
+                let has_successor = process.life.state() == State::Exiting && self.lease.is_some();
+                self.jobs_beside_new_leader += u32::from(has_successor);
+                (process.leads, process.has_dispatcher, process.job_ends) = (false, false, self.now);
+            }
+            State::Ended => {
+                assert!(process.is_asked_to_stop && !process.has_dispatcher, "it has ended too early");
+                assert!(self.lease.is_none_or(|(holder, _)| holder != process.name), "it has left its lease behind");
+                *process = self.start_process();
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns whether it has taken the lease.
+    fn look(&mut self, process: &mut Process) -> bool {
+        let (standby, now) = (&mut process.standby, self.now);
+        let is_taken = self.lease.is_some_and(|(_, renewed)| now < renewed + STORE_LEASE);
+        match if is_taken { standby.lease_is_taken(now) } else { standby.lease_is_free(now) } {
+            Next::Wait | Next::WarnOfLongWait => {}
+            Next::Check => standby.checked(now, &if process.fails_checks { Err(()) } else { Ok(()) }),
+            Next::TakeLease => {
+                assert!(!process.has_used_store, "it leads with the store of an earlier turn");
+                self.expired_leases += u32::from(self.lease.replace((process.name, now)).is_some());
+                (process.leads, process.has_dispatcher, process.has_used_store) = (true, true, true);
+                (process.was_frozen, process.has_lost_turn) = (false, false);
+                return true;
+            }
+        }
+        false
+    }
+}
+
+fn simulate(seed: u64) -> World {
+    let random = Rng::with_seed(seed);
+    let mut world = World { random, now: Duration::ZERO, lease: None, jobs_beside_new_leader: 0, expired_leases: 0 };
+    let mut processes = [(); 3].map(|()| world.start_process());
+    while world.now < FAULTS_END + 2 * LONGEST_JOB {
+        world.now += TICK;
+        world.random.shuffle(&mut processes);
+        for process in &mut processes {
+            if world.now >= process.frozen_until {
+                world.advance(process);
+            }
+            if world.now < FAULTS_END {
+                world.disturb(process);
+            }
+        }
+        let leaders = processes.iter().filter(|process| process.leads && !process.was_frozen).count();
+        assert!(leaders <= 1, "two stores lead at {:?}", world.now);
+    }
+    let count = |state| processes.iter().filter(|process| process.life.state() == state).count();
+    assert_eq!((count(State::Leading), count(State::StandingBy)), (1, 2), "they do not come to rest");
+    assert!(processes.iter().all(|process| !process.is_asked_to_stop), "a request to stop was forgotten");
+    world
+}
+
+#[test]
+fn two_stores_never_lead_at_once_and_a_job_survives_a_handover() {
+    let (mut jobs, mut takeovers) = (0, 0);
+    for seed in 0..100 {
+        let world = std::panic::catch_unwind(|| simulate(seed)).unwrap_or_else(|_| panic!("seed {seed} has failed"));
+        jobs += world.jobs_beside_new_leader;
+        takeovers += world.expired_leases;
+    }
+    assert!(jobs > 100 && takeovers > 100, "the runs had only {jobs} such jobs, and {takeovers} expired leases");
+}
