@@ -1,0 +1,201 @@
+"""What platforms and operators do around `waljet serve`."""
+
+import contextlib
+import json
+import os
+import resource
+import shutil
+import signal
+from collections.abc import Iterator
+
+import psycopg
+import pytest
+from rig.process import Process, free_port
+from rig.proxy import Mode, Proxy
+from rig.serve import WORKER, Installation, installed
+from rig.servers import Nats, Pooler, answers, body_of, program
+
+pytestmark = [pytest.mark.independent, pytest.mark.slow]
+
+
+@pytest.fixture
+def shop() -> Iterator[Installation]:
+    with installed(has_slot=False) as installation:
+        yield installation
+
+
+@pytest.fixture
+def with_slot() -> Iterator[Installation]:
+    with installed(has_slot=True) as installation:
+        yield installation
+
+
+@pytest.fixture
+def cleanup() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def as_superuser(shop: Installation, *statements: str) -> None:
+    with psycopg.connect(shop.postgres.url(), autocommit=True) as connection:
+        for statement in statements:
+            connection.execute(statement.encode())
+
+
+def events_flow(shop: Installation) -> None:
+    shop.place(10)
+    shop.check_effects()
+
+
+@pytest.mark.parametrize("fault", ["emptied", "full", pytest.param("frozen", marks=pytest.mark.long)])
+def test_a_broken_server_is_replaced_beneath_the_running_command(shop: Installation, fault: str) -> None:
+    serve = shop.lead()
+    events_flow(shop)
+    [server] = serve.processes("nats-server")
+    if fault == "emptied":
+        for folder in serve.temporary.iterdir():
+            shutil.rmtree(folder)
+    elif fault == "full":
+        # Its writes fail as on a full disk, for which a test would need the right to mount one.
+        resource.prlimit(server, resource.RLIMIT_FSIZE, (0, 0))
+    else:
+        os.kill(server, signal.SIGSTOP)
+    shop.place(10)
+    serve.wait_until("to replace its server", lambda: server not in serve.processes("nats-server"))
+    events_flow(shop)
+    assert serve.stored() == 30
+    assert serve.stop() == 0
+
+
+def test_two_logins_take_turns(shop: Installation) -> None:
+    old = shop.lead()
+    as_superuser(shop, "CREATE ROLE second LOGIN IN ROLE shop")
+    for role in "second", "shop":
+        new = shop.serve(DATABASE_URL=shop.postgres.url(role, "shop"))
+        new.wait_until("to be ready", new.is_ready)
+        assert old.stop() == 0
+        events_flow(shop)
+        old = new
+
+
+def test_a_standby_is_ready_only_when_it_could_take_over(with_slot: Installation) -> None:
+    shop = with_slot
+    old = shop.lead()
+    # A role does not inherit the attribute REPLICATION.
+    as_superuser(shop, "CREATE ROLE second LOGIN IN ROLE shop")
+    new = shop.serve(DATABASE_URL=shop.postgres.url("second", "shop"))
+    new.wait_until("to check itself", lambda: new.is_ready() or "REPLICATION" in str(new.status().get("hint")))
+    assert not answers(f"http://127.0.0.1:{new.port}/readyz?standby=ok")
+    as_superuser(shop, new.status()["hint"].split(";")[0])
+    new.wait_until("to be ready", new.is_ready)
+    assert old.stop() == 0
+    events_flow(shop)
+
+
+def test_a_leader_that_is_cut_off_loses_the_slot(with_slot: Installation, cleanup: contextlib.ExitStack) -> None:
+    shop, proxy = with_slot, Proxy(with_slot.postgres.port)
+    cleanup.callback(proxy.close)
+    as_superuser(shop, "ALTER SYSTEM SET wal_sender_timeout = '1h'", "SELECT pg_reload_conf()")
+    shop.variables["WALJET_SERVE__NAME"] = "production"
+    shop.lead(DATABASE_URL=f"postgresql://shop@127.0.0.1:{proxy.port}/shop")
+    new = shop.serve()
+    new.wait_until("to be ready", new.is_ready)
+    events_flow(shop)
+    proxy.mode = Mode.HANG
+    proxy.hang()
+    events_flow(shop)
+
+
+@pytest.mark.parametrize("nats", ["built-in", pytest.param("shared", marks=pytest.mark.long)])
+def test_it_continues_where_dev_has_stopped(with_slot: Installation, cleanup: contextlib.ExitStack, nats: str) -> None:
+    shop, url = with_slot, f"nats://127.0.0.1:{free_port()}"
+    if nats == "shared":
+        server = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+        cleanup.callback(server.kill)
+        url = shop.variables["NATS_URL"] = server.url
+    variables = shop.variables | {"NATS_URL": url, "WALJET_ADMIN__LISTEN": "off"}
+    dev = Process(shop.folder / "dev", [program("WALJET_PROGRAM"), "dev", "--", *WORKER], variables=variables)
+    cleanup.callback(dev.kill)
+    dev.wait_until("to be ready", lambda: "ready:" in dev.log.read_text())
+    shop.add_target()
+    events_flow(shop)
+
+    serve = shop.serve()
+    serve.wait_until("to wait for dev", lambda: serve.status().get("code") == "database-in-use")
+    serve.signal(signal.SIGSTOP)
+    dev.stop()
+    shop.place(10)
+    serve.signal(signal.SIGCONT)
+    serve.wait_until("to lead", serve.leads)
+    events_flow(shop)
+    assert shop.check_webhooks() == 0
+    assert shop.count("waljet.installation WHERE created_at IS NOT NULL") == 1
+
+
+@pytest.mark.skipif("WALJET_PGBOUNCER" not in os.environ, reason="needs PgBouncer")
+def test_a_restart_behind_a_pooler_is_noticed(shop: Installation, cleanup: contextlib.ExitStack) -> None:
+    pooler = Pooler(shop.folder, shop.postgres, "shop")
+    cleanup.callback(pooler.process.kill)
+    shop.variables["WALJET_SERVE__NAME"] = "production"
+    shop.lead()
+    events_flow(shop)
+    direct, pooled = shop.variables["DATABASE_URL"], pooler.url.removesuffix("postgres") + "shop"
+    # A standby has no other connections than those to the pooler.
+    standby = shop.serve([], DATABASE_URL=pooled, WALJET_POSTGRES__SOURCE="poll", WALJET_DISPATCH__DATABASES=direct)
+    standby.wait_until("to be ready", standby.is_ready)
+    standby.signal(signal.SIGSTOP)
+    shop.postgres.stop()
+    shop.postgres.start()
+    events_flow(shop)
+    standby.signal(signal.SIGCONT)
+    standby.wait_until("to notice", lambda: "the store of NATS is filled from it again" in standby.log.read_text())
+    assert "the server was restarted or replaced" in standby.log.read_text()
+
+
+def libpq_variables(shop: Installation) -> dict[str, str]:
+    return {"PGHOST": "127.0.0.1", "PGPORT": str(shop.postgres.port), "PGUSER": "shop", "PGDATABASE": "shop"}
+
+
+def test_with_the_database_of_pghost_it_is_ready_only_with_a_worker_there(shop: Installation) -> None:
+    del shop.variables["WALJET_DELIVER__MASTER_KEY"]
+    assert shop.serve(["--", "true"]).wait() == 0
+    variables = libpq_variables(shop) | {"DATABASE_URL": shop.postgres.url()}
+    script = f'until [ -e go ]; do sleep 0.2; done; DATABASE_URL={shop.variables["DATABASE_URL"]} exec "$@"'
+    serve = shop.serve(["--", "sh", "-c", script, "sh", *WORKER], **variables)
+    serve.wait_until("to dispatch", lambda: serve.leads() and serve.status()["dispatch"]["ready"])
+    assert not serve.is_ready()
+    assert "no worker uses" in serve.status()["parts"][0]["reason"]
+    assert answers(f"http://127.0.0.1:{serve.port}/readyz?standby=ok")
+    (serve.folder / "go").touch()
+    serve.wait_until("to be ready", serve.is_ready)
+
+
+def test_dispatch_and_deliver_answer_probes_until_they_know_their_database(
+    shop: Installation, cleanup: contextlib.ExitStack
+) -> None:
+    nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+    cleanup.callback(nats.kill)
+    shop.variables |= {"WALJET_NATS__URL": nats.url, "WALJET_POSTGRES__SOURCE": "poll"}
+    shop.waljet("init", "--with", "dispatch,deliver")
+    for part in "dispatch", "deliver":
+        check_probes_without_database(shop, part, cleanup)
+
+
+def check_probes_without_database(shop: Installation, part: str, cleanup: contextlib.ExitStack) -> None:
+    shop.postgres.stop()
+    address = f"127.0.0.1:{free_port()}"
+    own = {"DATABASE_URL": shop.postgres.url(), f"WALJET_{part.upper()}__LISTEN": address}
+    variables = shop.variables | libpq_variables(shop) | own
+    process = Process(shop.folder / part, [program("WALJET_PROGRAM"), part], variables=variables)
+    cleanup.callback(process.kill)
+    process.wait_until("to be alive", lambda: answers(f"http://{address}/livez"))
+    process.wait_until("to say why", lambda: code_in_status(address) == "two-servers")
+    assert not answers(f"http://{address}/readyz?standby=ok")
+    shop.postgres.start()
+    process.wait_until("to be ready", lambda: answers(f"http://{address}/readyz"))
+    assert "environment PGHOST" in process.log.read_text()
+    assert process.stop() == 0
+
+
+def code_in_status(address: str) -> object:
+    return json.loads(body_of(f"http://{address}/status", timeout=10) or "{}").get("code")
