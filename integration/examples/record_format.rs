@@ -1,14 +1,15 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format8`. Only commit 0621d164 may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format9`. Only commit 3d9be68c may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format8 0621d164
-//! (cd ../format8 && cargo build --package waljet --bin waljet)
+//! git worktree add ../format9 3d9be68c
+//! (cd ../format9 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format8/target/debug/waljet) cargo run --package waljet-integration --example record_format
+//! WALJET_PROGRAM=$(realpath ../format9/target/debug/waljet) cargo run --package waljet-integration --example record_format relay shop
 //! ```
 //!
-//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. The configurations and the events are
-//! not recorded: they are what the program is given. The libraries have `clients/conformance/public_names.py`.
+//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. A release gets all of them. The
+//! configurations and the events are not recorded: they are what the program is given. The libraries have
+//! `clients/conformance/public_names.py`.
 //!
 //! To record an earlier format again, run this example in the commit that added its recording.
 
@@ -18,8 +19,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::formats::{
-    CONFIRMED, Format, Members, STORED, STORES, Shop, answers, commit, commits, configure, keys, published,
-    read_streams, shape_of_publication, shop_answers, shown,
+    CONFIRMED, Format, Members, STORED, STORES, Shop, answers, commit, commits, configure, keys, notes_of_variables,
+    published, read_streams, shape_of_publication, shop_answers, shown,
 };
 use waljet_integration::{LIMIT, all_metrics, newest, oldest, program, slot_free, status};
 use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
@@ -28,7 +29,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::Eight;
+const FORMAT: Format = Format::Nine;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -45,6 +46,7 @@ async fn main() -> Result<()> {
         Box::pin(relay_answers()).await?;
     }
     if wanted("relay") {
+        write("notes.txt", &notes_of_variables(&oldest().await?).await?)?;
         for store in STORES {
             // Newer servers accept what older ones stored.
             stored(oldest().await?, store).await.with_context(|| format!("record the store {store}"))?;

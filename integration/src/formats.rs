@@ -19,7 +19,7 @@ pub use answers::{Members, answers, lacking};
 pub use configuration::{keys, shown};
 pub use history::{CONFIRMED, STORED, WAITING, commit, configure, restore};
 pub use messages::{has_all, published};
-pub use servers::{Commits, commits, read_streams, shape_of_publication};
+pub use servers::{Commits, commits, notes_of_variables, read_streams, shape_of_publication};
 pub use shop::Shop;
 pub use shop_answers::shop_answers;
 
@@ -39,6 +39,9 @@ pub enum Format {
     Six,
     /// Commit 0621d164, which is release 0.4.0: also the journal, `waljet serve`, and repeating timers.
     Eight,
+    /// Commit 3d9be68c, which stores the same as fe1f9ab0: also which variables have named the servers. Only
+    /// stored data is recorded.
+    Nine,
 }
 
 impl Format {
@@ -54,6 +57,7 @@ impl Format {
             Self::Four => "format4",
             Self::Six => "format6",
             Self::Eight => "format8",
+            Self::Nine => "format9",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -70,7 +74,7 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Four | Self::Six => &[],
+            Self::Four | Self::Six | Self::Nine => &[],
         }
     }
 }

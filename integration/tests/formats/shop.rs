@@ -1,4 +1,4 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6, 8 and 9 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -170,4 +170,14 @@ async fn serve_continues_from_format_8() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn serve_refills_a_lost_stream_from_the_journal_of_format_8() -> Result<()> {
     Box::pin(continues(newest().await?, Format::Eight, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_parts_continue_from_format_9_without_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Nine, Start::WithoutInit)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_9() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Nine, Start::ServeWithoutStream)).await
 }
