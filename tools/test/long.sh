@@ -5,6 +5,7 @@ polling_simulation='package(waljet-pipeline) & kind(test) & test(/^polling::/)'
 fault_schedules='test(/^soak::/)'
 all_recipes='test(_recipes_pass) | test(killed_and_frozen_processes)'
 outage=test_a_provider_that_is_down_gets_few_calls_and_then_all_events
+years=conformance/test_year.py
 
 long() {
     resumes=1
@@ -17,6 +18,7 @@ long() {
     (recipes)
     (workers)
     (webhooks)
+    (year)
 }
 
 # heavy FILTER: runs the heavy tests, except those of the filter. It has several stages, so that Ctrl-C loses little.
@@ -107,6 +109,15 @@ webhooks() {
     stage "webhooks under faults" rust --profile long --workspace --test main -- webhooks::many::
 }
 
+year() {
+    use_servers
+    use_program release
+    keep_files_in_memory
+    # A year mostly waits for leases to end, so all of them run at once.
+    stage "a year in twenty minutes" pytest --tier=long --numprocesses=10 -rP "$years" -k sixty
+    stage "the incidents of a year after an upgrade" pytest --tier=long --numprocesses=2 -rP "$years" -k 'not sixty'
+}
+
 workers() {
     use_servers
     use_program release
@@ -118,7 +129,7 @@ workers() {
 # Each file is a stage, so that Ctrl-C loses little. Most of them keep all cores busy, so they do not run in parallel.
 long_tests_of_libraries() {
     # If they cannot be listed, the stage says why.
-    listed=$(clients/conformance/run --tier=long --collect-only -q) || listed=conformance::
+    listed=$(clients/conformance/run --tier=long --ignore="$years" --collect-only -q) || listed=conformance::
     for file in $(echo "$listed" | sed -n 's/::.*//p' | sort -u); do
         stage "the long tests of clients/$file" pytest --tier=long -rP -k "not $outage" "$file"
     done
@@ -145,10 +156,11 @@ share() {
     use_everything release
     export WALJET_SEED="$1" NEXTEST_TEST_THREADS=$((cores + 1))
     # Tests with similar names cost about the same, so the parts take turns in the sorted list.
-    # A hundred losses of NATS take ten minutes, as the outage does. The second tier has the same tests with fewer losses.
+    # A hundred losses of NATS take ten minutes, as the outage and a year do. Losses and years have short forms.
     stage "part $part of $parts of the heavy tests" rust --profile long --workspace --partition "count:$part/$parts" \
         --filterset 'not default() - test(_after_a_hundred_losses)'
-    stage "part $part of $parts of the long tests in Python" pytest --tier=long --partition="$part/$parts" -q -k "not $outage"
+    stage "part $part of $parts of the long tests in Python" \
+        pytest --tier=long --partition="$part/$parts" -q --ignore="$years" -k "not $outage"
 
     export WALJET_SIM_FIRST_SEED="$1" WALJET_SIM_SEEDS=20 NEXTEST_STATUS_LEVEL=slow
     stage "the simulations, with $WALJET_SIM_SEEDS seeds from $1 on" rust --workspace --filterset "$all_simulations"

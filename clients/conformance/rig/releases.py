@@ -1,5 +1,6 @@
 """Earlier releases. Each comes from the history of this repository, and is built once."""
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -11,7 +12,7 @@ import pytest
 from .process import environment
 from .programs import CLIENTS
 
-COMMITS = {"0.2.0": "0e46b62", "0.3.0": "5d47763a"}
+COMMITS = {"0.2.0": "0e46b62", "0.3.0": "5d47763a", "0.4.0": "0621d164"}
 
 
 @dataclass(frozen=True)
@@ -26,17 +27,25 @@ def built(version: str) -> Release:
     if not _is_in_history(commit):
         pytest.skip(f"the history of this repository does not have {commit}")
     tree = root / os.environ.get("CARGO_TARGET_DIR", "target") / f"waljet-{commit}"
-    if not (tree / "complete").exists():
-        shutil.rmtree(tree, ignore_errors=True)
-        tree.mkdir(parents=True)
-        archive = subprocess.check_output(["git", "archive", commit], cwd=root)
-        subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
-        (tree / "complete").touch()
+    _unpack(commit, tree)
     if given := os.environ.get(f"WALJET_PROGRAM_{version.replace('.', '_')}"):
         return Release(Path(given).absolute(), tree / "clients")
     build = ["cargo", "build", "--locked", "--package=waljet", "--bin=waljet", "--target-dir=target"]
     subprocess.run(build, cwd=tree, env=environment(), check=True)
     return Release(tree / "target/debug/waljet", tree / "clients")
+
+
+def _unpack(commit: str, tree: Path) -> None:
+    """Several tests may ask for it at once."""
+    tree.parent.mkdir(parents=True, exist_ok=True)
+    with tree.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (tree / "complete").exists():
+            shutil.rmtree(tree, ignore_errors=True)
+            tree.mkdir()
+            archive = subprocess.check_output(["git", "archive", commit], cwd=CLIENTS.parent)
+            subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
+            (tree / "complete").touch()
 
 
 def _is_in_history(commit: str) -> bool:

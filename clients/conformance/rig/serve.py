@@ -31,12 +31,14 @@ TABLES = """
 class Instance(Process):
     """One `waljet serve`, with folders of its own, as in a new container."""
 
-    def __init__(self, name: Path, arguments: Sequence[str], variables: dict[str, str]) -> None:
+    def __init__(
+        self, name: Path, arguments: Sequence[str], variables: dict[str, str], waljet: Path | None = None
+    ) -> None:
         self.port, self.folder, self.temporary = free_port(), name, Path(f"{name}-tmp")
         for folder in self.folder, self.temporary:
             folder.mkdir()
         own = {"TMPDIR": str(self.temporary), "WALJET_ADMIN__LISTEN": f"127.0.0.1:{self.port}"}
-        command: list[str | Path] = [program("WALJET_PROGRAM"), "serve", *arguments]
+        command: list[str | Path] = [waljet or program("WALJET_PROGRAM"), "serve", *arguments]
         super().__init__(name, command, variables=own | variables, folder=self.folder)
 
     def status(self) -> dict[str, Any]:
