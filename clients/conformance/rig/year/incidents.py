@@ -55,6 +55,19 @@ def restore_of_an_old_snapshot(shop: Shop) -> None:
 
 
 def dump_in_place(shop: Shop) -> None:
+    """The database stays, and so does the slot, whose WAL has events that the dump lacks."""
+    dump = _dump(shop)
+    with _outage(shop, STOPS, DIES, may_be_copy=True):
+        shop.writers.commit(2)
+        shop.cluster.sql("ALTER ROLE shop NOLOGIN")
+        sessions = "count(pg_terminate_backend(pid)) = 0 FROM pg_stat_activity WHERE usename = 'shop'"
+        shop.cluster.wait_until("to end the shop's sessions", sessions)
+        database = shop.cluster.url(database="shop")
+        shop.cluster.run("pg_restore", "--clean", "--if-exists", f"--dbname={database}", dump)
+        shop.cluster.sql("ALTER ROLE shop LOGIN")
+
+
+def dump_to_a_new_database(shop: Shop) -> None:
     _load(shop.cluster, _dump(shop), "restored")
     with _outage(shop, STOPS, DIES, may_be_copy=True):
         _drop_slots(shop.cluster)
@@ -141,6 +154,7 @@ ROUND: list[Incident] = [
     restore_of_a_snapshot,
     restore_of_an_old_snapshot,
     dump_in_place,
+    dump_to_a_new_database,
     dump_to_another_cluster,
     pg_upgrade,
     new_consumer,
