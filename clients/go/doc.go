@@ -1,6 +1,6 @@
 // Package waljet runs your code for each event of a PostgreSQL outbox: once, and in the order of its aggregate.
 //
-// It needs the program waljet beside your service, as with "waljet run --with dispatch". That program moves the events
+// It needs the program waljet beside your service, as with "waljet serve -- ./worker". That program moves the events
 // from the outbox to NATS, and hands them to workers. It has all rules about order, retries and limits.
 //
 // # Publishing

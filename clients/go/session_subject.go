@@ -59,8 +59,8 @@ func (s *session) noteDeclaration(ctx context.Context, result declaration) {
 
 func withoutDispatcher(stream string) string {
 	if stream == "" {
-		return "no dispatcher answers; is `waljet run --with dispatch` or `waljet dispatch` running?"
+		return "no dispatcher answers; `waljet status` shows why, and what to start"
 	}
 	return fmt.Sprintf("no dispatcher answers for stream %q; the stream has to exist, and to be in nats.stream or "+
-		"dispatch.streams of a running dispatcher", stream)
+		"dispatch.streams of a running dispatcher; see `waljet status`", stream)
 }

@@ -288,11 +288,11 @@ export class Session {
 
 function nobodyAnswers(stream: string | undefined): string {
   if (!stream) {
-    return "no dispatcher answers: is `waljet run --with dispatch` or `waljet dispatch` running for this database?";
+    return "no dispatcher answers; `waljet status` shows why, and what to start";
   }
   return (
     `no dispatcher answers for stream "${stream}"; the stream has to exist, and to be in nats.stream or ` +
-    "dispatch.streams of a running dispatcher"
+    "dispatch.streams of a running dispatcher; see `waljet status`"
   );
 }
 

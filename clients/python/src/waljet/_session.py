@@ -196,8 +196,8 @@ class Session:
 
 def _nobody_answers(stream: str | None) -> str:
     if stream is None:
-        return "no dispatcher answers; is `waljet run --with dispatch` or `waljet dispatch` running?"
+        return "no dispatcher answers; `waljet status` shows why, and what to start"
     return (
         f'no dispatcher answers for stream "{stream}"; the stream has to exist, and to be in nats.stream or '
-        "dispatch.streams of a running dispatcher"
+        "dispatch.streams of a running dispatcher; see `waljet status`"
     )

@@ -195,11 +195,9 @@ impl Worker {
             match &self.declarer.stream {
                 Some(stream) => tracing::warn!(
                     "no dispatcher answers for stream {stream:?}; the stream has to exist, and to be in nats.stream or \
-                     dispatch.streams of a running dispatcher"
+                     dispatch.streams of a running dispatcher; see `waljet status`"
                 ),
-                None => tracing::warn!(
-                    "no dispatcher answers; is `waljet run --with dispatch` or `waljet dispatch` running?"
-                ),
+                None => tracing::warn!("no dispatcher answers; `waljet status` shows why, and what to start"),
             }
         }
     }
