@@ -312,16 +312,20 @@ def test_the_inbox_skips_known_events_and_sigterm_lets_handlers_finish(consumer:
     new = [event for event in consumer.published + events if event not in [*known, group[2]]]
     gate = consumer.gate()
     running, behind = Event("last", {"hold": str(gate)}), Event("last")
+    jobs = [Event(kind, {"lasts": True, "answer": True}, kind) for kind in kinds if kind in ("plain", "mail")]
     consumer.publish(*events, running, behind)
     assert {effect.attempt for effect in consumer.wait_for_effects(*new)} == {1}
-    consumer.wait_for_call(running)
+    consumer.publish(*jobs)
+    for event in running, *jobs:
+        consumer.wait_for_call(event)
     wait_for("the dispatcher to count the worker", consumer.asking_workers)
+    assert consumer.effects(*jobs) == [], "event.is_stopping was true before the signal"
 
     worker.signal(signal.SIGTERM)
     worker.wait_until("to stop asking", lambda: consumer.asking_workers() == 0)
     gate.touch()
     assert worker.wait() == 0
-    assert consumer.faults([*new, running]) == {}
+    assert consumer.faults([*new, running, *jobs]) == {}
     if inbox:
         marked = consumer.service.sql("SELECT count(*) FROM waljet.inbox WHERE consumer = %s", [consumer.name])
-        assert marked == [(len(new) + len(known) + 1,)]
+        assert marked == [(len(new) + len(known) + len(jobs) + 1,)]

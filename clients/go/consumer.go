@@ -23,6 +23,7 @@ type consumer[Tx any] struct {
 	wrappers []Wrapper[Tx]
 	log      *slog.Logger
 	health   *health
+	stopping chan struct{}
 
 	// These tell whether the first declaration has created the consumer.
 	trialSubject atomic.Pointer[string]
@@ -61,7 +62,7 @@ func (c *consumer[Tx]) identity() protocol.Identity {
 // perform runs a task, and calls report once. It does so at a time limit even if the handler or the database goes on.
 func (c *consumer[Tx]) perform(ctx context.Context, task protocol.Task, report func(protocol.Answer)) {
 	a := &attempt[Tx]{
-		consumer: c, handler: c.routes[task.Handler].handler, events: envelopesOf(task),
+		consumer: c, handler: c.routes[task.Handler].handler, events: envelopesOf(task, c.stopping),
 		claimSQL: "SELECT waljet.claim('" + task.Ticket + "', true)",
 	}
 	ctx, cancel := context.WithCancelCause(ctx)

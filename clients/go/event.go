@@ -50,6 +50,19 @@ type Envelope struct {
 	// IsLastAttempt says that a failure of this call makes the event a dead letter. It is always false with a dispatcher
 	// before waljet 0.4.0.
 	IsLastAttempt bool
+
+	// Stopping is closed when the worker shuts down. The handler's context does not end then, so that it can finish.
+	Stopping <-chan struct{} `json:"-"`
+}
+
+// IsStopping reports whether the worker shuts down. A long job can then save its progress, and return [RetryLater].
+func (e Envelope) IsStopping() bool {
+	select {
+	case <-e.Stopping:
+		return true
+	default:
+		return false
+	}
 }
 
 // Decode reads the payload as a handler with Event[T] gets it. It is for a handler of several types, and for tests. Its
@@ -86,7 +99,7 @@ func validate[T any](data *T) error {
 	return nil
 }
 
-func envelopesOf(task protocol.Task) []Envelope {
+func envelopesOf(task protocol.Task, stopping <-chan struct{}) []Envelope {
 	envelopes := make([]Envelope, len(task.Events))
 	for n, event := range task.Events {
 		// Any publisher can set the header, so a time that cannot be read counts as missing.
@@ -95,6 +108,7 @@ func envelopesOf(task protocol.Task) []Envelope {
 			ID: event.ID, Type: event.Type, AggregateType: event.AggregateType, AggregateID: event.AggregateID,
 			TenantID: event.TenantID, SchemaVersion: cmp.Or(event.SchemaVersion, 1), Payload: event.Payload,
 			Headers: event.Headers, CommittedAt: committedAt, Attempt: event.Attempt, IsLastAttempt: event.IsLastAttempt,
+			Stopping: stopping,
 		}
 	}
 	return envelopes

@@ -47,6 +47,7 @@ type session struct {
 	revisions *revisions
 	broker    *broker
 	queue     queue
+	stopping  chan<- struct{}
 
 	// Each channel has room for all that may be sent, so no goroutine waits for a session that has ended.
 	finished   chan protocol.Answer
@@ -68,7 +69,7 @@ func newSession[Tx any](c *consumer[Tx]) *session {
 	identity, now := c.identity(), time.Now()
 	return &session{
 		settings: c.workerSettings, consumer: c, offers: identity.Handlers, encode: identity.Encoder(),
-		log: c.log, health: c.health,
+		log: c.log, health: c.health, stopping: c.stopping,
 		revisions: newRevisions(c.workerSettings, identity.Handlers, c.log), broker: newBroker(c.workerSettings, c.log),
 		queue:    queue{running: map[string]queued{}},
 		finished: make(chan protocol.Answer, c.concurrency), declared: make(chan declaration, 1),
@@ -139,6 +140,9 @@ func (s *session) work(ctx context.Context) {
 }
 
 func (s *session) stop(refusal error) {
+	if !s.isStopping {
+		close(s.stopping)
+	}
 	s.refusal = cmp.Or(s.refusal, refusal)
 	s.isStopping, s.isRequestDue = true, true
 	s.queue.giveBackAll()

@@ -163,6 +163,8 @@ func TestAHandlerGetsEachValueAsItWasPublishedAndAsAUnitTestShowsIt(t *testing.T
 	waitUntil(t, "all events", func() bool { return len(handled) > len(published) })
 	for range len(published) + 1 {
 		event := <-handled
+		// Only a running worker can stop.
+		event.Stopping = nil
 		wantEqual(t, withoutCommit(t, inUnitTest[event.ID]), withoutCommit(t, event))
 		if want, isFound := published[event.ID]; isFound {
 			wantEqual(t, waljet.Message{

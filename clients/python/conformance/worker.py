@@ -118,6 +118,7 @@ def row(event: Event, batch: int) -> dict[str, Any]:
     seen = TENANT.get() if data_of(event).get("context") else None
     if data_of(event).get("show"):
         fields = {field.name: getattr(event, field.name) for field in dataclasses.fields(event) if field.init}
+        del fields["is_stopping"]
         seen = json.dumps(fields | {"data": event.data, "payload": event.payload.decode()}, default=str)
     origin = {"consumer": CONSUMER, "worker": os.environ["WORKER_NAME"]}
     return origin | {"event_id": event.id, "attempt": event.attempt, "batch": batch, "seen": seen}
@@ -197,6 +198,8 @@ def handle(argument: Event | list[Event], tx: Any = None) -> None:
                 execute(reading, INSERT if orders["read"] == "write" else "SELECT 1", values)
         if "sleep" in orders:
             time.sleep(orders["sleep"])
+        while orders.get("lasts") and not event.is_stopping:
+            time.sleep(0.02)
         while waits_for("hold", orders) or waits_for("hang", orders):
             time.sleep(0.02)
         if orders.get("do") == "unawaited":
@@ -226,7 +229,7 @@ async def handle_async(argument: Event | list[Event], tx: Any = None) -> None:
                 await execute(reading, INSERT if orders["read"] == "write" else "SELECT 1", values)
         if "sleep" in orders:
             await asyncio.sleep(orders["sleep"])
-        while waits_for("hold", orders):
+        while (orders.get("lasts") and not event.is_stopping) or waits_for("hold", orders):
             await asyncio.sleep(0.02)
         while waits_for("hang", orders):
             with suppress(asyncio.CancelledError):

@@ -41,6 +41,7 @@ interface Orders {
   times?: number;
   relents?: boolean;
   sleep?: number;
+  lasts?: boolean;
   hold?: string;
   hang?: string;
   answer?: boolean;
@@ -209,11 +210,13 @@ async function firstLine(input: NodeJS.ReadableStream): Promise<string> {
 }
 
 /** Carries out the orders that need no transaction, and returns another one. */
-async function obey({ data, attempt, isLastAttempt, signal }: Ordered): Promise<Orders["do"]> {
+async function obey(event: Ordered): Promise<Orders["do"]> {
+  const { data, attempt, isLastAttempt, signal } = event;
   if (process.env.WORKER_BROKEN !== undefined) throw new Error("told to fail");
   if (!data || attempt > (data.times ?? attempt) || (data.relents && isLastAttempt)) return undefined;
   // A handler that has timed out must not keep the process from ending.
   if (data.sleep) await sleep(data.sleep * 1000, undefined, { ref: false, signal });
+  while (data.lasts && !event.isStopping) await sleep(20, undefined, { ref: false, signal });
   while (data.hold && !existsSync(data.hold)) await sleep(20, undefined, { ref: false, signal });
   while (data.hang && !existsSync(data.hang)) await sleep(20, undefined, { ref: false });
   if (data.do === "fail") throw new Error("told to fail");

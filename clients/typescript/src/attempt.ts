@@ -18,6 +18,8 @@ import { notOpened, OPEN_LIMIT, TimeLimit } from "./time-limit.js";
 export interface Surroundings<Tx> {
   database: Database<Tx>;
   wrapper: Wrapper<Tx> | undefined;
+  /** Returns whether the worker of these events shuts down. */
+  isStopping(events: readonly Event[]): boolean;
   /** Is told that a claim has succeeded. */
   onClaimed?(): void;
   /** Runs `work` in the span of these events. */
@@ -62,6 +64,14 @@ export class Attempt<Tx> {
     return this.#current;
   }
 
+  get signal(): AbortSignal {
+    return this.#limit.signal;
+  }
+
+  get isStopping(): boolean {
+    return this.#surroundings.isStopping(this.#events);
+  }
+
   get #isGroup(): boolean {
     return this.#handler.group !== undefined && this.#events.length > 1;
   }
@@ -79,7 +89,7 @@ export class Attempt<Tx> {
   #runWithOneCall(): Promise<void> {
     if (!this.#handler.transaction) return this.#runWithoutTransaction();
     return this.#commit((tx, events) => {
-      const active = events.map((event) => activate(event, this.#limit));
+      const active = events.map((event) => activate(event, this));
       return this.#call(this.#handler.batch ? active : (active[0] as ActiveEvent), tx);
     });
   }
@@ -91,7 +101,7 @@ export class Attempt<Tx> {
       this.#startHandlerClock();
       this.#current = event;
       const guard = new Guard();
-      const call = () => this.#call(activate(event, this.#limit), database.guarded?.(shared, guard) ?? shared);
+      const call = () => this.#call(activate(event, this), database.guarded?.(shared, guard) ?? shared);
       await traced([event], () => this.#limit.race(guard.watch(call)));
     }
     this.#current = undefined;
@@ -113,6 +123,7 @@ export class Attempt<Tx> {
         return own;
       },
     };
+    Object.defineProperty(event, "isStopping", { get: () => this.isStopping });
     try {
       this.#startHandlerClock();
       await this.#limit.race(this.#call(event, undefined));

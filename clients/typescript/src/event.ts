@@ -21,6 +21,11 @@ export interface Event<Data = unknown> {
   readonly attempt: number;
   /** A test can set it for `handle`. Without it, the handler sees false. */
   readonly isLastAttempt?: boolean;
+  /**
+   * Becomes true when the worker shuts down. A long job can then save its progress, and throw `RetryLater`. A test can
+   * set it for `handle`.
+   */
+  readonly isStopping?: boolean;
 }
 
 /** What a handler gets. */
@@ -42,19 +47,31 @@ export interface EventWithoutTransaction<Tx, Data = unknown> extends ActiveEvent
   transaction(work: (tx: Tx) => unknown): Promise<void>;
 }
 
-const SOURCE = Symbol("the source of the signal");
+/** Has the members of an event that change while its handler runs. */
+interface Source {
+  readonly signal: AbortSignal;
+  readonly isStopping: boolean;
+}
 
-/** All events share this getter, since one for each event is several times slower. */
+const SOURCE = Symbol("the source of the members that change");
+
+/** All events share these getters, since one for each event is several times slower. */
 const SIGNAL = {
-  get(this: { [SOURCE]: { signal: AbortSignal } }) {
+  get(this: { [SOURCE]: Source }) {
     return this[SOURCE].signal;
   },
 };
+const IS_STOPPING = {
+  get(this: { [SOURCE]: Source }) {
+    return this[SOURCE].isStopping;
+  },
+};
 
-/** Adds the signal of `source`. It is not enumerable, so that the event can still be cloned, or sent to a thread. */
-export function activate(event: Event, source: { readonly signal: AbortSignal }): ActiveEvent {
+/** Adds the members of `source`. They are not enumerable, so that the event can be cloned, or sent to a thread. */
+export function activate(event: Event, source: Source): ActiveEvent {
   // After a spread, adding a member is slow.
   const copy = Object.defineProperty(Object.assign({ isLastAttempt: false }, event), SOURCE, { value: source });
+  Object.defineProperty(copy, "isStopping", IS_STOPPING);
   return Object.defineProperty(copy, "signal", SIGNAL) as ActiveEvent;
 }
 

@@ -23,6 +23,7 @@ export async function handle<Tx>(worker: Worker<Tx>, events: readonly Event[], t
   const surroundings: Surroundings<Tx> = {
     database: savepoints ?? worker.database,
     wrapper: worker.wrapper,
+    isStopping: (batch) => batch.some((event) => event.isStopping),
     traced: (_, work) => work(),
   };
   const context = new AsyncResource("waljet.test");

@@ -75,6 +75,10 @@ export class Session {
     this.#revisions = new Revisions(options.terms, options.handlers, options.log);
   }
 
+  get isStopping(): boolean {
+    return this.#isStopping;
+  }
+
   /** Whether handlers that have timed out take all places. */
   get isStuck(): boolean {
     return this.#hangingCount >= this.#options.concurrency;

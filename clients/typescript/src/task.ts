@@ -12,7 +12,7 @@ import { findRetryLater } from "./retry-later.js";
 import { stackTrace } from "./stack-trace.js";
 import { traced } from "./tracing.js";
 
-export interface Consumer<Tx> extends Pick<Surroundings<Tx>, "database" | "wrapper"> {
+export interface Consumer<Tx> extends Pick<Surroundings<Tx>, "database" | "wrapper" | "isStopping"> {
   name: string;
   /** The name under which the ids of events are recorded, if they are. */
   inbox: string | undefined;
@@ -29,10 +29,11 @@ export interface Result {
 
 /** Never throws. It returns at the time limit, even if the handler or the database does not. */
 export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task: Task): Promise<Result> {
-  const { name, database, wrapper, log, claims } = consumer;
+  const { name, database, wrapper, isStopping, log, claims } = consumer;
   const surroundings: Surroundings<Tx> = {
     database,
     wrapper,
+    isStopping,
     onClaimed: () => claims.succeeded(),
     traced: (events, work) => traced(name, events, work),
   };

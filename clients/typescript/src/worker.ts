@@ -246,6 +246,7 @@ export class Worker<Tx> {
       name,
       database,
       wrapper,
+      isStopping: () => stop.aborted || this.#session?.isStopping !== false,
       inbox: inbox ? name : undefined,
       usesGuard,
       log,

@@ -49,6 +49,7 @@ struct Orders {
     times: Option<u32>,
     relents: Option<bool>,
     sleep: f64,
+    lasts: Option<bool>,
     /// No handler can ignore its cancellation in Rust, so both names mean the same.
     #[serde(alias = "hang")]
     hold: Option<PathBuf>,
@@ -156,6 +157,9 @@ impl Orders {
         }
         if self.sleep > 0.0 {
             sleep(Duration::from_secs_f64(self.sleep)).await;
+        }
+        while self.lasts.is_some() && !event.is_stopping() {
+            sleep(Duration::from_millis(20)).await;
         }
         while self.hold.as_ref().is_some_and(|gate| !gate.exists()) {
             sleep(Duration::from_millis(20)).await;

@@ -7,7 +7,8 @@ mod stored_head;
 mod written_row;
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -43,6 +44,8 @@ pub struct Event {
     payload: Bytes,
     attempt: u32,
     is_last_attempt: bool,
+    /// It is set in an event that is shared already, which saves a copy.
+    stopping: OnceLock<Arc<AtomicBool>>,
 }
 
 impl Event {
@@ -148,6 +151,12 @@ impl Event {
         self.is_last_attempt
     }
 
+    /// Returns whether the consumer is shutting down. A long job can then save its progress, and return `RetryLater`.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.get().is_some_and(|flag| flag.load(Ordering::Relaxed))
+    }
+
     /// Returns the run of `waljet replay` that made this copy; `None` for the event itself.
     #[must_use]
     pub fn replay(&self) -> Option<Cow<'_, str>> {
@@ -169,7 +178,7 @@ impl Event {
     /// Takes an event whose id is known. The values of the headers are [encoded](headers::encoded).
     #[must_use]
     pub fn from_parts(id: Arc<str>, subject: String, headers: PackedHeaders, payload: Bytes) -> Self {
-        Self { id, subject, headers, payload, attempt: 1, is_last_attempt: false }
+        Self { id, subject, headers, payload, attempt: 1, is_last_attempt: false, stopping: OnceLock::new() }
     }
 
     /// Says which attempt of a consumer this is.
@@ -182,6 +191,11 @@ impl Event {
     #[must_use]
     pub fn with_last_attempt(self, is_last_attempt: bool) -> Self {
         Self { is_last_attempt, ..self }
+    }
+
+    /// Lets [`Self::is_stopping`] follow the flag of its consumer.
+    pub fn follow(&self, stopping: &Arc<AtomicBool>) {
+        self.stopping.get_or_init(|| stopping.clone());
     }
 
     /// Copies a small payload. It is a part of the connection's buffer, all of which would stay in memory with it.

@@ -24,7 +24,7 @@ type orders struct {
 	Do, Hold, Hang, Until                    string
 	Sleep, After                             seconds
 	Provider                                 int
-	Relents                                  bool
+	Relents, Lasts                           bool
 	Times                                    *int
 	Read                                     any
 	// Only test_go_drivers.py gives these orders. See query.
@@ -84,7 +84,7 @@ func (h handler[Tx]) batch(ctx context.Context, events []event, tx Tx) error {
 			err = h.query(ctx, tx, orders)
 		}
 		if err == nil {
-			err = follow(ctx, orders)
+			err = follow(ctx, e, orders)
 		}
 		if err != nil {
 			return err
@@ -103,7 +103,7 @@ func (h handler[Tx]) withoutTx(ctx context.Context, e event, db *waljet.Access[T
 		err = db.Read(func(tx Tx) error { return h.Exec(ctx, tx, "SELECT 1") })
 	}
 	if err == nil {
-		err = follow(ctx, orders)
+		err = follow(ctx, e, orders)
 	}
 	if err == nil && e.Data.Answer {
 		err = db.Finish(insert)
@@ -183,8 +183,11 @@ func show(e event) string {
 }
 
 // follow waits as the orders say, and returns the error that they ask for.
-func follow(ctx context.Context, orders orders) error {
+func follow(ctx context.Context, e event, orders orders) error {
 	time.Sleep(orders.Sleep.duration())
+	for orders.Lasts && !e.IsStopping() {
+		time.Sleep(20 * time.Millisecond)
+	}
 	for (isMissing(orders.Hold) && ctx.Err() == nil) || isMissing(orders.Hang) {
 		time.Sleep(20 * time.Millisecond)
 	}

@@ -93,6 +93,9 @@ class Runner:
         """Starts no more tasks. Those that run go on."""
         self._concurrency = 0
         self.return_waiting_tasks()
+        with self._lock:
+            for task in self._running | self._abandoned:
+                task.announce_stop()
 
     def return_waiting_tasks(self) -> None:
         self._give_back(float("inf"))

@@ -74,7 +74,7 @@ class _TrialIsOver(Exception):
 
 
 class Task:
-    """It runs in a thread or a coroutine of its own. The event loop only reads its state, and calls `abandon`."""
+    """It runs in a thread or a coroutine of its own. The event loop only reads its state, or tells it to end."""
 
     def __init__(self, consumer: Consumer, id: str, ticket: str, handler: Handler, events: list[Event]) -> None:
         self.id, self.handler = id, handler
@@ -114,6 +114,10 @@ class Task:
                         await self.handler.call(events, tx)
             else:
                 await self._attempt_without_transaction()
+
+    def announce_stop(self) -> None:
+        for event in self._events:
+            event.is_stopping = True
 
     def abandon(self) -> Answer:
         """Returns the answer for a task that has missed its deadline. If it goes on, it does not commit."""

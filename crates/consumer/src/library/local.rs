@@ -1,6 +1,7 @@
 //! A consumer that reads the stream itself: this process is the owner, and gives the events to its own handlers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep_until;
@@ -35,13 +36,20 @@ pub(crate) async fn run(
         may_add = false;
         let owned = takeover.owned;
         let guard = Box::pin(service.keeper.guard(owned));
+        let stopping = Arc::new(AtomicBool::new(false));
+        let announce_stop = async {
+            stopped(&mut stop).await;
+            stopping.store(true, Ordering::Relaxed);
+            std::future::pending().await
+        };
         let own = async {
             let Some((takeover, flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
-            let handlers = LocalHandlers::new(deliveries.clone(), ownership.clone());
+            let handlers = LocalHandlers::new(deliveries.clone(), ownership.clone(), stopping.clone());
             service.own(ownership, &takeover, flow, handlers).await
         };
         let end = tokio::select! {
             end = own => end,
+            never = announce_stop => never,
             () = guard => Ok(End::TakenOver),
         };
         if let Ok(End::TakenOver) = end {
@@ -60,16 +68,17 @@ pub(crate) async fn run(
 struct LocalHandlers {
     deliveries: mpsc::Sender<Delivery>,
     ownership: Arc<Ownership>,
+    stopping: Arc<AtomicBool>,
     /// What became of the first event of a lane.
     reports: mpsc::Sender<(Arc<str>, Outcome)>,
     outcomes: mpsc::Receiver<(Arc<str>, Outcome)>,
 }
 
 impl LocalHandlers {
-    fn new(deliveries: mpsc::Sender<Delivery>, ownership: Arc<Ownership>) -> Self {
+    fn new(deliveries: mpsc::Sender<Delivery>, ownership: Arc<Ownership>, stopping: Arc<AtomicBool>) -> Self {
         // Each event that is processed has one outcome.
         let (reports, outcomes) = mpsc::channel(deliveries.max_capacity() + 1);
-        Self { deliveries, ownership, reports, outcomes }
+        Self { deliveries, ownership, stopping, reports, outcomes }
     }
 }
 
@@ -91,6 +100,7 @@ impl Outlet for LocalHandlers {
             permit = self.deliveries.reserve(), if can_start => {
                 let permit = permit.map_err(|_| End::Stopped)?;
                 if let Some(work) = flow.start(since.elapsed()) {
+                    work.message.follow(&self.stopping);
                     permit.send(Delivery::of_owner(work, self.ownership.clone(), self.reports.clone()));
                 }
             }

@@ -7,6 +7,7 @@ pub(super) mod team;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::{Client, Subscriber};
@@ -111,6 +112,8 @@ pub(crate) struct Worker {
     has_warned_of_retry_later: bool,
     /// Why the worker stops by itself.
     fault: Option<Fault>,
+    /// Tells the running handlers that it stops.
+    stopping: Arc<AtomicBool>,
 }
 
 impl Worker {
@@ -142,6 +145,7 @@ impl Worker {
             revision: REVISION_WITH_HANDLER_RULES,
             has_warned_of_retry_later: false,
             fault: None,
+            stopping: Arc::default(),
         })
     }
 
@@ -254,11 +258,13 @@ impl Worker {
 
     fn start_tasks(&mut self, answering: &mpsc::Sender<Answer>) {
         if self.options.concurrency == 0 {
+            self.stopping.store(true, Ordering::Relaxed);
             self.return_older_than(Duration::ZERO);
         }
         while self.running.len() < self.options.concurrency
             && let Some((task, _)) = self.queue.pop_front()
         {
+            task.new_events().iter().for_each(|event| event.follow(&self.stopping));
             self.running.insert(task.id.clone(), task.handler);
             let member = self.options.members.get(task.handler);
             // There is room. If no handler takes the delivery, dropping it answers.
