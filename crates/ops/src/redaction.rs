@@ -4,6 +4,7 @@
 
 mod free_text;
 mod names;
+mod urls;
 
 use std::borrow::Cow;
 
@@ -95,12 +96,13 @@ impl Redaction {
 
     fn within<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
         let possible = self.names.possible_in(text);
+        let has_url = text.contains(urls::AFTER_SCHEME);
         // JSON can write any letter of a name as an escape.
-        if self.names.is_empty() || possible.is_empty() && !text.contains('\\') {
+        if self.names.is_empty() || possible.is_empty() && !has_url && !text.contains('\\') {
             return text.into();
         }
         match levels {
-            _ if !is_json(text) => free_text::without_values(text, &possible).into(),
+            _ if !is_json(text) => free_text::without_values(&urls::without_passwords(text), &possible).into(),
             0 => HIDDEN.into(),
             _ => self.in_json(text, levels - 1).into(),
         }
@@ -205,6 +207,29 @@ mod tests {
         assert!(!default.payload_text("user,passwordhash\nann,hunter").contains("hunter"));
         for text in [r#"{"max_tokens": 500, "token_type": "Bearer", "secretary": "Ann"}"#, "a small footprint"] {
             assert_eq!(default.payload_text(text), text);
+        }
+    }
+
+    #[test]
+    fn the_password_of_a_url_is_hidden_in_every_kind_of_text() {
+        for text in [
+            "Command '['pg_dump', 'postgres://shop:*@db.invalid/shop?user=a@b']' returned 1",
+            "redis://:*@cache.invalid:6379,amqp://ann@shop.invalid:*@[::1] for ann@shop.invalid",
+            r#"{"source": "https://shop:*@api.invalid", "by": "ann@shop.invalid"}"#,
+        ] {
+            for password in ["hunter", "1234", "h%40x", "h@x:y", "h/x?y#z", "hünter"] {
+                assert_eq!(redaction().text(&text.replace('*', password)), text.replace('*', HIDDEN));
+            }
+        }
+        assert!(!redaction().payload_text(r#"["ftp:\/\/ann:hunter@host.invalid"]"#).contains("hunter"));
+        for text in [
+            "https://api.invalid:8443/users/ann@shop.invalid",
+            "https://api.invalid/a:b@c",
+            "http://[::1]:80/@ann",
+            "ssh://git@code.invalid:22/shop",
+            "mailto:ann@shop.invalid ://",
+        ] {
+            assert_eq!(redaction().text(text), text);
         }
     }
 
