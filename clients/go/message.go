@@ -38,7 +38,8 @@ type Timing struct {
 	// zero. Setting the same schedule again changes nothing, and only Cancel ends it.
 	Every string
 
-	// Zone is the time zone whose calendar counts the days and months of Every, such as "Europe/Berlin". Default: UTC.
+	// Zone is the time zone whose calendar counts the days and months of Every, such as "Europe/Berlin". By default, a
+	// new schedule takes the location of At if that has such a name, or else UTC.
 	Zone string
 
 	// Key tells apart several timers of one type and aggregate.

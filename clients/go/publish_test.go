@@ -157,7 +157,7 @@ func TestAnUnusualTimeIsTakenWithAWarning(t *testing.T) {
 	wantEqual(t, pause.After > 0 && pause.After <= time.Hour, true)
 }
 
-func TestAScheduleWhoseZoneIsOnlyInAtGetsAWarning(t *testing.T) {
+func TestANewScheduleTakesTheZoneOfAtOrElseGetsAWarning(t *testing.T) {
 	s, warnings := pgxShop(t), watchWarnings(t)
 	at := time.Date(2026, 3, 1, 0, 0, 0, 0, time.FixedZone("CET", 3600))
 	for _, timing := range []waljet.Timing{
@@ -165,9 +165,16 @@ func TestAScheduleWhoseZoneIsOnlyInAtGetsAWarning(t *testing.T) {
 	} {
 		must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "invoice.due", AggregateID: "1"}, timing))
 	}
-	wantEqual(t, warnings.count("set Zone"), 0)
+	wantEqual(t, warnings.count("it had other times"), 1)
+	// The same id shows that both calls mean the same schedule.
+	message := waljet.Message{Type: "invoice.due", AggregateID: "2"}
+	timing := waljet.Timing{At: at.In(must(time.LoadLocation("Europe/Berlin"))), Every: "1 month"}
+	id := must(s.schedule(t.Context(), s.tx, message, timing))
+	timing.Zone = "Europe/Berlin"
+	wantEqual(t, must(s.schedule(t.Context(), s.tx, message, timing)), id)
+	wantEqual(t, warnings.count("calendar of UTC"), 0)
 	must(s.schedule(t.Context(), s.tx, waljet.Message{Type: "invoice.due", AggregateID: "1"}, waljet.Timing{At: at, Every: "1 month"}))
-	wantEqual(t, warnings.count("set Zone"), 1)
+	wantEqual(t, warnings.count("calendar of UTC"), 1)
 }
 
 func TestDataThatJSONKeepsGetsNoWarning(t *testing.T) {

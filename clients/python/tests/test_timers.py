@@ -12,6 +12,7 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 from psycopg.rows import dict_row
+from rig.programs import CLIENTS
 from rig.servers import Postgres
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -218,14 +219,63 @@ def test_a_repeating_timer_fires_at_each_of_its_times_for_each_tenant(tx) -> Non
             waljet.publish(tx, "report.due", "daily", **timing)
 
 
-def test_a_schedule_whose_zone_is_only_in_at_gets_a_warning(tx, warned) -> None:
+def test_a_new_schedule_takes_the_zone_of_at_or_else_gets_a_warning(tx, warned) -> None:
     berlin, london = (datetime(2026, 3, 1, tzinfo=ZoneInfo(f"Europe/{city}")) for city in ("Berlin", "London"))
-    for every, at, zone, warns in [
-        ("1 month", berlin, None, True),
-        (timedelta(days=1), london, None, True),
-        ("1 month", berlin, "UTC", False),
-        ("1 month", berlin.astimezone(UTC), None, False),
-        ("5 minutes", berlin, None, False),
+    unknown = berlin.replace(tzinfo=timezone(timedelta(hours=1), "Europe/Atlantis"))
+    for name, every, at, zone, expected in [
+        ("new", "1 month", berlin, None, ("Europe/Berlin", False)),
+        ("new", "1 month", berlin, None, ("Europe/Berlin", False)),
+        ("new", timedelta(days=1), london, None, ("Europe/London", False)),
+        ("old", "1 month", berlin, "UTC", ("UTC", False)),
+        ("old", "1 month", berlin, None, ("UTC", True)),
+        ("offset", "1 month", datetime.fromisoformat(berlin.isoformat()), None, ("UTC", True)),
+        ("unknown", "1 month", unknown, None, ("UTC", True)),
+        ("utc", "1 month", berlin.astimezone(UTC), None, ("UTC", False)),
+        ("short", "5 minutes", berlin, None, ("UTC", False)),
     ]:
-        waljet.publish(tx, "invoice.due", "all", every=every, at=at, zone=zone)
-        assert ("pass zone" in warned()) == warns, (every, at, zone)
+        id = waljet.publish(tx, "invoice.due", name, every=every, at=at, zone=zone)
+        [stored] = tx.execute("SELECT zone FROM waljet.timer WHERE id = %s", [id]).fetchone()
+        assert (stored, "pass zone" in warned()) == expected, (name, every, at, zone)
+
+
+def test_a_schema_that_ignores_the_zone_of_at_causes_a_warning(tx, warned) -> None:
+    [migration] = CLIENTS.parent.glob("migrations/*_kept_runs.down.sql")
+    tx.execute(migration.read_text())
+    waljet.publish(tx, "invoice.due", 1, every="1 month", at=datetime(2026, 3, 1, tzinfo=ZoneInfo("Europe/Berlin")))
+    assert "pass zone" in warned()
+
+
+def test_no_schedule_drops_a_run_that_is_due(tx, warned) -> None:
+    missed = datetime.now(UTC) - timedelta(hours=1)
+    for first, every, hours, warns in [
+        ("1 day", "1 day", 24, False),
+        ("1 day", "1 day", 25, True),
+        ("1 day", "1 week", 48, True),
+        (None, "1 day", 24, True),
+    ]:
+        id = waljet.publish(tx, "report.due", 1, every=first, at=missed)
+        tx.execute("UPDATE waljet.timer SET due_at = %s", [missed])
+        at = missed + timedelta(hours=hours)
+        for expected in warns, False:
+            assert waljet.publish(tx, "report.due", 1, every=every, at=at) == id
+            assert bool(warned()) == expected, (first, every, hours)
+        assert tx.execute("SELECT waljet.fire_timers(clock_timestamp())::text").fetchall() == [(id,)]
+        assert tx.execute("DELETE FROM waljet.timer RETURNING due_at").fetchall() == [(at,)]
+
+    # In a copy of the database, that run belongs to the original.
+    id = waljet.publish(tx, "report.due", 1, every="1 day")
+    tx.execute("UPDATE waljet.timer SET due_at = %s, retry_at = '9999-01-01 00:00Z'", [missed])
+    assert waljet.publish(tx, "report.due", 1, every="1 week") != id
+
+
+def test_a_call_that_loses_a_future_run_or_its_schedule_gets_a_warning(tx, warned) -> None:
+    soon = datetime.now(UTC) + timedelta(hours=1)
+    for reason, first, second in [
+        ("are dropped", {"every": DAY, "at": soon}, {"at": soon + timedelta(days=1)}),
+        ("was not set", {"at": soon}, {"replace": False}),
+        ("names no tenant", {"every": DAY, "tenant_id": "acme"}, {}),
+    ]:
+        waljet.publish(tx, "report.due", reason, **first)
+        assert warned() == ""
+        waljet.publish(tx, "report.due", reason, every=DAY, **second)
+        assert reason in warned()

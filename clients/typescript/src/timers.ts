@@ -64,20 +64,23 @@ export function newTimer(row: OutboxRow, options: TimerOptions & { table?: strin
   if (table !== undefined) throw new TypeError("option table is not for a timer, which goes to the relay's own outbox");
   if (typeof replace !== "boolean")
     throw new TypeError(`option replace is ${describe(replace)}, expected true or false`);
+  const sql = `waljet.${timing},
+    key => $2, replace => $3::text::boolean, id => $4::text::uuid, type => $5,
+    aggregate_id => $6, payload => $7::text::jsonb, headers => $8::text::jsonb, tenant_id => $9,
+    schema_version => $10::text::integer)`;
   return {
     id,
     delay: options.delay,
-    sql: `waljet.${timing},
-      key => $2, replace => $3::text::boolean, id => $4::text::uuid, type => $5,
-      aggregate_id => $6, payload => $7::text::jsonb, headers => $8::text::jsonb, tenant_id => $9,
-      schema_version => $10::text::integer)`,
+    // Most drivers drop the server's warnings, so the function leaves its warning in a setting.
+    sql: due ? sql : `concat_ws(chr(10), ${sql}, current_setting('waljet.schedule_warning', true))`,
     values: [first, checkKey(key), String(replace), id, `${aggregateType}.${eventType}`, ...others, ...last],
   };
 }
 
 /** Sets the timer, and returns the id of its event. */
 export async function schedule(sender: Sender, timer: NewTimer): Promise<string> {
-  const id = await call(sender, timer);
+  const [id = "", warning] = (await call(sender, timer)).split("\n");
+  if (warning) warnOnce(warning);
   timerNotices.publish({ id, delay: id === timer.id ? timer.delay : undefined } satisfies TimerNotice);
   return id;
 }

@@ -5,6 +5,7 @@ import { cancel, type PublishOptions, publish, publishMany, type Queryable, Work
 import { forbidPublishingAlone, published, withClock } from "waljet/testing";
 import { pgLibrary, testEach } from "./libraries.js";
 import { newDatabase, OUTBOX, sql, TIMERS } from "./servers.js";
+import { watchWarnings } from "./warnings.js";
 
 const HOUR = 3600 * 1000;
 
@@ -194,6 +195,15 @@ test("a repeating timer fires at each of its times, for each tenant", async (t) 
   await assert.rejects(set("report.due", { every: "0 3 * * *" }), /expected a text such as "1 day"/);
   await assert.rejects(set("report.due", { every: "1 day", delay: 1 }), /delay and every are both set/);
   await assert.rejects(set("report.due", { zone: "UTC", delay: 1 }), /expected every beside it/);
+});
+
+test("a schedule that replaces another one gets a warning", async (t) => {
+  const { set } = await producer(t);
+  const warning = watchWarnings(t);
+  for (const every of ["1 day", "24 hours"]) await set("digest.due", { every });
+  assert.equal(warning(), "");
+  assert.match(await set("digest.due", { every: "1 week" }), /^[\da-f-]{36}$/);
+  assert.match(warning(), /it had other times/);
 });
 
 test("a handler that sets its timer again without a delay ends the test", async (t) => {

@@ -95,6 +95,7 @@ pub const TIMERS: Part = part! { "timers", "timer", 1, [
     "0029_timer_values",
     "0033_timer_schedules",
     "0036_unusual_timers",
+    "0039_kept_runs",
 ]};
 
 /// All parts.

@@ -71,7 +71,7 @@ async fn the_same_schedule_changes_nothing(shop: &Client) -> Result<()> {
     shop.batch_execute("UPDATE waljet.timer SET due_at = due_at - interval '48 h'").await?;
     ensure!(set("'1 day', '7', starts_at => '2021-05-05 03:00Z'").await? == id);
     ensure!(value(shop, "SELECT due_at < now() AND payload = '7' FROM waljet.timer").await? == "true");
-    ensure!(set("'1 day', starts_at => '2021-05-05 04:00Z'").await? != id);
+    ensure!(set("'1 day', starts_at => '2021-05-05 04:00Z'").await? == id);
     ensure!(refusal(shop, "SELECT waljet.schedule('report.due', 'daily', now())").await?.contains("cancel it first"));
     assert_eq!(value(shop, SEEN_BY_0_3).await?, "0");
     Ok(())

@@ -1,6 +1,7 @@
 package outbox
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -26,12 +27,14 @@ const (
 			key => t.key, replace => t.replace, id => t.id, tenant_id => t.tenant_id, schema_version => t.schema_version,
 			headers => t.headers)::text
 		FROM json_to_record($1::text::json) AS t (` + typedColumns + `, at timestamptz, delay float8, key text, replace boolean)`
-	scheduleEvery = `SELECT waljet.schedule_every(
+	// The comment of waljet.set_timer explains the two settings.
+	scheduleEvery = `SELECT concat_ws(' ', waljet.schedule_every(
 			type => t.aggregate_type || '.' || t.event_type, aggregate_id => t.aggregate_id, every => t.every,
 			starts_at => t.at, zone => t.zone, payload => t.payload, key => t.key, replace => t.replace, id => t.id,
-			tenant_id => t.tenant_id, schema_version => t.schema_version, headers => t.headers)::text
+			tenant_id => t.tenant_id, schema_version => t.schema_version, headers => t.headers),
+			current_setting('waljet.schedule_warning', true))
 		FROM json_to_record($1::text::json) AS t (` + typedColumns + `, at timestamptz, every interval, zone text, key text,
-			replace boolean)`
+			replace boolean, zone_of_start text), set_config('waljet.zone_of_start', t.zone_of_start, true)`
 	cancel         = "SELECT waljet.cancel(type => $1::text, aggregate_id => $2::text, key => $3::text)::text"
 	cancelOfTenant = `SELECT waljet.cancel(type => $1::text, aggregate_id => $2::text, key => $3::text,
 		tenant_id => $4::text)::text`
@@ -47,6 +50,8 @@ type timerRow struct {
 	Replace bool      `json:"replace"`
 	Every   string    `json:"every,omitempty"`
 	Zone    string    `json:"zone,omitempty"`
+
+	ZoneOfStart string `json:"zone_of_start"`
 }
 
 // Schedule sets a timer, and returns the id of its event.
@@ -60,6 +65,7 @@ func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message
 	}
 	text, err := json.Marshal(timerRow{
 		event, timing.At.UTC(), timing.Delay.Seconds(), timing.Key, !timing.KeepExisting, timing.Every, timing.Zone,
+		zoneOfStart(timing),
 	})
 	if err != nil {
 		return "", invalid(fmt.Errorf("the time of %s is out of range: %w", message.Type, err))
@@ -68,9 +74,16 @@ func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message
 	if timing.Every != "" {
 		statement = scheduleEvery
 	}
-	id, err := tx.Text(ctx, statement, string(text))
+	result, err := tx.Text(ctx, statement, string(text))
 	if err != nil {
 		return "", fmt.Errorf("could not set the timer %s: %w", message.Type, WithHint(err))
+	}
+	id, warning, knowsZoneOfStart := strings.Cut(result, " ")
+	if warning != "" {
+		values.WarnOnce("%s", warning)
+	} else if !knowsZoneOfStart && zoneOfStart(timing) != "" {
+		values.WarnOnce("%s repeats by the calendar of UTC, and not by that of its time At, so its local hour and day can "+
+			"change; set Zone, such as Europe/Berlin, or UTC if you mean that", message.Type)
 	}
 	return id, nil
 }
@@ -127,13 +140,18 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 	if err := checkText(timing.Key); err != nil {
 		return fmt.Errorf("the key of %s %w", message.Type, err)
 	}
-	// In winter, London has the offset of UTC, but another name for it.
-	if name, offset := timing.At.Zone(); timing.Zone == "" && (offset != 0 || (name != "UTC" && name != "")) && countsDays(timing.Every) {
-		values.WarnOnce("%s repeats by the calendar of UTC, and not by that of its time At, so its local hour and day can "+
-			"change; set Zone, such as Europe/Berlin, or UTC if you mean that", message.Type)
-	}
 	values.WarnOfDelay("the Delay of "+message.Type, timing.Delay)
 	return values.CheckTime("the time At of "+message.Type, timing.At, timing.Every != "")
+}
+
+// zoneOfStart returns the zone of At, if the times depend on it and it is not UTC.
+func zoneOfStart(timing waljet.Timing) string {
+	// In winter, London has the offset of UTC, but another name for it.
+	name, offset := timing.At.Zone()
+	if timing.Zone != "" || (offset == 0 && (name == "UTC" || name == "")) || !countsDays(timing.Every) {
+		return ""
+	}
+	return cmp.Or(timing.At.Location().String(), timing.At.Format("-07:00"))
 }
 
 var partOfInterval = regexp.MustCompile(`([\d.]+) *(mo|[a-z])`)

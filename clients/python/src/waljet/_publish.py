@@ -110,7 +110,8 @@ def publish(
         at: The same for a time, which needs a time zone. One in the past is due at once.
         every: Makes it a repeating timer, such as "1 day" or "1 month". `at` then only fixes the rhythm. Setting the
             same schedule again changes nothing, and only `cancel` ends it.
-        zone: The time zone whose calendar counts the days and months of `every`, such as "Europe/Berlin". Default: UTC.
+        zone: The time zone whose calendar counts the days and months of `every`, such as "Europe/Berlin". A new
+            schedule takes the `ZoneInfo` of `at` by default, or else UTC.
         key: There is one timer for each type, aggregate, key and tenant.
         replace: By default, a timer replaces the one that waits. With False, that one stays, and its id is returned.
         alone: Says that the event is the only write. Otherwise, a call outside of a transaction gives a
@@ -123,7 +124,9 @@ def publish(
         call = _Call("publish", f"{_insert_into(table)} {ONE_ROW}", values, lambda _: str(values["id"]), _with_hint)
     elif table == OUTBOX:
         sql = _timer.SCHEDULE if every is None else _timer.SCHEDULE_EVERY
-        call = _Call("publish", sql, values | timing, lambda rows: str(rows[0][0]), _timer.with_hints)
+        call = _Call(
+            "publish", sql, values | timing, lambda rows: _timer.read_result(type, timing, rows[0]), _timer.with_hints
+        )
     else:
         raise ValueError(f"the timer {type} has a table; remove it, since all timers go to the relay's first outbox")
     return _run(tx, call, _warning(alone))

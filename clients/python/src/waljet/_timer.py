@@ -2,7 +2,7 @@
 
 import enum
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import TypedDict
@@ -30,6 +30,7 @@ SCHEDULE = """SELECT CAST(waljet.schedule(
     schema_version => CAST(CAST(%(schema_version)s AS text) AS integer),
     headers => CAST(CAST(%(headers)s AS text) AS jsonb)
 ) AS text)"""
+# The comment of waljet.set_timer explains the two settings.
 SCHEDULE_EVERY = """SELECT CAST(waljet.schedule_every(
     type => CAST(%(aggregate_type)s AS text) || '.' || CAST(%(event_type)s AS text),
     aggregate_id => CAST(%(aggregate_id)s AS text),
@@ -43,7 +44,8 @@ SCHEDULE_EVERY = """SELECT CAST(waljet.schedule_every(
     tenant_id => CAST(%(tenant_id)s AS text),
     schema_version => CAST(CAST(%(schema_version)s AS text) AS integer),
     headers => CAST(CAST(%(headers)s AS text) AS jsonb)
-) AS text)"""
+) AS text), current_setting('waljet.schedule_warning', true)
+FROM set_config('waljet.zone_of_start', CAST(%(zone_of_start)s AS text), true)"""
 CANCEL_OF_TENANT = """SELECT waljet.cancel(
     type => CAST(%(type)s AS text), aggregate_id => CAST(%(aggregate_id)s AS text), key => CAST(%(key)s AS text),
     tenant_id => CAST(%(tenant_id)s AS text))"""
@@ -93,16 +95,26 @@ def timing(
         values = {"delay": None if delay is None else repr(_delay(type, delay))}
     else:
         values = {"every": _interval(type, every), "zone": _zone(type, zone)}
-        if zone is None and _is_local(at) and _counts_days(_interval(type, every)):
-            warn_once(
-                f"{type} repeats by the calendar of UTC, and not by that of its time `at`, so its local hour and day "
-                "can change; pass zone, such as zone='Europe/Berlin', or zone='UTC' if you mean that"
-            )
+        values["zone_of_start"] = _zone_of(at) if zone is None and _counts_days(_interval(type, every)) else ""
     return values | {
         "at": None if at is None else _moment(type, at, repeats=every is not None),
         "key": checked_key(type, key),
         "replace": "false" if replace is False else "true",
     }
+
+
+def read_result(type: str, values: Mapping[str, object], row: Sequence[object]) -> str:
+    """Returns the id of the timer's event, and passes on the database's warning about a schedule."""
+    match tuple(row):
+        case _, str(warning) if warning:
+            warn_once(warning)
+        # A schema before 0.5.0 has ignored the zone.
+        case _, None if values["zone_of_start"]:
+            warn_once(
+                f"{type} repeats by the calendar of UTC, and not by that of its time `at`, so its local hour and day "
+                "can change; pass zone, such as zone='Europe/Berlin', or zone='UTC' if you mean that"
+            )
+    return str(row[0])
 
 
 def checked_key(type: str, key: object) -> str:
@@ -142,9 +154,11 @@ def _interval(type: str, every: object) -> str:
     return every
 
 
-def _is_local(at: object) -> bool:
-    """In winter, London has the offset of UTC."""
-    return isinstance(at, datetime) and (bool(at.utcoffset()) or at.tzname() not in ("UTC", None))
+def _zone_of(at: object) -> str:
+    """It is empty for UTC. In winter, London has the offset of UTC, but another name for it."""
+    if isinstance(at, datetime) and (at.utcoffset() or at.tzname() not in ("UTC", None)):
+        return str(at.tzinfo)
+    return ""
 
 
 def _counts_days(interval: str) -> bool:

@@ -1,4 +1,4 @@
-"""Brings part `consumers` to version 12, and `webhooks` to 9. The script changes only what is older."""
+"""Brings part `consumers` to version 12, `webhooks` to 9, and `timers` to 5. The script changes only what is older."""
 
 from django.db import migrations
 
