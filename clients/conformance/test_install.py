@@ -13,14 +13,13 @@ import psycopg
 import pytest
 from rig.go import GIT_SETTINGS, Module
 from rig.process import Process, environment, free_port
-from rig.programs import CLIENTS, UNAVAILABLE
+from rig.programs import CLIENTS, UNAVAILABLE, UV
 from rig.servers import Postgres, program, temporary_folder
 from rig.terminal import Terminal
 
 ROOT = CLIENTS.parent
 PAGE = (ROOT / "docs/start/packages.md").read_text()
 SOURCES = {"CLONE": str(ROOT), "REPO": f"file://localhost{ROOT}"}
-UV = "uv==0.13.8"
 
 each_source = pytest.mark.parametrize("source", SOURCES)
 

@@ -81,3 +81,18 @@ worker.run()
         "shares a connection: False",
         "the parent's connection works: True",
     ]
+
+
+def test_under_serve_a_repeated_sigterm_spares_the_clean_up_and_the_process_still_ends(url: str) -> None:
+    program = """
+os.environ["SUPERVISED_BY_WALJET"] = "1"
+timers = []
+threading.Timer.start = lambda timer: timers.append(timer)
+when_it_runs(lambda: os.kill(os.getpid(), signal.SIGTERM))
+worker.run()
+signal.raise_signal(signal.SIGTERM)
+print("cleaned up")
+timers[0].function(*timers[0].args)
+print("outlived its time")
+"""
+    assert output_of(program, url) == ["cleaned up"]

@@ -7,7 +7,7 @@ const GRACE = 5000;
 interface Shared {
   /** One listener serves all workers, since Node warns of more than ten. */
   listener(signal: NodeJS.Signals): void;
-  /** The workers that have not begun to stop, and their signals. */
+  /** The workers, and the signals for which they still listen. */
   listening: Map<AbortController, readonly NodeJS.Signals[]>;
   runningCount: number;
   /** The signal that would have ended the process if no worker had listened. */
@@ -31,18 +31,28 @@ export function listenForSignals(signals: readonly NodeJS.Signals[], stop: Abort
     if (stoppedBy(signal, shared).length === 0) process.prependListener(signal, shared.listener);
   }
   shared.listening.set(stop, signals);
-  stop.signal.addEventListener("abort", () => {
-    shared.listening.delete(stop);
-    // So a second signal ends the process at once.
+  const listenOnlyFor = (kept: readonly NodeJS.Signals[]) => {
+    if (kept.length > 0) shared.listening.set(stop, kept);
+    else shared.listening.delete(stop);
     for (const signal of signals) if (stoppedBy(signal, shared).length === 0) process.off(signal, shared.listener);
-  });
+  };
+  // Any other second signal ends the process at once.
+  stop.signal.addEventListener("abort", () => listenOnlyFor(signals.filter(mayRepeat)));
 
   return () => {
     const { postponed } = shared;
-    if (--shared.runningCount > 0 || !postponed) return;
+    if (--shared.runningCount > 0 || !postponed) return listenOnlyFor([]);
     shared.postponed = undefined;
-    setTimeout(() => process.kill(process.pid, postponed), GRACE).unref();
+    setTimeout(() => {
+      listenOnlyFor([]);
+      process.kill(process.pid, postponed);
+    }, GRACE).unref();
   };
+}
+
+/** Under `waljet serve`, the platform, wrappers and waljet may each send a SIGTERM. */
+function mayRepeat(signal: NodeJS.Signals): boolean {
+  return signal === "SIGTERM" && process.env.SUPERVISED_BY_WALJET !== undefined;
 }
 
 function newShared(): Shared {

@@ -45,7 +45,10 @@ export interface WorkerOptions {
   inbox?: boolean | undefined;
   /** Default: `console`. */
   logger?: Logger | undefined;
-  /** The signals that stop the worker. Default: SIGTERM and SIGINT. A second one ends the process at once. */
+  /**
+   * The signals that stop the worker. Default: SIGTERM and SIGINT. A second one ends the process at once, except for
+   * a SIGTERM under `waljet serve`.
+   */
   signals?: readonly NodeJS.Signals[] | undefined;
 }
 

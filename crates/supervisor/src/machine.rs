@@ -2,10 +2,14 @@
 
 pub(crate) mod child;
 pub(crate) mod command;
+mod family;
 mod nats_program;
 pub(crate) mod nats_server;
 pub(crate) mod ports;
+mod process_table;
 pub(crate) mod settings_file;
+mod termination;
+mod watchdog;
 
 use std::fs::File;
 use std::io::{self, Read as _};

@@ -90,6 +90,8 @@ pub(crate) struct Global {
     /// What the command does with its servers.
     #[arg(skip)]
     access: Access,
+    #[arg(skip)]
+    repeated_sigterm: signal::RepeatedSigterm,
 }
 
 /// How the log is written.
@@ -308,6 +310,9 @@ impl Command {
 pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
     cli.global.invocation(cli.command.runner()).make_current();
+    if matches!(cli.command, Command::Serve(_)) {
+        cli.global.repeated_sigterm = signal::RepeatedSigterm::IsIgnored;
+    }
     let exit = match &cli.command {
         // These end with the exit code of the user's program.
         Command::Serve(args) => return serve::run(&cli.global, args),
@@ -365,8 +370,15 @@ fn wait<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Fai
 
 /// Runs work that a signal can stop.
 fn until_stopped<T>(work: impl AsyncFnOnce(Shutdown) -> Result<T, Failure>) -> Result<T, Failure> {
+    with_signals(signal::RepeatedSigterm::Aborts, work)
+}
+
+fn with_signals<T>(
+    repeated: signal::RepeatedSigterm,
+    work: impl AsyncFnOnce(Shutdown) -> Result<T, Failure>,
+) -> Result<T, Failure> {
     let runtime = runtime()?;
-    let result = runtime.block_on(async { work(signal::listen()?).await });
+    let result = runtime.block_on(async { work(signal::listen(repeated)?).await });
     // A DNS lookup that hangs must not delay the exit.
     runtime.shutdown_background();
     result

@@ -9,8 +9,17 @@ use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::{Phase, Shutdown, Trigger, halt};
 
+/// What SIGTERM does during a graceful shutdown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum RepeatedSigterm {
+    #[default]
+    Aborts,
+    /// Platforms repeat the signal, and an abort would kill the user's running handlers.
+    IsIgnored,
+}
+
 /// Listens for signals from now on. The task runs as long as the runtime.
-pub(crate) fn listen() -> Result<Shutdown, Fault> {
+pub(crate) fn listen(repeated: RepeatedSigterm) -> Result<Shutdown, Fault> {
     let install =
         |kind| signal(kind).map_err(|error| halt(START, "could not install the signal handlers").cause(error));
     let mut terminate = install(SignalKind::terminate())?;
@@ -19,10 +28,18 @@ pub(crate) fn listen() -> Result<Shutdown, Fault> {
     let (mut first, mut second) = (install(SignalKind::user_defined1())?, install(SignalKind::user_defined2())?);
     let had_terminal = has_terminal();
     let (trigger, shutdown) = Trigger::new();
+    let state = shutdown.clone();
+    let aborting = if repeated == RepeatedSigterm::Aborts { "a second signal" } else { "Ctrl-C" };
     tokio::spawn(async move {
         loop {
             let (name, ends) = tokio::select! {
-                _ = terminate.recv() => ("SIGTERM", true),
+                _ = terminate.recv() => {
+                    if repeated == RepeatedSigterm::IsIgnored && state.has_begun() {
+                        tracing::info!(signal = "SIGTERM", "still draining; {aborting} aborts");
+                        continue;
+                    }
+                    ("SIGTERM", true)
+                }
                 _ = interrupt.recv() => ("SIGINT", true),
                 _ = quit.recv() => ("SIGQUIT", true),
                 // SIGHUP is also sent when the terminal is closed. Then the user has left, and the process stops.
@@ -35,7 +52,7 @@ pub(crate) fn listen() -> Result<Shutdown, Fault> {
                 continue;
             }
             match trigger.advance() {
-                Phase::Draining => tracing::info!(signal = name, "draining; a second signal aborts"),
+                Phase::Draining => tracing::info!(signal = name, "draining; {aborting} aborts"),
                 Phase::Running | Phase::Aborting => tracing::warn!(signal = name, "aborting"),
             }
         }

@@ -19,7 +19,10 @@ _forking = threading.local()
 
 @contextmanager
 def stopping_on_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """The first signal calls `stop`, and a second one ends the process. Only the main thread can get signals."""
+    """The first signal calls `stop`, and a second one ends the process. Only the main thread can get signals.
+
+    Under `waljet serve`, a repeated SIGTERM changes nothing: the platform, wrappers and waljet may each send one.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -28,7 +31,7 @@ def stopping_on_signals(stop: Callable[[], None]) -> Iterator[None]:
     def handle(number: int, frame: object) -> None:
         received.append(number)
         for other in SIGNALS:
-            signal.signal(other, signal.SIG_DFL)
+            signal.signal(other, _ignore if _may_repeat(other) else signal.SIG_DFL)
         stop()
 
     for number in SIGNALS:
@@ -43,6 +46,14 @@ def stopping_on_signals(stop: Callable[[], None]) -> Iterator[None]:
         _pass_on(received[0])
 
 
+def _may_repeat(number: int) -> bool:
+    return number == signal.SIGTERM and "SUPERVISED_BY_WALJET" in os.environ
+
+
+def _ignore(number: int, frame: object) -> None:
+    """Unlike SIG_IGN, this is not inherited by the programs that a handler starts."""
+
+
 def _restore() -> None:
     while _previous:
         signal.signal(*_previous.popitem())
@@ -52,7 +63,12 @@ def _pass_on(number: int) -> None:
     handler = signal.getsignal(number)
     if handler in (signal.SIG_DFL, signal.default_int_handler):
         # Most programs end now, with code 0. But the thread of a web server would keep this one alive without a worker.
-        timer = threading.Timer(TIME_TO_END, os.kill, [os.getpid(), number])
+        if _may_repeat(number):
+            _previous[number] = signal.signal(number, _ignore)
+            # The timer's thread could not bring the default action back.
+            timer = threading.Timer(TIME_TO_END, os._exit, [0])
+        else:
+            timer = threading.Timer(TIME_TO_END, os.kill, [os.getpid(), number])
         timer.daemon = True
         timer.start()
     else:

@@ -229,6 +229,7 @@ class Worker:
         """Works until SIGTERM, SIGINT or `stop()`. Running handlers may finish; a second signal ends the process.
 
         After a signal, the program's own handler for it is called. If it has none, the process ends 5 s later at most.
+        Under `waljet serve`, a repeated SIGTERM changes nothing.
 
         Raises:
             WorkerError: The database lacks waljet's functions, or the options cannot work. Outages raise nothing.

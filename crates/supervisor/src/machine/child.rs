@@ -2,20 +2,19 @@
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io;
-use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid};
-use tokio::process::{ChildStdin, Command};
+use rustix::process::{Pid, RawPid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid};
+use tokio::process::Command;
 use tokio::time::sleep;
 
-const SHELL: &str = "/bin/sh";
-/// Takes a signal and a command. It runs the command, and sends the signal to its process group when the input is closed.
-const UNTIL_INPUT_ENDS: &str =
-    r#"exec 3<&0; { read -r _ <&3; kill -s "$1" 0; } >/dev/null 2>&1 & shift; exec "$@" </dev/null 3<&-"#;
+use super::process_table::{self, Process};
+use super::watchdog::Watchdog;
+
 /// The pause between two looks for orphans.
 const REAP_EVERY: Duration = Duration::from_secs(2);
 
@@ -31,29 +30,66 @@ pub(crate) enum Ending {
     Killed,
 }
 
+/// What can happen to a [`Child`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Ended,
+    /// Somebody has sent SIGTERM to all processes, as Heroku does, and systemd by default.
+    AllSignalled,
+}
+
 /// A process in a group of its own. So it does not get Ctrl-C before its turn.
 pub(crate) struct Child {
     process: tokio::process::Child,
     id: Pid,
     ending: Ending,
-    _input: Option<ChildStdin>,
+    watchdog: Option<Watchdog>,
 }
 
 impl Child {
     /// Starts a program. `prepare` adds its arguments, variables and outputs.
     pub(crate) fn start(program: &OsStr, ending: Ending, prepare: impl FnOnce(&mut Command)) -> io::Result<Self> {
-        // An image without a shell has waljet as its first process, and all others end with that one.
-        let has_shell = Path::new(SHELL).exists();
-        let mut command = Command::new(if has_shell { OsStr::new(SHELL) } else { program });
-        if has_shell {
-            let signal = if ending == Ending::Killed { "KILL" } else { "INT" };
-            command.args(["-c", UNTIL_INPUT_ENDS, "waljet", signal]).arg(program);
-        }
+        // No shell comes in between: it would drop the variables whose names it cannot use, such as `app.mode`.
+        let mut command = Command::new(program);
         prepare(&mut command);
-        let mut process = command.process_group(0).stdin(Stdio::piped()).spawn()?;
+        // `process_table::Input` says why it is open for writing.
+        let input = File::options().read(true).write(true).open("/dev/null")?;
+        let process = command.process_group(0).stdin(input).spawn()?;
         let id = process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).ok_or(io::ErrorKind::NotFound)?;
         children().push(id);
-        Ok(Self { _input: process.stdin.take(), process, id, ending })
+        // An image without a shell has waljet as its first process, and all others end with that one.
+        let watchdog = Watchdog::start(id, if ending == Ending::Killed { "KILL" } else { "INT" }).ok();
+        Ok(Self { process, id, ending, watchdog })
+    }
+
+    pub(super) fn id(&self) -> RawPid {
+        self.id.as_raw_nonzero().get()
+    }
+
+    /// Lists the processes of the machine without its watchdog. It is among them until its end was awaited, even if no
+    /// list can be read.
+    pub(super) fn process_table(&self) -> Vec<Process> {
+        let mut table = process_table::read();
+        table.retain(|process| !self.watchdog.as_ref().is_some_and(|watchdog| watchdog.includes(process)));
+        if self.process.id().is_some() && !table.iter().any(|process| process.id == self.id()) {
+            table.push(Process { id: self.id(), group: self.id(), ..Process::default() });
+        }
+        table
+    }
+
+    /// Waits for the next change. Cancel safe.
+    pub(super) async fn changed(&mut self) -> Change {
+        let is_running = self.process.id().is_some();
+        let signalled = async {
+            match &mut self.watchdog {
+                Some(watchdog) => watchdog.signalled().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            _ = self.process.wait(), if is_running => Change::Ended,
+            () = signalled => Change::AllSignalled,
+        }
     }
 
     /// Waits until it has ended. Cancel safe.

@@ -1,20 +1,25 @@
 //! The user's command after `--`, such as a worker or the tests.
 
 use std::convert::Infallible;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
 use rustix::process::Signal;
 use tracing::info;
 use waljet_config::Command;
-use waljet_config::database_url::exported;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Shutdown, Trigger, halt};
 use waljet_ops::error::{DEV, SERVE};
 
 use super::child::{Child, Ending, reap_orphans};
 use super::nats_server::NATS_URL;
+use super::termination::wait_or_terminate;
+use super::watchdog::SHELL;
+
+/// Tells the libraries to ignore a repeated SIGTERM. With the prefix `WALJET_`, it would be taken for a setting.
+const SUPERVISED: &str = "SUPERVISED_BY_WALJET";
 
 /// A command line, and what it runs beside.
 pub(crate) struct UserCommand<'a> {
@@ -30,7 +35,7 @@ pub(crate) struct Phases {
     pub(crate) tables_exist: Trigger,
     /// Begins at a signal, or when the command has ended.
     pub(crate) stop: Shutdown,
-    /// Begins when the command has ended, or at the second signal.
+    /// Begins when the command and the worker behind its wrappers have ended, or when the shutdown is aborted.
     pub(crate) command_ended: Shutdown,
 }
 
@@ -49,7 +54,7 @@ impl UserCommand<'_> {
             ended
         };
         let command = async {
-            let code = self.run(tables_exist, (stop, &signals)).await;
+            let code = self.run(tables_exist, stop).await;
             stopping.drain();
             ending.drain();
             code
@@ -73,7 +78,7 @@ impl UserCommand<'_> {
     }
 
     /// Starts the command when the tables exist, and returns its exit code. Without a command, it waits for the `stop`.
-    async fn run(&self, mut tables_exist: Shutdown, (mut stop, signals): (Shutdown, &Shutdown)) -> Result<u8, Fault> {
+    async fn run(&self, mut tables_exist: Shutdown, mut stop: Shutdown) -> Result<u8, Fault> {
         tokio::select! {
             biased;
             () = stop.draining() => return Ok(self.code_without_start()),
@@ -82,42 +87,31 @@ impl UserCommand<'_> {
         let Some((program, arguments)) = self.line.split_first() else { return Ok(0) };
         let code = if self.beside == Command::Dev { DEV } else { SERVE };
         let failed = |error| halt(code, format!("could not run the command {program:?}")).cause(error);
-        let started = Child::start(program, Ending::Killed, |command| {
-            // systemd expects its reports from waljet.
-            command.args(arguments).env(NATS_URL, self.nats_url).env_remove("NOTIFY_SOCKET");
-        });
-        let mut child = started.map_err(failed)?;
-        let mut status = tokio::select! {
-            status = child.ended() => Some(status),
-            () = stop.draining() => None,
-        };
-        if status.is_none() {
-            self.ask_to_stop(&child, signals);
-            status = tokio::select! {
-                status = child.ended() => Some(status),
-                () = stop.aborting() => None,
-            };
-        }
-        if status.is_none() {
-            child.signal(Signal::KILL);
-        }
-        let status = match status {
-            Some(status) => status,
-            None => child.ended().await,
+        let mut child = self.start(program, arguments).map_err(failed)?;
+        let status = match self.beside {
+            Command::Dev => wait_or_interrupt(&mut child, &mut stop).await,
+            Command::Serve => wait_or_terminate(&mut child, &mut stop).await,
         };
         let status = status.map_err(failed)?;
         info!(command = %program.to_string_lossy(), "the command has ended ({status})");
         Ok(exit_code(status, stop.has_begun() && self.beside == Command::Serve))
     }
 
-    fn ask_to_stop(&self, child: &Child, signals: &Shutdown) {
-        match self.beside {
-            // This is what Ctrl-C does. A test runner then cleans up, and says which tests it has not run.
-            Command::Dev => child.signal_group(Signal::INT),
-            // Heroku sends its SIGTERM to all processes of a dyno, and a second signal would abort a worker.
-            Command::Serve if signals.has_begun() && exported("DYNO").is_some() => {}
-            Command::Serve => child.signal(Signal::TERM),
-        }
+    fn start(&self, program: &OsStr, arguments: &[OsString]) -> io::Result<Child> {
+        let prepare = |command: &mut tokio::process::Command| {
+            // systemd expects its reports from waljet.
+            command.args(arguments).env(NATS_URL, self.nats_url).env_remove("NOTIFY_SOCKET");
+            if self.beside == Command::Serve {
+                command.env(SUPERVISED, "1");
+            }
+        };
+        Child::start(program, Ending::Killed, prepare).or_else(|error| {
+            // A shell also runs a script without `#!`. Otherwise it says what is wrong, and ends with 126 or 127.
+            let through_shell = Child::start(SHELL.as_ref(), Ending::Killed, |shell| {
+                prepare(shell.args(["-c", r#"exec "$@""#, "waljet"]).arg(program));
+            });
+            through_shell.map_err(|_| error)
+        })
     }
 
     /// Tests that have never begun must not look as if they had passed.
@@ -125,6 +119,19 @@ impl UserCommand<'_> {
         let is_interrupted = self.beside == Command::Dev && !self.line.is_empty();
         if is_interrupted { exit_code(ExitStatus::from_raw(Signal::INT.as_raw()), false) } else { 0 }
     }
+}
+
+/// At the `stop`, it does what Ctrl-C does. A test runner then cleans up, and says which tests it has not run.
+async fn wait_or_interrupt(child: &mut Child, stop: &mut Shutdown) -> io::Result<ExitStatus> {
+    tokio::select! {
+        status = child.ended() => return status,
+        () = stop.draining() => child.signal_group(Signal::INT),
+    }
+    tokio::select! {
+        status = child.ended() => return status,
+        () = stop.aborting() => child.signal(Signal::KILL),
+    }
+    child.ended().await
 }
 
 /// Returns the code that a shell would. But a service that has no handler for our SIGTERM has not failed.

@@ -12,7 +12,7 @@ use waljet_ops::servers::{Choice, Load};
 use waljet_relay::spans::Traces;
 use waljet_supervisor::{AtGap, Role, run, servers};
 
-use super::{Global, load, until_stopped};
+use super::{Global, load, with_signals};
 use crate::progress::Log;
 use crate::telemetry;
 
@@ -99,7 +99,7 @@ pub(super) fn process<T: Default>(
     let mut choice = Choice::preliminary(global.inputs(), load)?;
     let log = choice.config.log.clone();
     telemetry::start(&log).map_err(|fault| Failure::usage([fault]))?;
-    let mut result = until_stopped(async |mut shutdown| {
+    let mut result = with_signals(global.repeated_sigterm, async |mut shutdown| {
         tokio::select! {
             settled = servers::settle(&mut choice, load, role, &Log) => settled?,
             () = shutdown.draining() => return Ok(T::default()),

@@ -1,0 +1,195 @@
+//! Decides which processes of the user's command get SIGTERM, and when. It has no I/O.
+//!
+//! The worker may be behind wrappers, of which some pass the signal on, and others just end. A signal to the whole group
+//! would also end the subprocesses of running handlers, and a second signal aborts a library before 0.5.0. So a process
+//! gets at most one signal from us, and only when its parent can no longer pass one on.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rustix::process::RawPid;
+
+use super::process_table::{Disposition, Input, Process};
+
+/// How long a signal of somebody else may take to show. A platform signals its processes one after the other.
+pub(super) const NOTICE: Duration = Duration::from_millis(200);
+
+/// The command, and the processes that it has started.
+pub(super) struct Family {
+    command: RawPid,
+    members: BTreeMap<RawPid, Member>,
+}
+
+struct Member {
+    process: Process,
+    first_seen: Instant,
+    first_disposition: Disposition,
+    /// Whether it had no parent in the family from the beginning, like a process that a handler has left running.
+    is_stray: bool,
+    turn: Turn,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    Later,
+    DueSince(Instant),
+    SignalledAt(Instant),
+}
+
+impl Family {
+    /// Takes the id of the command, which is also that of its process group.
+    pub(super) fn new(command: RawPid) -> Self {
+        Self { command, members: BTreeMap::new() }
+    }
+
+    /// Takes the living processes of the machine.
+    pub(super) fn update(&mut self, mut table: Vec<Process>, now: Instant) {
+        self.members.retain(|id, member| {
+            let Some(index) = table.iter().position(|process| process.id == *id) else { return false };
+            member.process = table.swap_remove(index);
+            // An older library removes its handler at the first signal.
+            if member.first_disposition == Disposition::Catches && member.process.sigterm != Disposition::Catches {
+                member.note_signal(now);
+            }
+            true
+        });
+        while let Some(index) = table.iter().position(|process| self.admits(process)) {
+            let process = table.swap_remove(index);
+            let has_parent = self.members.contains_key(&process.parent)
+                || table.iter().any(|other| other.id == process.parent && other.group == self.command);
+            let is_stray = process.id != self.command && !has_parent;
+            let member =
+                Member { first_seen: now, first_disposition: process.sigterm, is_stray, turn: Turn::Later, process };
+            self.members.insert(member.process.id, member);
+        }
+    }
+
+    /// Notes that somebody else has sent SIGTERM to all processes.
+    pub(super) fn note_signal_to_all(&mut self, now: Instant) {
+        self.members.values_mut().for_each(|member| member.note_signal(now));
+    }
+
+    /// Returns the processes that are to get SIGTERM now.
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<RawPid> {
+        // The worker may still need a stray, or the `tee` to which it writes its log.
+        let (last, first): (Vec<_>, Vec<_>) = (self.members.values())
+            .filter(|member| self.is_awaited(member) && self.is_on_its_own(member))
+            .partition(|member| member.is_stray || member.process.input == Input::Pipe);
+        let chosen: Vec<_> =
+            if first.is_empty() { last } else { first }.iter().map(|member| member.process.id).collect();
+        let mut due = Vec::new();
+        for (id, member) in self.members.iter_mut().filter(|(id, _)| chosen.contains(id)) {
+            match member.turn {
+                Turn::Later => member.turn = Turn::DueSince(now),
+                Turn::DueSince(since) if now >= since + NOTICE => {
+                    member.note_signal(now);
+                    due.push(*id);
+                }
+                Turn::DueSince(_) | Turn::SignalledAt(_) => {}
+            }
+        }
+        due
+    }
+
+    /// Returns the processes that have yet to end.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &Process> {
+        self.members.values().filter(|member| self.is_awaited(member)).map(|member| &member.process)
+    }
+
+    /// A wrapper such as `setsid` starts another group. If a worker does so, that process is meant to outlive it.
+    fn admits(&self, process: &Process) -> bool {
+        let is_inherited = |parent: &Member| {
+            process.group == parent.process.group
+                || parent.process.is_shell
+                || parent.first_disposition != Disposition::Catches
+        };
+        process.group == self.command || self.members.get(&process.parent).is_some_and(is_inherited)
+    }
+
+    fn is_awaited(&self, member: &Member) -> bool {
+        member.process.id == self.command || member.first_disposition != Disposition::Ignores
+    }
+
+    /// Returns whether no parent will pass the signal on.
+    fn is_on_its_own(&self, member: &Member) -> bool {
+        let Some(parent) = self.members.get(&member.process.parent) else { return true };
+        if !self.is_awaited(parent) {
+            return self.is_on_its_own(parent);
+        }
+        // A shell runs its trap only after the command in its foreground. Commands that start later belong to the trap.
+        parent.process.is_shell
+            && member.process.input == Input::Inherited
+            && matches!(parent.turn, Turn::SignalledAt(at) if member.first_seen <= at)
+    }
+}
+
+impl Member {
+    fn note_signal(&mut self, now: Instant) {
+        if !matches!(self.turn, Turn::SignalledAt(_)) {
+            self.turn = Turn::SignalledAt(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COMMAND: RawPid = 10;
+
+    fn plain(id: RawPid, parent: RawPid) -> Process {
+        Process { id, parent, group: COMMAND, input: Input::Inherited, ..Process::default() }
+    }
+
+    fn catching(id: RawPid, parent: RawPid) -> Process {
+        Process { sigterm: Disposition::Catches, ..plain(id, parent) }
+    }
+
+    /// Shows each table for a while, and returns who has got a signal in each of these times.
+    fn signals(family: &mut Family, tables: &[&[Process]]) -> Vec<Vec<RawPid>> {
+        let mut now = Instant::now();
+        let mut look = |table: &[Process]| {
+            now += NOTICE;
+            family.update(table.to_vec(), now);
+            family.take_due(now)
+        };
+        tables.iter().map(|table| (0..8).flat_map(|_| look(table)).collect()).collect()
+    }
+
+    #[test]
+    fn the_worker_is_signalled_when_its_wrappers_have_ended_and_what_it_may_need_comes_after_it() {
+        let tee = Process { input: Input::Pipe, ..plain(14, 11) };
+        let stranger = Process { group: 2, ..plain(2, 1) };
+        let all = [catching(10, 9), plain(11, 10), catching(12, 11), plain(13, 12), tee, plain(15, 1), stranger];
+        let sent = signals(&mut Family::new(COMMAND), &[&all, &all[2..], &all[4..]]);
+        assert_eq!(sent, [vec![10], vec![12], vec![14, 15]]);
+    }
+
+    #[test]
+    fn a_worker_that_has_the_signal_from_somebody_else_gets_no_second_one() {
+        let all = [catching(10, 9), catching(11, 10)];
+        assert_eq!(signals(&mut Family::new(COMMAND), &[&all, &[plain(11, 1)]]), [vec![10], vec![]]);
+
+        let mut family = Family::new(COMMAND);
+        family.update(all.to_vec(), Instant::now());
+        family.note_signal_to_all(Instant::now());
+        assert!(signals(&mut family, &[&all, &all[1..]]).concat().is_empty());
+        assert_eq!(family.awaited().count(), 1);
+    }
+
+    #[test]
+    fn a_shell_with_a_trap_is_passed_only_for_the_command_that_delays_the_trap() {
+        let shell = Process { is_shell: true, ..catching(10, 9) };
+        let before = [shell.clone(), catching(11, 10), Process { input: Input::Other, ..catching(12, 10) }];
+        assert_eq!(signals(&mut Family::new(COMMAND), &[&before, &[shell, plain(13, 10)]]), [vec![10, 11], vec![]]);
+    }
+
+    #[test]
+    fn nobody_waits_for_a_leftover_that_is_detached_or_ignores_the_signal() {
+        let deaf = Process { sigterm: Disposition::Ignores, ..plain(11, 10) };
+        let all = [catching(10, 9), deaf, Process { group: 12, ..plain(12, 10) }];
+        let mut family = Family::new(COMMAND);
+        assert_eq!(signals(&mut family, &[&all, &all[1..]]), [vec![10], vec![]]);
+        assert_eq!(family.awaited().count(), 0);
+    }
+}

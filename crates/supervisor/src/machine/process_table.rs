@@ -1,0 +1,114 @@
+//! Lists the living processes of this machine.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::{RawPid, Signal};
+
+const SHELLS: [&str; 7] = ["sh", "ash", "bash", "busybox", "dash", "ksh", "zsh"];
+
+/// A process. Without `/proc`, as on macOS, only its ids and its name are known.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Process {
+    pub(super) id: RawPid,
+    pub(super) parent: RawPid,
+    pub(super) group: RawPid,
+    pub(super) name: String,
+    pub(super) is_shell: bool,
+    pub(super) sigterm: Disposition,
+    pub(super) input: Input,
+}
+
+/// What a process does with a signal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Disposition {
+    #[default]
+    Ends,
+    Catches,
+    Ignores,
+}
+
+/// The standard input of a process, which shows how a shell has started it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Input {
+    /// Our command's, which is open for reading and writing. A job in the background gets one that is only for reading.
+    Inherited,
+    Pipe,
+    #[default]
+    Other,
+}
+
+pub(super) fn read() -> Vec<Process> {
+    let folders = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let all: Vec<_> = folders.filter_map(|folder| from_proc(&folder.path())).collect();
+    if !all.is_empty() {
+        return all;
+    }
+    let columns = ["pid=", "ppid=", "pgid=", "stat=", "comm="].into_iter().flat_map(|column| ["-o", column]);
+    let output = Command::new("/bin/ps").arg("-A").args(columns).output().map(|output| output.stdout);
+    String::from_utf8_lossy(&output.unwrap_or_default()).lines().filter_map(from_ps).collect()
+}
+
+fn from_proc(folder: &Path) -> Option<Process> {
+    let id = folder.file_name()?.to_str()?.parse().ok()?;
+    let process = from_stat(id, &String::from_utf8_lossy(&fs::read(folder.join("stat")).ok()?))?;
+    // The name of a script's process is that of the script.
+    let is_shell = fs::read_link(folder.join("exe")).is_ok_and(|path| SHELLS.iter().any(|name| path.ends_with(name)));
+    Some(Process { is_shell, input: input(&folder.join("fd/0")), ..process })
+}
+
+/// The fields have their numbers of `man proc_pid_stat`.
+fn from_stat(id: RawPid, line: &str) -> Option<Process> {
+    let (name, rest) = line.split_once('(')?.1.rsplit_once(')')?;
+    let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
+    let has_sigterm = |number| Some(field(number)?.parse::<u64>().ok()? & (1 << (Signal::TERM.as_raw() - 1)) != 0);
+    let sigterm = match (has_sigterm(33)?, has_sigterm(34)?) {
+        (true, _) => Disposition::Ignores,
+        (_, true) => Disposition::Catches,
+        _ => Disposition::Ends,
+    };
+    let (parent, group) = (field(4)?.parse().ok()?, field(5)?.parse().ok()?);
+    is_alive(field(3)?).then(|| Process { id, parent, group, name: name.to_owned(), sigterm, ..Process::default() })
+}
+
+fn input(link: &Path) -> Input {
+    if fs::read_link(link).is_ok_and(|target| target.to_string_lossy().starts_with("pipe:")) {
+        Input::Pipe
+    // The permissions of the link say how the file was opened.
+    } else if fs::symlink_metadata(link).is_ok_and(|link| link.permissions().mode() & 0o777 == 0o700) {
+        Input::Inherited
+    } else {
+        Input::Other
+    }
+}
+
+fn from_ps(line: &str) -> Option<Process> {
+    let mut words = line.split_whitespace();
+    let mut number = || words.next()?.parse().ok();
+    let (id, parent, group) = (number()?, number()?, number()?);
+    let (state, name) = (words.next()?, words.collect::<Vec<_>>().join(" "));
+    is_alive(state).then(|| Process { id, parent, group, name, ..Process::default() })
+}
+
+/// A zombie can stay for ever, if the first process of a container removes none.
+fn is_alive(state: &str) -> bool {
+    !state.starts_with(['Z', 'X'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_sources_give_a_process_with_any_name_but_no_zombie() {
+        let stat = |state| from_stat(7, &format!("7 (a) b) {state} 5 6 {}4096 16386 0", "0 ".repeat(27)));
+        let ps = |state| from_ps(&format!("    7     5     6 {state}+   a) b"));
+        for process in [stat("S").unwrap(), ps("S").unwrap()] {
+            assert_eq!((process.id, process.parent, process.group, &*process.name), (7, 5, 6, "a) b"));
+        }
+        assert_eq!(stat("S").unwrap().sigterm, Disposition::Catches);
+        assert!(stat("Z").is_none() && ps("Z").is_none());
+    }
+}
