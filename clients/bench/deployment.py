@@ -3,6 +3,7 @@
 import argparse
 import statistics
 import time
+from datetime import datetime
 
 from rig.load import repeating
 from rig.serve import Installation, Instance, installed
@@ -52,6 +53,10 @@ def deploy(shop: Installation, old: Instance, *, overlaps: bool) -> tuple[Instan
         new = new or shop.serve()
         new.wait_until("to lead", new.leads)
     shop.check_effects()
+    return new, longest_wait(shop, began)
+
+
+def longest_wait(shop: Installation, since: datetime) -> float:
     query = """SELECT extract(epoch FROM max(e.at - p.at))
         FROM placed p JOIN effect e USING (aggregate, version) WHERE p.at > %s"""
-    return new, float(shop.sql(query, [began])[0][0])
+    return float(shop.sql(query, [since])[0][0])

@@ -6,6 +6,7 @@ from pathlib import Path
 import company
 import deployment
 import growth
+import handover
 import idle
 import limits
 import scaling
@@ -24,6 +25,7 @@ PARTS = {
     "open-transaction": snapshot.measure,
     "growth": growth.check,
     "serve": deployment.measure,
+    "handover": handover.measure,
 }
 
 
@@ -41,6 +43,7 @@ def main() -> None:
     parser.add_argument("--effects", type=int, default=1_000_000, help="of each run of growth")
     parser.add_argument("--naptime", type=int, default=60, metavar="SECONDS", help="autovacuum_naptime for growth")
     parser.add_argument("--history", type=int, default=1_000_000, metavar="EVENTS", help="kept events for serve")
+    parser.add_argument("--job", type=float, default=120, metavar="SECONDS", help="the long job of handover")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draws the throughput as SVG")
     options = parser.parse_args()
     for part in options.only or list(PARTS)[:3]:

@@ -23,6 +23,8 @@ class Proxy:
         self.port: int = self._listener.getsockname()[1]
         self._sockets: list[socket.socket] = []
         self._hanging: set[socket.socket] = set()
+        self._has_network = threading.Event()
+        self._has_network.set()
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut(self) -> None:
@@ -35,10 +37,16 @@ class Proxy:
         """The connections that exist stay open, and never pass another byte."""
         self._hanging |= set(self._sockets)
 
+    def partition(self) -> None:
+        """Nothing passes any more, not even the end of a connection."""
+        self.mode = Mode.HANG
+        self._has_network.clear()
+
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         self.cut()
+        self._has_network.set()
         for one in self._sockets:
             one.close()
 
@@ -65,6 +73,7 @@ class Proxy:
                 selector.register(source, selectors.EVENT_READ, (source, destination))
             while True:
                 for key, _ in selector.select():
+                    self._has_network.wait()
                     source, destination = key.data
                     if not (data := source.recv(1 << 16)):
                         return
