@@ -148,17 +148,31 @@ COMMENT ON COLUMN waljet.round.snapshot IS 'Its events are visible in this snaps
 COMMENT ON COLUMN waljet.round.counts IS 'The number of its rows in each table, as OID:rows.';
 
 CREATE TABLE waljet.journal (
-    slot           text           NOT NULL PRIMARY KEY,
-    stream         text           NOT NULL,
-    stream_created text           NOT NULL,
-    history        text           NOT NULL,
-    floor          bigint         NOT NULL,
-    below_floor_at timestamptz,
-    deleted        int8multirange NOT NULL DEFAULT '{}',
-    missing        int8multirange NOT NULL DEFAULT '{}',
-    refilled_to    bigint         NOT NULL DEFAULT 0,
-    plan           bytea,
-    given_up       jsonb          NOT NULL DEFAULT '[]'
+    slot            text           NOT NULL PRIMARY KEY,
+    stream          text           NOT NULL,
+    stream_created  text           NOT NULL,
+    history         text           NOT NULL,
+    floor           bigint         NOT NULL,
+    below_floor_at  timestamptz,
+    deleted         int8multirange NOT NULL DEFAULT '{}',
+    missing         int8multirange NOT NULL DEFAULT '{}',
+    refilled_to     bigint         NOT NULL DEFAULT 0,
+    plan            bytea,
+    given_up        jsonb          NOT NULL DEFAULT '[]',
+
+    servers         text,
+
+    holes           int8multirange NOT NULL DEFAULT '{}',
+
+    copies          jsonb          NOT NULL DEFAULT '{}',
+
+    stream_settings jsonb          NOT NULL DEFAULT '{}',
+
+    id_rules        jsonb          NOT NULL DEFAULT '[]',
+
+    settled_to      bigint         NOT NULL DEFAULT 0,
+
+    boundary        jsonb
 );
 COMMENT ON TABLE waljet.journal IS 'The stream that the journal of each relay describes.';
 COMMENT ON COLUMN waljet.journal.stream_created IS 'When that stream was created, as NATS writes it.';
@@ -170,6 +184,13 @@ COMMENT ON COLUMN waljet.journal.missing IS 'The sequences before the last page 
 COMMENT ON COLUMN waljet.journal.refilled_to IS 'Messages up to this sequence may be older than NATS knows.';
 COMMENT ON COLUMN waljet.journal.plan IS 'Entries that were written before their messages were sent.';
 COMMENT ON COLUMN waljet.journal.given_up IS 'The last gaps after which the relay has continued without some events.';
+COMMENT ON COLUMN waljet.journal.servers IS 'The run of the NATS server in which the relay has last looked for holes.';
+COMMENT ON COLUMN waljet.journal.holes IS 'The sequences whose events the stream lacks without a known reason.';
+COMMENT ON COLUMN waljet.journal.copies IS 'The sequences of the copies of each replay, by its name.';
+COMMENT ON COLUMN waljet.journal.stream_settings IS 'The settings of the stream that waljet init would not have chosen.';
+COMMENT ON COLUMN waljet.journal.id_rules IS 'The prefix of the event ids of each table, from a sequence on.';
+COMMENT ON COLUMN waljet.journal.settled_to IS 'The rows of the events up to this sequence are gone, or below the boundary. Later pages stay, also below the floor.';
+COMMENT ON COLUMN waljet.journal.boundary IS 'Which rows of the outbox need no catch-up, in terms that survive a dump.';
 
 CREATE TABLE waljet.journal_page (
     slot           text        NOT NULL,
@@ -353,7 +374,60 @@ BEGIN
 END
 $$;
 
+-- Tells dispatcher and deliverer why sequences of a stream are empty. It returns nothing of an event.
+CREATE OR REPLACE FUNCTION waljet.absences(of_stream text, created text)
+    RETURNS TABLE (floor bigint, deleted int8multirange, holes int8multirange, copies jsonb)
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The owner of a table chooses the code that reading it runs, so it must have this function's privileges already.
+    IF EXISTS (
+        SELECT FROM pg_class WHERE oid = to_regclass('waljet.journal')
+            AND pg_has_role(relowner, current_user, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+    ) THEN
+        -- Each relay of a stream notes the same. One that has stopped is behind the others.
+        RETURN QUERY SELECT j.floor, j.deleted, j.holes, j.copies FROM waljet.journal j
+            WHERE j.stream = of_stream AND created IN (j.history, j.stream_created)
+            ORDER BY j.floor DESC, (SELECT sum(upper(run) - lower(run)) FROM unnest(j.deleted) run) DESC NULLS LAST
+            LIMIT 1;
+    END IF;
+END
+$$;
+
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+
+-- ==== Privileges ====
+
+GRANT EXECUTE ON FUNCTION waljet.absences(text, text) TO PUBLIC;
+
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{absences, check_event, checkpoint, correct_xid,
+        dead_letter, dead_letter_payload, dead_letter_relay, emit,
+        emit_bytes, installation, journal, journal_page,
+        message_prefix, relay_version, round, store_lease}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;

@@ -23,6 +23,7 @@ pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix"
     "0011_relay_version",
     "0019_polled_partitions",
     "0030_journal",
+    "0040_journal_evidence",
 ]};
 
 /// The table and the functions with which an event takes effect once.
