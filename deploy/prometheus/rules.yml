@@ -104,6 +104,20 @@ groups:
             then find out why the slot does not advance: waljet slot show --sample 10s.
           runbook: docs/reference/alerts.md#waljetslotnearlimit
 
+      - alert: WaljetStreamLacksEvents
+        expr: >-
+          max without (instance, pod) (
+            waljet_stream_missing_events * on (job, instance) group_left (database, slot, stream) waljet_relay_info
+          ) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: 'stream {{ $labels.stream }} lacks {{ $value }} events of {{ $labels.database }}'
+          description: >-
+            NATS may have lost them in a power cut. Workers and webhooks that have not read them wait, and so does the clean-up.
+            waljet status prints the commands that bring them back.
+          runbook: docs/reference/alerts.md#waljetstreamlacksevents
+
       - alert: WaljetDeadLetters
         expr: >-
           max without (instance, pod) (

@@ -100,6 +100,8 @@ tests:
         values: 1000000000-25000000x40
       - series: 'waljet_dead_letters{job="waljet", instance="a:9464"}'
         values: 0x20 3x40
+      - series: 'waljet_stream_missing_events{job="waljet", instance="a:9464"}'
+        values: 0x30 5x30
       - series: 'waljet_reconnects_total{job="waljet", instance="a:9464", end="postgres"}'
         values: 0x20 1+1x40
       - series: 'waljet_read_back_unsure_events_total{job="waljet", instance="a:9464"}'
@@ -114,6 +116,7 @@ tests:
           - { labels: '{alertname="WaljetMayHaveDoubled"}', value: 1 }
           - { labels: '{alertname="WaljetReconnects"}', value: 1 }
           - { labels: '{alertname="WaljetSlotNearLimit"}', value: 1 }
+          - { labels: '{alertname="WaljetStreamLacksEvents"}', value: 1 }
 
   - name: timers that are a little late, then overdue, then refused, then unreadable
     interval: 1m

@@ -23,7 +23,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     let names_databases = !databases.is_empty();
     let options = Options {
         databases: or_one(databases, &relay.source.connect.direct()),
-        journal: (names_databases && relay.against_journal().is_none()).then(|| relay.source.connect.clone()),
+        journal: relay.against_journal().is_none().then(|| relay.source.connect.clone()),
         nats: relay.nats.clone(),
         stream: relay.stream.stream.clone(),
         streams: values.list("dispatch.streams"),

@@ -179,7 +179,7 @@ impl Deliverer {
     /// Takes over, unless another process delivers.
     async fn begin(&mut self, database: &Database, memory: &mut Memory) -> Result<Option<Session>, Fault> {
         // First, so that a process without NATS does not keep the lease from one that has it.
-        let stream = self.source.open().await?;
+        let stream = self.source.open().await?.waiting_at_holes(&self.settings.borrow().options.replays);
         let Some(mut lease) = Lease::take(database, &self.owner).await? else { return Ok(None) };
         let taken = Instant::now();
         // This process may have stood by for long.

@@ -48,6 +48,12 @@ impl Source {
         }
     }
 
+    /// Lets its readers ask the relay's journal why a sequence is empty.
+    #[must_use]
+    pub fn with_journal(self, journal: Option<Arc<dyn waljet_stream::Journal>>) -> Self {
+        Self { requests: self.requests.with_journal(journal), ..self }
+    }
+
     /// Finds the stream, to read several messages of it.
     pub async fn open(&self) -> Result<Stream, Fault> {
         Stream::open(self.requests.clone(), &self.stream, &self.subjects).await.map_err(stream_fault)

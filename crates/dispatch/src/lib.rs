@@ -20,6 +20,7 @@ mod consumer;
 mod database;
 mod dispatcher;
 pub mod error;
+mod journal;
 mod memory;
 mod nats;
 #[cfg(test)]
@@ -79,7 +80,7 @@ pub fn run<'a>(options: &'a Options, monitor: &'a Monitor, mut shutdown: Shutdow
         let mut tasks = JoinSet::new();
         tasks.spawn(monitor.clone().show_life());
         let nats = tokio::select! {
-            nats = Nats::connect(&options.nats, monitor, &mut tasks) => nats?,
+            nats = Nats::connect(&options.nats, options.journal_for_readers(), monitor, &mut tasks) => nats?,
             () = shutdown.draining() => return Ok(()),
         };
         let supervise = |database| Supervisor::new(options, database, &nats, monitor).run(shutdown.clone());

@@ -1,5 +1,6 @@
 //! The connection to NATS, which all consumers share.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -7,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::NatsOptions;
-use waljet_stream::Requests;
+use waljet_stream::{Journal, Requests};
 
 use crate::status::Monitor;
 
@@ -28,6 +29,7 @@ impl Nats {
     /// Waits until the server answers. One of the `tasks` then keeps `max_payload` up to date.
     pub(crate) async fn connect(
         options: &NatsOptions,
+        journal: Option<Arc<dyn Journal>>,
         monitor: &Monitor,
         tasks: &mut JoinSet<()>,
     ) -> Result<Self, Fault> {
@@ -42,7 +44,7 @@ impl Nats {
         monitor.connected(client.clone());
         let (limit, max_payload) = watch::channel(read_limit(options, &client).await);
         tasks.spawn(follow_limit(options.clone(), client.clone(), limit));
-        Ok(Self { requests: Requests::new(client, &options.js_prefix()), max_payload })
+        Ok(Self { requests: Requests::new(client, &options.js_prefix()).with_journal(journal), max_payload })
     }
 }
 

@@ -194,7 +194,8 @@ impl Service {
                 format!("consumer {name:?} reads stream {stream:?}, but the settings name {:?}", self.broker.stream);
             return Err(Fault::new(SETTINGS, what).hint(self.hint(Situation::StreamIsAnother)).into());
         }
-        let seen = self.look(takeover.position).await?;
+        let broker = self.broker.for_reader(&self.replays);
+        let seen = self.until_answered(|| broker.inspect_to_begin(takeover.position)).await?;
         if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
             let id = gap_id(gap, takeover.position, seen.created);
             if !self.accepted.contains(&id) {
@@ -259,7 +260,7 @@ impl Service {
         flow: Flow<Event>,
         outlet: impl Outlet,
     ) -> Result<End, Halt> {
-        self.broker.ignores_copies = self.replays.is_empty();
+        self.broker = self.broker.for_reader(&self.replays);
         let session = Session::new(self, ownership, takeover, (flow, outlet));
         match Box::pin(session.run(self)).await? {
             End::Gap(gap) => Err(self.halt(gap, None)),

@@ -1,13 +1,15 @@
 //! The stream, as the journal and a refill need it.
 
 use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::try_join_all;
+use serde_json::{Map, Value};
 use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::journal::upkeep::LISTED;
-use waljet_pipeline::journal::{Call, Entry, JournaledStream, Messages, Origin, StreamState};
+use waljet_pipeline::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, StreamState};
 use waljet_stream::{Message, RefillNote, note_copies};
 
 use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
@@ -15,23 +17,34 @@ use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::read::placed::places;
 use crate::read::scan::{Head, Scan};
+use crate::setup::edits;
+use crate::setup::provision::planned;
 use crate::{Client, JetStreamSink, error, subject};
 
 /// The most fillers that are in the stream at a time. A filler uses up a sequence, and is deleted at once.
 const FILLERS: u64 = 64;
+
+/// How many microseconds before a power cut a message may not have reached the disk. NATS syncs every two minutes.
+const UNSYNCED: i64 = 300_000_000;
+/// One message in so many bytes is read to open each file, and at most so many messages. Only the files of a small
+/// stream are smaller, and those have a quarter of it.
+const BYTES_BETWEEN_PROBES: u64 = 1 << 20;
+const PROBES: usize = 256;
 
 /// A stream that is accessed over the connection of its sink.
 #[derive(Debug)]
 pub struct StreamOfJournal {
     api: watch::Receiver<Option<Api>>,
     options: StreamOptions,
+    /// How often the stream has not said its state.
+    failures: AtomicU64,
 }
 
 impl JetStreamSink {
     /// Returns its stream, for the journal. That works while the sink is connected.
     #[must_use]
     pub fn stream_of_journal(&self) -> StreamOfJournal {
-        StreamOfJournal { api: self.shared_api.subscribe(), options: self.stream.clone() }
+        StreamOfJournal { api: self.shared_api.subscribe(), options: self.stream.clone(), failures: AtomicU64::new(0) }
     }
 }
 
@@ -40,7 +53,7 @@ impl StreamOfJournal {
     #[must_use]
     pub fn on_client(client: &Client, nats: &NatsOptions, options: &StreamOptions) -> Self {
         let api = watch::channel(Some(Api::on_client(client, nats, nats.connect_timeout))).1;
-        Self { api, options: options.clone() }
+        Self { api, options: options.clone(), failures: AtomicU64::new(0) }
     }
 
     /// Returns whether the stream tells its readers that a relay can refill it.
@@ -50,6 +63,40 @@ impl StreamOfJournal {
     /// Any fault of the request.
     pub async fn has_note(&self) -> Result<bool, Fault> {
         Ok(self.api()?.state(self.name()).await?.note().is_some())
+    }
+
+    /// Gives a refilled stream those [settings](StreamState::settings) of the lost one that would have hindered the
+    /// refill.
+    ///
+    /// # Errors
+    ///
+    /// The user may not update the stream, or any fault of a request.
+    pub async fn finish_settings(&self, lost: &Map<String, Value>) -> Result<(), Fault> {
+        let later = edits::after_refill(lost);
+        if later.is_empty() {
+            return Ok(());
+        }
+        let hint =
+            format!("set them with nats stream edit {}: {}", shell_word(self.name()), Value::from(later.clone()));
+        let add = |settings: &mut Value| later.into_iter().for_each(|(name, value)| settings[name] = value);
+        let edited = self.api()?.apart().await.edit(self.name(), add).await;
+        edited.map_err(|error| error.fault("restore the last settings of the stream", self.name()).hint(hint))
+    }
+
+    /// Names the present run of the stream's leader, in the same way for each connection if that is possible.
+    fn servers(&self, api: &Api, info: &StreamInfo) -> String {
+        let (server, ClusterInfo { leader, leader_since }) = (api.server(), info.cluster.clone().unwrap_or_default());
+        let is_leader = !api.requests().is_remote() && leader.as_ref().is_none_or(|name| *name == server.server_name);
+        let leader = leader.unwrap_or_default();
+        match leader_since {
+            Some(since) => format!("{leader} since {since}"),
+            None if is_leader => server.server_id,
+            // Only a connection on which the leader has always answered shows that it has not restarted.
+            None => {
+                let failures = self.failures.load(Ordering::Relaxed);
+                format!("{leader} behind {} {} {failures}", server.server_id, server.client_id)
+            }
+        }
     }
 
     fn api(&self) -> Result<Api, Fault> {
@@ -89,8 +136,8 @@ impl JournaledStream for StreamOfJournal {
     fn state(&self) -> Call<'_, StreamState> {
         Box::pin(async move {
             let api = self.api()?;
-            let (info, server) = (api.state(self.name()).await?, api.server());
-            let ClusterInfo { leader, leader_since } = info.cluster.clone().unwrap_or_default();
+            let read = api.state_and_settings(self.name()).await;
+            let (info, settings) = read.inspect_err(|_| _ = self.failures.fetch_add(1, Ordering::Relaxed))?;
             let (config, state) = (&info.config, &info.state);
             let unsuitable = (!info.allows_journal()).then(|| match info.removes_consumed() {
                 true => format!("the retention {}", config.retention),
@@ -102,12 +149,39 @@ impl JournaledStream for StreamOfJournal {
                 history: info.history(),
                 first: if state.messages == 0 { state.last_seq + 1 } else { state.first_seq },
                 last: state.last_seq,
-                deleted: state.num_deleted,
+                deleted: state.empty(),
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
-                is_full: is_full(&info, server.max_payload as u64),
-                servers: [server.server_id, leader.unwrap_or_default(), leader_since.unwrap_or_default()].join(" "),
+                is_full: is_full(&info, api.server().max_payload as u64),
+                servers: self.servers(&api, &info),
+                settings: edits::of(settings, &planned(&api, &self.options)),
                 unsuitable,
             })
+        })
+    }
+
+    fn verified_state(&self) -> Call<'_, StreamState> {
+        Box::pin(async move {
+            let api = self.api()?;
+            let StreamInfo { state, config, .. } = api.state(self.name()).await?;
+            // A new leader must not wait for this, and one power cut does not reach several servers.
+            let probes = if config.num_replicas > 1 || state.messages == 0 { 0 } else { PROBES };
+            let step = (state.messages / (state.bytes / BYTES_BETWEEN_PROBES).max(8)).max(1) as usize;
+            let mut newest = None;
+            for sequence in (state.first_seq..=state.last_seq).rev().step_by(step).chain([state.first_seq]).take(probes)
+            {
+                let found = match api.head(self.name(), sequence).await {
+                    // The server has looked at the file, whatever it says about it.
+                    Err(ApiError::Broker { .. }) => None,
+                    found => found.map_err(self.failed("read the end of the stream"))?,
+                };
+                let Some(found) = found else { continue };
+                let written_at = headers::parse_commit_time(&found.time).unwrap_or_default();
+                // A refill may have stored the newest message long after the cut.
+                if written_at.0 < *newest.get_or_insert(Message::from(found).position.stored_at) - UNSYNCED {
+                    break;
+                }
+            }
+            self.state().await
         })
     }
 
@@ -119,7 +193,10 @@ impl JournaledStream for StreamOfJournal {
             let mut take = |head: Head| {
                 let message = Message::from(head);
                 let row_time = message.headers.get(headers::ROW_TIME).and_then(headers::parse_commit_time);
-                found.copies.extend(message.headers.get(headers::REPLAY).map(|_| message.position.sequence));
+                // Any publisher can set this header, and not each database can store each text.
+                let replay =
+                    message.headers.get(headers::REPLAY).map(|name| name.replace(|c: char| !c.is_ascii_graphic(), "_"));
+                found.copies.extend(replay.map(|name| (message.position.sequence, name)));
                 found.events.extend(entry(&message, &own).map(|entry| (entry, row_time)));
                 ControlFlow::Continue(())
             };
@@ -141,7 +218,7 @@ impl JournaledStream for StreamOfJournal {
         Box::pin(async move {
             let (api, mut ranges) = (self.api()?, Vec::<RangeInclusive<u64>>::new());
             let info = api.state(self.name()).await?;
-            if info.state.num_deleted <= LISTED {
+            if (info.state.empty()..=LISTED).contains(&info.state.num_deleted) {
                 let mut listed =
                     api.removed(self.name()).await.map_err(self.failed("read which messages were removed"))?;
                 listed.sort_unstable();
@@ -209,13 +286,18 @@ impl JournaledStream for StreamOfJournal {
         })
     }
 
-    fn announce_copies(&self, copies: Vec<RangeInclusive<u64>>) -> Call<'_, ()> {
+    fn announce_copies<'a>(&'a self, copies: &'a Copies) -> Call<'a, ()> {
         Box::pin(async move {
             let api = self.api()?;
-            if !api.has_metadata() {
+            let note = |settings: &mut Value| note_copies(copies, settings, api.has_metadata());
+            // `waljet init` has done it for a new stream, and needed no permission to update it.
+            let (_, present) = api.state_and_settings(self.name()).await?;
+            let mut wanted = present.clone();
+            note(&mut wanted);
+            if wanted == present {
                 return Ok(());
             }
-            let noted = api.edit(self.name(), |settings| note_copies(&copies, settings)).await;
+            let noted = api.apart().await.edit(self.name(), note).await;
             noted.map_err(self.failed("note the copies of replays in the stream"))
         })
     }
@@ -223,7 +305,12 @@ impl JournaledStream for StreamOfJournal {
     fn announce<'a>(&'a self, continues: Option<(&'a str, u64)>) -> Call<'a, ()> {
         Box::pin(async move {
             let note = continues.map(|(history, until)| RefillNote { history: Some(history.to_owned()), until });
-            let noted = self.api()?.set_note(self.name(), Some(&note.unwrap_or_default())).await;
+            let api = self.api()?;
+            let change = |settings: &mut Value| {
+                RefillNote::set(Some(&note.unwrap_or_default()), settings, api.has_metadata());
+                note_copies(&Copies::new(), settings, api.has_metadata());
+            };
+            let noted = api.edit(self.name(), change).await;
             noted.map_err(self.failed("change the note of the stream"))
         })
     }
@@ -233,6 +320,7 @@ impl JournaledStream for StreamOfJournal {
 fn is_full(StreamInfo { config, state, .. }: &StreamInfo, largest: u64) -> bool {
     let reaches = |value: u64, limit: i64| limit > 0 && value >= limit.cast_unsigned();
     config.discard != "new"
+        && state.messages > 0
         && (reaches(state.messages, config.max_msgs) || reaches(state.bytes + largest, config.max_bytes))
 }
 

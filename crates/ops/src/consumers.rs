@@ -19,6 +19,8 @@ mod type_index;
 mod unprocessed;
 mod workers;
 
+use std::sync::Arc;
+
 use futures_util::future::join_all;
 use serde::Serialize;
 use waljet_config::Config;
@@ -31,6 +33,7 @@ use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
+use waljet_stream::{Journal, Requests};
 
 pub use self::causes::Cause;
 pub use self::given_up::GivenUp;
@@ -55,6 +58,7 @@ pub struct Consumers {
     /// Where they are.
     pub databases: Vec<ConnectOptions>,
     nats: NatsOptions,
+    journal: Option<Arc<dyn Journal>>,
     /// The relay whose outbox can fill a gap.
     relay: Box<RelayOptions>,
 }
@@ -117,7 +121,12 @@ impl Consumers {
         let others =
             if config.dispatch.names_databases { served.iter().filter(is_new).collect() } else { Vec::from_iter(own) };
         let databases = database.map_or_else(|| watched.iter().chain(others).cloned().collect(), |named| vec![named]);
-        Self { databases, nats: config.relay.nats.clone(), relay: Box::new(config.relay.clone()) }
+        Self {
+            databases,
+            nats: config.relay.nats.clone(),
+            journal: config.dispatch.options.journal_for_readers(),
+            relay: Box::new(config.relay.clone()),
+        }
     }
 
     /// Keeps only the database with this name, such as `db:5432/shop`.
@@ -131,7 +140,9 @@ impl Consumers {
     pub fn list(&self) -> Operation<'_, Vec<ConsumerState>> {
         Box::pin(async move {
             let (mut all, mut remarks, mut faults) = (Vec::new(), Vec::new(), Vec::new());
-            let read = |database| async move { Reader::new(database, &self.nats).read_and_count().await };
+            let read = |database| async move {
+                Reader::new(database, &self.nats, self.journal.clone()).read_and_count().await
+            };
             for (database, (found, fault)) in self.databases.iter().zip(join_all(self.databases.iter().map(read)).await)
             {
                 if found.is_empty() && fault.is_none() {
@@ -167,8 +178,9 @@ impl Consumers {
             };
             let client = waljet_jetstream::connect(&self.nats).await?;
             let stream = stream_of(&client, &self.nats, &consumer).await?;
+            let requests = Requests::new(client, &self.nats.js_prefix()).with_journal(self.journal.clone());
             // A new position would hide the gap.
-            if let Some(code) = gap(&consumer, &stream).await? {
+            if let Some(code) = gap(&consumer, &stream, &requests).await? {
                 let stream = &consumer.stream;
                 let what = format!("stream {stream:?} does not continue at the position of consumer {name:?} ({code})");
                 let hint = "check that nats.url names the consumer's server; if so, start the service: its error says \

@@ -11,7 +11,7 @@ use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
 use waljet_pipeline::poll::Lease;
 use waljet_postgres::{PolledDatabase, SlotState, slot};
-use waljet_relay::{RelayOptions, gap};
+use waljet_relay::{RelayOptions, gap, journal};
 
 use crate::consumers::{Consumers, GivenUp, given_up};
 use crate::overview::{self, Condition, Part, Problem};
@@ -126,11 +126,15 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             }
             Err(why) => why,
         };
-        let ((answer, faults), gap, loss) =
-            tokio::join!(ask_servers(&config.relay), gap::pending(&config.relay), gap::stream_loss(&config.relay));
-        let gap = gap.or(loss);
-        let has_gap = gap.is_some();
-        let problems = Vec::from_iter(gap.map(gap_problem));
+        let ((answer, faults), gap, loss, holes) = tokio::join!(
+            ask_servers(&config.relay),
+            gap::pending(&config.relay),
+            gap::stream_loss(&config.relay),
+            journal::holes(&config.relay)
+        );
+        let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
+        problems.extend(holes.iter().flatten().map(overview::of_holes));
+        let has_gap = !problems.is_empty();
         let status = Status { from: format!("the servers, since {why}"), answer, problems, given_up: Vec::new() };
         let outcome = Outcome::of(status).missing(faults);
         Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome })

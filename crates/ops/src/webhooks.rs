@@ -15,9 +15,10 @@ pub fn prepared(config: &Config) -> Result<Prepared, Failure> {
 pub fn source(config: &Config) -> impl Future<Output = Result<Source, Fault>> + Send + use<> {
     let (nats, stream) = (config.relay.nats.clone(), &config.relay.stream);
     let (name, subjects) = (stream.stream.clone(), stream.subject_space.clone());
+    let journal = config.dispatch.options.journal_for_readers();
     async move {
         let client = Box::pin(waljet_jetstream::connect(&nats)).await?;
-        Ok(Source::new(client, &nats.js_prefix(), (&name, &subjects)))
+        Ok(Source::new(client, &nats.js_prefix(), (&name, &subjects)).with_journal(journal))
     }
 }
 

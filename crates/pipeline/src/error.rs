@@ -121,13 +121,13 @@ pub const CODES: &[(Code, &str)] = &[
     (
         UNDECODABLE,
         "A replication message of PostgreSQL does not have the format that the PostgreSQL manual describes for its \
-         protocol version. The relay confirms nothing after this message, and reconnects with growing pauses. Please \
+         protocol version. The relay confirms nothing after this message, and reconnects with a backoff. Please \
          report this as a bug, with the PostgreSQL version.",
     ),
     (
         PROTOCOL,
         "PostgreSQL's replication messages came in an order that the protocol does not allow, such as a row outside a \
-         transaction. The relay confirms nothing after that point, and reconnects with growing pauses. Check that \
+         transaction. The relay confirms nothing after that point, and reconnects with a backoff. Check that \
          PostgreSQL itself answers at the address. If it does, please report this as a bug, with the PostgreSQL \
          version.",
     ),
@@ -292,7 +292,8 @@ pub const CODES: &[(Code, &str)] = &[
         "The relay cannot write its [journal](../run/recovery.md#nats-has-lost-messages), from which it refills a \
          stream that has lost messages. If the journal's tables or the privileges for them are missing, the relay \
          publishes events without a journal, and `waljet init` creates what is missing. After any other failure, the \
-         relay tries again, and stores no checkpoint meanwhile.",
+         relay tries again, and stores no checkpoint meanwhile. It also waits with this code at a \
+         [hole](gaps.md#holes) after its checkpoint.",
     ),
     (
         REFILL,

@@ -20,6 +20,7 @@
 mod comparison;
 mod completion;
 mod floor;
+mod id_rules;
 mod page;
 mod publisher;
 mod reader;
@@ -27,17 +28,20 @@ mod recorder;
 mod refill;
 mod removals;
 mod repair;
-mod sequences;
+pub(crate) mod sequences;
 mod servers;
 mod trimming;
 pub mod upkeep;
 
 pub use self::completion::complete;
+pub use self::id_rules::{IdRule, TableIds};
 pub use self::page::{Entry, Origin, Page, PageWriter, Source};
 pub use self::reader::Reader;
 pub use self::recorder::Recorder;
 pub(crate) use self::recorder::{Mismatch, Status};
 pub use self::refill::{Consent, Obstacle, Progress, Refill};
-pub use self::removals::Holes;
-pub use self::servers::{Call, Change, Head, Journal, JournaledStream, Messages, Originals, OutboxRows, StreamState};
+pub use self::removals::{Holes, accept_holes, find_holes};
+pub use self::servers::{
+    Call, Change, Copies, Head, Journal, JournaledStream, Messages, Originals, OutboxRows, StreamState,
+};
 pub use self::trimming::trim;

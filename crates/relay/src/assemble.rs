@@ -13,7 +13,7 @@ use waljet_fault::{Code, Fault};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Holes, Progress, Recorder};
+use waljet_pipeline::journal::{Holes, IdRule, Progress, Recorder};
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
     Pipeline, PipelineOptions, ReplayWindow, Republish, Source, Status,
@@ -140,7 +140,7 @@ fn assemble_with<S: Source>(
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     // A replay writes no journal. The relay notes its copies.
     let recorder = journal::table(config, parts.shared).filter(|_| endless || by_id).map(|journal| {
-        let recorder = Recorder::new(journal, sink.stream_of_journal());
+        let recorder = Recorder::new(journal, sink.stream_of_journal()).with_id_rule(IdRule::of(&config.outbox));
         if config.has_own_broker { recorder.without_disk() } else { recorder }
     });
     let views = Views {
@@ -500,6 +500,8 @@ impl Views {
         }
         self.monitor.metrics.set(&status);
         self.metrics.set(postgres.slot.as_ref());
+        let holes = self.holes();
+        self.metrics.missing.set(holes.as_ref().map_or(0, |holes| holes.events.cast_signed()));
         let dead_letters = status.dead_letters.dead;
         RelayStatus {
             version: env!("CARGO_PKG_VERSION"),
@@ -510,7 +512,7 @@ impl Views {
             dead_letters,
             refill: self.refilling().map(|refill| refill.progress),
             stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
-            holes: self.holes(),
+            holes,
             clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }

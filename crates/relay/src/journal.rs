@@ -7,8 +7,8 @@ mod rows;
 mod spare;
 
 use waljet_fault::{Action, Fault};
-use waljet_jetstream::{RefillNote, StreamOfJournal};
-use waljet_pipeline::journal::{Head, Journal, upkeep};
+use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
+use waljet_pipeline::journal::{Head, Holes, IdRule, Journal, find_holes, upkeep};
 use waljet_postgres::{JournalTable, SharedConnection};
 
 pub(crate) use self::checks::check_access;
@@ -29,32 +29,66 @@ pub(crate) async fn usable_head(journal: &JournalTable) -> Result<Option<Head>, 
     journal.head().await.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
 }
 
-/// Returns the note for the stream, if `waljet init` has to create it now. If the journal has all of a lost stream, the
-/// note says that the new one continues it.
-pub fn note_for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<RefillNote>, Fault>> {
+/// Reads how the ids of the journal's events were made.
+async fn id_rules(config: &RelayOptions) -> Result<Vec<IdRule>, Fault> {
+    let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
+    Ok(usable_head(&journal).await?.unwrap_or_default().id_rules)
+}
+
+/// Returns what the stream gets, if `waljet init` has to create it now. If the journal has all of a lost stream, the
+/// new one says that it continues that.
+pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None).map(JournalTable::reading_as_owner) else { return Ok(None) };
         let head = usable_head(&journal).await?.filter(|head| head.stream == config.stream.stream);
-        let Some(head) = head else { return Ok(Some(RefillNote::default())) };
+        let Some(head) = head else { return Ok(Some(Inherited::default())) };
         let until = checkpoint::load_as_owner(config)
             .await?
             .and_then(|stored| stored.stream)
             .map_or(0, |mark| mark.last_sequence);
-        let is_complete = journal.last_missing(until).await?.is_none();
-        Ok(Some(if is_complete { RefillNote { history: Some(head.history), until } } else { RefillNote::default() }))
+        let mut inherited = Inherited::default();
+        // The settings of a built-in server are ours alone.
+        if !config.has_own_broker {
+            inherited.settings = head.settings;
+        }
+        if journal.last_missing(until).await?.is_none() {
+            (inherited.note, inherited.copies) = (RefillNote { history: Some(head.history), until }, head.copies);
+        }
+        Ok(Some(inherited))
     })
 }
 
-/// Notes the gap that `--accept-gap` is about to accept. Without a journal, only the log has it.
-pub(crate) async fn note_accepted_gap(config: &RelayOptions, gap: &Fault) -> Result<(), Fault> {
+/// Asks both servers for the events that the stream lacks without a known reason.
+pub fn holes(config: &RelayOptions) -> Call<'_, Result<Option<Holes>, Fault>> {
+    Box::pin(async move {
+        let Some(journal) = table(config, None).filter(|_| !config.has_own_broker) else { return Ok(None) };
+        if usable_head(&journal).await?.is_none() {
+            return Ok(None);
+        }
+        let client = waljet_jetstream::connect(&config.nats).await?;
+        find_holes(&journal, &StreamOfJournal::on_client(&client, &config.nats, &config.stream), waljet_job::now())
+            .await
+    })
+}
+
+/// Notes what `--accept-gap` is about to accept: the `gap` at which the relay would end, or else the holes. Without a
+/// journal, only the log has it.
+pub(crate) async fn note_accepted(config: &RelayOptions, gap: Call<'_, Option<Fault>>) -> Result<(), Fault> {
     let Some(journal) = table(config, None) else { return Ok(()) };
+    // First, since servers that do not answer seem to have no other gap.
+    let holes = holes(config).await;
+    // The operator means that gap, and may never have seen the holes.
+    let Some(gap) = gap.await else {
+        let Some(holes) = holes? else { return Ok(()) };
+        return waljet_pipeline::journal::accept_holes(&journal, holes).await;
+    };
     if usable_head(&journal).await?.is_none() {
         return Ok(());
     }
     let Some(stored) = checkpoint::load(config).await? else {
         return Ok(());
     };
-    journal.note_given_up(&format!("{}-{}", gap.code, stored.confirmed.lsn), None, Some(stored.at)).await
+    journal.note_given_up(&format!("{}-{}", gap.code, stored.confirmed.lsn), stored.at).await
 }
 
 /// Removes the first events from the journal if their rows are gone, up to the sequence `last`.

@@ -1,6 +1,6 @@
 //! The metrics that are about the relay as a whole rather than about its pipeline.
 
-use prometheus::{Error, IntCounter, IntGaugeVec, Opts, Registry};
+use prometheus::{Error, IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
 use waljet_pipeline::KnownGauge;
 use waljet_postgres::SlotState;
 
@@ -14,6 +14,8 @@ pub(crate) struct RelayMetrics {
     safe: KnownGauge,
     /// Rows that the clean-up has deleted.
     pub deleted: IntCounter,
+    /// The events in the holes of the stream.
+    pub missing: IntGauge,
 }
 
 impl RelayMetrics {
@@ -35,9 +37,13 @@ impl RelayMetrics {
         let deleted =
             IntCounter::new("waljet_outbox_deleted_total", "Rows that the clean-up has deleted from outbox tables.")?;
         registry.register(Box::new(deleted.clone()))?;
+        let missing =
+            IntGauge::new("waljet_stream_missing_events", "Events that the stream lacks without a known reason.")?;
+        registry.register(Box::new(missing.clone()))?;
         let gauge = |name, help| KnownGauge::register(registry, name, help);
         Ok(Self {
             deleted,
+            missing,
             retained: gauge("waljet_slot_retained_bytes", "WAL that the server keeps for the slot.")?,
             catalog_age: gauge(
                 "waljet_slot_catalog_age",

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use waljet_fault::{Action, Code, Fault};
+use waljet_job::halt;
 use waljet_pipeline::clean_up::{self, Snapshots};
 use waljet_pipeline::dead_letter::Scope;
 use waljet_pipeline::{Checkpoint, OutboxTable};
@@ -17,6 +18,7 @@ use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, Partit
 use crate::assemble::Views;
 use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
+use crate::error::RETENTION;
 use crate::readers::{Passed, Readers};
 use crate::{Call, CheckpointStore, RelayOptions, RetentionMode};
 use crate::{checkpoint, journal};
@@ -191,9 +193,14 @@ async fn remove(
     Ok(())
 }
 
-/// Checks that the broker still has what the checkpoint counts as stored. Otherwise a catch-up needs the rows.
+/// Checks that the broker still has what the checkpoint counts as stored. Otherwise a repair needs the rows.
 pub fn check_broker<'a>(config: &'a RelayOptions, checkpoint: &'a Checkpoint) -> Call<'a, Result<(), Fault>> {
-    Box::pin(async move { clean_up::check_broker(&Broker::new(config, None), &config.stream.stream, checkpoint).await })
+    Box::pin(async move {
+        clean_up::check_broker(&Broker::new(config, None), &config.stream.stream, checkpoint).await?;
+        let Some(holes) = journal::holes(config).await? else { return Ok(()) };
+        let what = format!("no row is removed, since {}", holes.describe());
+        Err(halt(RETENTION, what).hint(holes.hint))
+    })
 }
 
 /// Returns the ids of the open dead letters, and of the events that wait for them.

@@ -1,5 +1,7 @@
 //! The stream: what it looks like, and single messages.
 
+mod removed;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -11,14 +13,11 @@ use waljet_event::filter::{of_destination, overlap};
 use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
 
-use crate::copies::Copies;
 use crate::gap::Seen;
 use crate::refill::{is_refilled, may_be_older_than};
 use crate::requests::micros;
-use crate::{Cursor, Message, Part, RefillNote, Refused, Requests, STREAM, Selection, StreamPosition};
+use crate::{Message, Part, RefillNote, Refused, Requests, STREAM, Selection, StreamPosition};
 
-/// The server lists removed sequences in one answer, which must stay below `max_payload`.
-const LISTED: u64 = 50_000;
 /// A server of a cluster that has just started may not know a stream yet. So it is asked again after this pause.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
@@ -30,8 +29,10 @@ pub struct Broker {
     pub stream: String,
     /// Filters for the subjects.
     pub subjects: Vec<String>,
-    /// Whether the reader accepts no replay, and so misses nothing if a refill leaves copies out.
-    pub ignores_copies: bool,
+    /// The replays whose copies the reader wants. It misses nothing if a refill leaves the others out.
+    replays: Vec<String>,
+    /// The sequences that were empty when the reader passed them. A repair may fill them before they are checked.
+    passed_over: Arc<Mutex<Vec<(u64, u64)>>>,
     /// Why readers cannot read. Each keeps its own text alive while it is stuck.
     obstacles: Arc<Mutex<Vec<Weak<String>>>>,
     /// Whether the stream had a [`RefillNote`] when it was last seen. Then it comes back after it was lost.
@@ -89,6 +90,11 @@ impl Info {
         RefillNote::find(&self.config.metadata, &self.config.description)
     }
 
+    /// Returns when the first stream with these sequences was created.
+    fn history(&self) -> String {
+        self.note().and_then(|note| note.history).unwrap_or_else(|| self.created.clone())
+    }
+
     /// Returns whether this is the stream of an earlier answer, and has not lost its end. A refilled message has a new time.
     fn continues(&self, earlier: &Self) -> bool {
         let (now, then) = (&self.state, &earlier.state);
@@ -110,6 +116,12 @@ impl Info {
 }
 
 impl State {
+    /// Counts the empty sequences after the first message. nats-server 2.9 leaves those of a damaged file out of
+    /// `num_deleted`, and out of its list.
+    fn empty(&self) -> u64 {
+        if self.messages == 0 { 0 } else { (self.last_seq + 1).saturating_sub(self.first_seq + self.messages) }
+    }
+
     fn average_size(&self) -> u64 {
         (self.bytes / self.messages.max(1)).max(1)
     }
@@ -129,7 +141,15 @@ impl Broker {
     /// There is none, or it cannot be read by position.
     pub async fn find(requests: Requests, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
         let (stream, obstacles, can_be_refilled) = (stream.unwrap_or_default(), Arc::default(), Arc::default());
-        let mut broker = Self { requests, stream, subjects, ignores_copies: false, obstacles, can_be_refilled };
+        let mut broker = Self {
+            requests,
+            stream,
+            subjects,
+            replays: Vec::new(),
+            passed_over: Arc::default(),
+            obstacles,
+            can_be_refilled,
+        };
         if broker.stream.is_empty() {
             let subject = broker.subjects.first().map_or(">", String::as_str);
             let names: Names = broker
@@ -166,6 +186,12 @@ impl Broker {
         }
         broker.check_transform(&info.config)?;
         Ok(broker)
+    }
+
+    /// Returns the same stream for one more reader, which wants the copies of these replays.
+    #[must_use]
+    pub fn for_reader(&self, replays: &[String]) -> Self {
+        Self { replays: replays.to_vec(), passed_over: Arc::default(), ..self.clone() }
     }
 
     /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages
@@ -278,6 +304,14 @@ impl Broker {
         Ok(seen)
     }
 
+    /// The same for a reader that is to begin there. Unwanted copies before the first message count as present.
+    pub async fn inspect_to_begin(&self, position: StreamPosition) -> Result<Seen, Refused> {
+        let info = self.refilled_info(position).await?;
+        let mut seen = self.describe(&info, position).await?;
+        self.identify_last(&mut seen).await?;
+        Ok(Seen { first: Box::pin(self.first_kept(&info, position.sequence)).await, ..seen })
+    }
+
     /// Reads the stream's information, unless a reader at this position has to wait for a refill.
     async fn refilled_info(&self, position: StreamPosition) -> Result<Info, Refused> {
         let info = self.info().await?;
@@ -312,10 +346,9 @@ impl Broker {
             self.message(position.sequence, Part::Headers).await?.map(|message| message.position)
         };
         let last = message.filter(|message| message.sequence == last.sequence).unwrap_or(last);
-        let created = info.note().and_then(|note| note.history).unwrap_or_else(|| info.created.clone());
         // An empty stream that never had a message says 0.
         let first = info.state.first_seq.max(1);
-        Ok(Seen { created: micros(&created), first, last, message, ..Seen::default() })
+        Ok(Seen { created: micros(&info.history()), first, last, message, ..Seen::default() })
     }
 
     /// Adds the fingerprint to the last position. A reader that moves there needs it after a refill.
@@ -350,39 +383,12 @@ impl Broker {
             if !later.continues(&info) {
                 return Err(Refused::failed("the stream has lost messages between two requests"));
             }
-            (info.state.first_seq, info.state.num_deleted) = (later.state.first_seq, later.state.num_deleted);
+            info = later;
         }
         let removed = Box::pin(self.removed(&info, checked)).await;
-        let removed = removed.map_err(|refused| self.unless_it_comes_back(refused))?;
-        Ok(Seen { first: info.state.first_seq.max(1), removed, ..seen })
-    }
-
-    /// Returns the ranges after a sequence in which messages were removed behind an older one that stays.
-    async fn removed(&self, Info { state, config, .. }: &Info, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
-        let (from, to) = ((after + 1).max(state.first_seq), state.last_seq);
-        if state.num_deleted == 0 || from > to {
-            return Ok(Vec::new());
-        }
-        let copies = if self.ignores_copies { Copies::find(&config.metadata) } else { Copies::default() };
-        if state.num_deleted <= LISTED {
-            let subject = format!("STREAM.INFO.{}", self.stream);
-            let info: Info = self.requests.send(&subject, &json!({ "deleted_details": true })).await?;
-            let listed = info.state.deleted.into_iter().flatten().filter(|sequence| (from..=to).contains(sequence));
-            return Ok(listed.filter(|at| copies.among(*at, *at) == 0).map(|sequence| (sequence, sequence)).collect());
-        }
-        // A new consumer tells how many messages there are from its start on.
-        let all = [">".to_owned()];
-        let selection = Selection { filters: &all, ..self.selection(from, Part::Headers) };
-        let present = match Cursor::open(&self.requests, selection, 1).await {
-            Ok(cursor) => {
-                let present = cursor.pending();
-                cursor.close().await;
-                present
-            }
-            Err(Refused::Answered(..)) => 0,
-            Err(refused) => return Err(refused),
-        };
-        Ok(if present + copies.among(from, to) > to - from { Vec::new() } else { vec![(from, to)] })
+        let mut removed = removed.map_err(|refused| self.unless_it_comes_back(refused))?;
+        removed.extend(self.passed_over_after(checked));
+        Ok(Seen { first: Box::pin(self.first_kept(&info, checked)).await, removed, ..seen })
     }
 
     /// Returns the position after which the messages are that were stored after this one.

@@ -1,35 +1,79 @@
-//! The sequences that a refill has left empty because they had only the copies of replays.
+//! The sequences that a refill leaves empty because they had only the copies of replays.
 //!
-//! They are in the stream's `metadata`, since a reader may have no access to the journal.
+//! The journal has all of them. For readers without access to it, the newest are also in a note of the stream, such as
+//! `fix1:11-20,25-25 fix2:40-90`.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+
+use crate::note;
 
 const NAME: &str = "waljet.copies";
-/// Only so many of the newest ranges are noted, since each answer about the stream has them.
-const RANGES: usize = 1000;
+/// The most bytes of the note, since each answer about the stream has it.
+const IN_METADATA: usize = 32 * 1024;
+/// A description may have 4 KiB, and the user's text needs room, too.
+const IN_DESCRIPTION: usize = 2 * 1024;
 
-/// Writes such sequences, in rising order, into the settings of a stream.
-pub fn note_copies(ranges: &[RangeInclusive<u64>], settings: &mut Value) {
-    let newest = ranges.iter().skip(ranges.len().saturating_sub(RANGES));
-    let pairs: Value = newest.map(|range| json!([range.start(), range.end()])).collect();
-    settings["metadata"][NAME] = json!(pairs.to_string());
+/// The sequences of the copies of each replay, in rising order, by its name. The name is empty if it is not known.
+pub type Copies = BTreeMap<String, Vec<RangeInclusive<u64>>>;
+
+/// Writes the newest copies into the settings of a stream. If there are none, it removes the note.
+pub fn note_copies(copies: &Copies, settings: &mut Value, has_metadata: bool) {
+    let mut all: Vec<_> =
+        copies.iter().flat_map(|(replay, ranges)| ranges.iter().map(move |range| (range, replay))).collect();
+    all.sort_unstable_by_key(|(range, _)| *range.start());
+    let (mut kept, mut room) = (BTreeMap::<_, Vec<_>>::new(), if has_metadata { IN_METADATA } else { IN_DESCRIPTION });
+    for (range, replay) in all.into_iter().rev() {
+        let text = format!("{}-{}", range.start(), range.end());
+        let size = text.len() + 1 + if kept.contains_key(replay) { 0 } else { replay.len() + 1 };
+        let Some(left) = room.checked_sub(size) else { break };
+        room = left;
+        kept.entry(replay).or_default().insert(0, text);
+    }
+    let replays: Vec<_> = kept.iter().map(|(replay, ranges)| format!("{replay}:{}", ranges.join(","))).collect();
+    note::set(NAME, (!replays.is_empty()).then(|| replays.join(" ")), settings, has_metadata);
 }
 
-/// The noted ranges, with both ends.
-#[derive(Default)]
-pub(crate) struct Copies(Vec<(u64, u64)>);
+/// Reads what [`note_copies`] has written.
+pub(crate) fn noted(metadata: &Value, description: &str) -> Copies {
+    let range =
+        |text: &str| text.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
+    let note = note::find(NAME, metadata, description).unwrap_or_default();
+    // Stored format 9 has no names.
+    if let Ok(pairs) = serde_json::from_str::<Vec<(u64, u64)>>(note) {
+        return Copies::from([(String::new(), pairs.into_iter().map(|(first, last)| first..=last).collect())]);
+    }
+    note.split(' ')
+        .filter_map(|text| text.rsplit_once(':'))
+        .map(|(replay, ranges)| (replay.to_owned(), ranges.split(',').filter_map(range).collect()))
+        .collect()
+}
 
-impl Copies {
-    pub(crate) fn find(metadata: &Value) -> Self {
-        Self(metadata[NAME].as_str().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default())
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_stored_form_is_read() {
+        for (note, replay) in [("[[3,5],[9,9]]", ""), ("fix1:3-5,9-9", "fix1")] {
+            assert_eq!(noted(&json!({ "waljet.copies": note }), "")[replay], [3..=5, 9..=9]);
+        }
     }
 
-    /// Returns how many of the sequences `from..=to` they have.
-    pub(crate) fn among(&self, from: u64, to: u64) -> u64 {
-        let later = self.0.iter().skip(self.0.partition_point(|(_, last)| *last < from));
-        let inside = later.take_while(|(first, _)| *first <= to);
-        inside.map(|(first, last)| (to.min(*last) + 1).saturating_sub(from.max(*first))).sum()
+    #[test]
+    fn the_note_has_the_newest_copies_that_fit() {
+        let many: Vec<_> = (1..=10_000).map(|run| 2 * run..=2 * run).collect();
+        let copies = Copies::from([("old".to_owned(), many.clone()), (String::new(), vec![30_000..=30_009])]);
+        for (has_metadata, limit) in [(true, IN_METADATA), (false, IN_DESCRIPTION)] {
+            let mut settings = json!({});
+            note_copies(&copies, &mut settings, has_metadata);
+            let found = noted(&settings["metadata"], settings["description"].as_str().unwrap_or_default());
+            assert!(found[""] == copies[""] && many.ends_with(&found["old"]));
+            assert!(settings.to_string().len().abs_diff(limit) < 64);
+        }
     }
 }

@@ -28,6 +28,8 @@ struct Follower<T, F> {
     /// The last message that was read for certain.
     last: StreamPosition,
     after: u64,
+    /// The sequences ahead that were empty at the last check, the last one first.
+    empty: Vec<(u64, u64)>,
     /// How many messages are requested singly after the consumer has failed. It grows while consumers bring nothing.
     singly: u64,
     messages: mpsc::Sender<Result<T, Gap>>,
@@ -49,8 +51,17 @@ impl Broker {
         messages: mpsc::Sender<Result<T, Gap>>,
         convert: impl Fn(Message) -> T + Send + Sync,
     ) {
-        let mut follower =
-            Follower { broker: self, created, last, after, singly: 1, messages, convert, obstacle: None };
+        let mut follower = Follower {
+            broker: self,
+            created,
+            last,
+            after,
+            empty: Vec::new(),
+            singly: 1,
+            messages,
+            convert,
+            obstacle: None,
+        };
         let (mut pause, mut failures) = (PAUSES.0, Repeats::default());
         loop {
             let before = follower.after;
@@ -119,13 +130,19 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
     }
 
     /// Ends with a gap if the stream is not the one that was read.
-    async fn check(&self) -> Result<ControlFlow<()>, Refused> {
+    async fn check(&mut self) -> Result<ControlFlow<()>, Refused> {
         let gap = match self.broker.inspect(self.last).await {
             Ok(seen) => same_stream(self.created, self.last, &seen).err(),
             Err(Refused::NotFound) => Some(Gap::Recreated),
             Err(refused) => return Err(refused),
         };
-        let Some(gap) = gap else { return Ok(Continue(())) };
+        let Some(gap) = gap else {
+            // Only a restart leaves holes that a repair can fill, and each restart leads here.
+            if self.broker.can_be_refilled() {
+                self.empty = Box::pin(self.broker.empty_after(self.after.max(self.last.sequence))).await?;
+            }
+            return Ok(Continue(()));
+        };
         // If nobody takes it, nobody reads any more.
         let _ = self.messages.send(Err(gap)).await;
         Ok(Break(()))
@@ -163,6 +180,9 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
     async fn send(&mut self, message: Message) -> ControlFlow<()> {
         let position = message.position;
         self.obstacle = None;
+        while let Some(empty) = self.empty.pop_if(|(first, _)| *first < position.sequence) {
+            self.broker.pass_over(empty);
+        }
         if message.is_filler() {
             // For the receiver, this is a hole like that of any deleted message.
             self.after = position.sequence;

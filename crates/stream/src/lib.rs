@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+mod absences;
 pub mod answer;
 mod broker;
 mod copies;
@@ -27,14 +28,16 @@ pub mod gap;
 pub mod headers;
 mod journaled;
 mod message;
+mod note;
 mod packed;
 pub mod reader;
 mod refill;
 mod requests;
 mod selection;
 
+pub use absences::{Absences, Journal};
 pub use broker::Broker;
-pub use copies::note_copies;
+pub use copies::{Copies, note_copies};
 pub use cursor::Cursor;
 pub use event::{Event, EventKey, StoredHead, WrittenRow};
 pub use journaled::{JournalEnd, Journaled};

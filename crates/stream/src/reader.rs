@@ -9,8 +9,9 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
 
+use crate::absences::within;
 pub use crate::gap::Gap;
-use crate::gap::{Reading, can_begin, same_stream};
+use crate::gap::{Reading, Seen, can_begin, same_stream};
 use crate::refill::may_be_older_than;
 use crate::{Broker, Event, Message, Part, Refused};
 pub use crate::{Requests, StreamPosition as Position};
@@ -20,6 +21,8 @@ const PAGE: u64 = 256;
 const PAGE_BYTES: u64 = 1 << 20;
 /// The pause after the stream could not be looked at.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// After so many looks at a hole, the log says that the reader waits.
+const LOOKS_UNTIL_WARNING: u64 = 6;
 
 /// How many microseconds the clock of the database may be ahead of the broker's.
 const CLOCKS_MAY_DIFFER: i64 = 3_600_000_000;
@@ -32,6 +35,9 @@ pub struct Stream {
     pub created: i64,
     /// The furthest message that was read. While the stream has it, all earlier sequences still have their events.
     furthest: Arc<Mutex<Position>>,
+    /// The replays whose copies are wanted.
+    replays: Arc<[String]>,
+    waits_at_holes: bool,
 }
 
 impl Stream {
@@ -43,12 +49,19 @@ impl Stream {
     pub async fn open(requests: Requests, name: &str, subjects: &str) -> Result<Self, Fault> {
         let broker = Broker::find(requests, Some(name.to_owned()), vec![subjects.to_owned()]).await?;
         let created = broker.inspect(Position::default()).await.map_err(not_seen)?.created;
-        Ok(Self { broker, created, furthest: Arc::default() })
+        Ok(Self { broker, created, furthest: Arc::default(), replays: Arc::default(), waits_at_holes: false })
+    }
+
+    /// Makes it the stream of a reader that must miss no event, and no copy of these replays. Such a reader passes an
+    /// empty sequence only when the journal says that its event does not come back.
+    #[must_use]
+    pub fn waiting_at_holes(self, replays: &[String]) -> Self {
+        Self { broker: self.broker.for_reader(replays), replays: replays.into(), waits_at_holes: true, ..self }
     }
 
     /// Returns what is missing after a position in the stream that was created at this time.
     pub async fn gap(&self, created: i64, position: Position) -> Result<Option<Gap>, Fault> {
-        Ok(can_begin(created, position, &self.broker.inspect(position).await.map_err(not_seen)?).err())
+        Ok(can_begin(created, position, &self.broker.inspect_to_begin(position).await.map_err(not_seen)?).err())
     }
 
     /// Returns a position with the fingerprint of its message, if the stream has that message.
@@ -85,7 +98,26 @@ impl Stream {
                 found = self.message(position.sequence).await?.filter(|found| may_be_older_than(found, latest));
             }
         }
+        if found.is_none() {
+            let only = (position.sequence, position.sequence);
+            let awaited = Box::pin(self.first_awaited(only, &[only])).await.map_err(not_seen)?;
+            // The sequence may also have another event by now.
+            if awaited.is_some() && self.message(position.sequence).await?.is_none() {
+                return Err(Refused::failed(is_awaited(position.sequence)).fault("read a message"));
+            }
+        }
         Ok(found.map(|found| Event::new(found, &self.broker.stream)))
+    }
+
+    /// Returns a sequence of a range for whose event the reader has to wait. `empty` are its parts that are known to
+    /// have no message at all.
+    async fn first_awaited(&self, range: (u64, u64), empty: &[(u64, u64)]) -> Result<Option<u64>, Refused> {
+        if !self.waits_at_holes {
+            return Ok(None);
+        }
+        let Some(known) = self.broker.absences().await? else { return Ok(None) };
+        let mut parts = empty.iter().copied().chain(within(&known.holes, range));
+        Ok(parts.find_map(|part| known.first_awaited(part)))
     }
 
     fn note_read(&self, position: Position) {
@@ -115,11 +147,12 @@ impl Stream {
         let (sender, messages) = mpsc::channel(ahead * size);
         let stream = self.broker.stream.clone();
         let convert = move |message: Message| (message.position, Event::new(message, &stream));
+        let broker = self.broker.for_reader(&self.replays);
         // It ends when nobody takes its messages any more.
-        tokio::spawn(self.broker.clone().read(self.created, known(after), after.sequence, sender, convert));
+        tokio::spawn(broker.clone().read(self.created, known(after), after.sequence, sender, convert));
         self.note_read(after);
         Pages {
-            stream: self.clone(),
+            stream: Self { broker, ..self.clone() },
             messages,
             size,
             reading: Reading::new(after),
@@ -134,6 +167,11 @@ impl Stream {
 /// Returns a position if its message is known. One that is only a sequence cannot prove anything about the stream.
 fn known(position: Position) -> Position {
     if position.stored_at == 0 { Position::default() } else { position }
+}
+
+fn is_awaited(sequence: u64) -> String {
+    let status = waljet_fault::command("status");
+    format!("the stream lacks message {sequence}, which the relay may store again; {status} says what it needs")
 }
 
 fn not_seen(refused: Refused) -> Fault {
@@ -182,7 +220,7 @@ impl Pages {
         if let Some(page) = self.after_gap.take() {
             return Ok(page);
         }
-        let (after, size) = (self.last.sequence, self.size);
+        let (start, after, size) = (self.last, self.last.sequence, self.size);
         loop {
             let mut arrived = Vec::new();
             // If the time is over, nothing has arrived.
@@ -197,8 +235,22 @@ impl Pages {
                 self.reading.received(position.sequence);
                 self.last = *position;
             }
+            let mut removed = None;
             if events.is_empty() || self.last.sequence - after > events.len() as u64 {
-                let looked = self.look().await;
+                let seen = self.look().await?;
+                let looked = self.move_on(&seen);
+                removed = self.reading.take_removed();
+                let missed = if let Err(Gap::Expired { from, .. }) = looked {
+                    Some((from, self.last.sequence.max(seen.first - 1)))
+                } else {
+                    removed
+                };
+                if let Some(missed) = missed
+                    && Box::pin(self.comes_back(missed, &seen)).await?
+                {
+                    *self = self.stream.pages(start, self.messages.max_capacity() / self.size, self.idle).await;
+                    continue;
+                }
                 if let Err(Gap::Expired { to, .. }) = looked {
                     events.retain(|(position, _)| position.sequence > to);
                     self.last = self.last.max(Position::new(to, 0));
@@ -214,13 +266,13 @@ impl Pages {
             }
             if self.last.sequence > after {
                 self.stream.note_read(self.last);
-                return Ok(Page { after, events, to: self.last, removed: self.reading.take_removed() });
+                return Ok(Page { after, events, to: self.last, removed });
             }
         }
     }
 
-    /// Checks that the messages that did not arrive have other subjects, and moves on over those at the end.
-    async fn look(&mut self) -> Result<(), Gap> {
+    /// Asks until the stream says what it has, and checks that it is still the same one.
+    async fn look(&self) -> Result<Seen, Gap> {
         let (broker, mut obstacle) = (&self.stream.broker, None);
         let seen = loop {
             match Box::pin(broker.inspect_ahead(known(self.last), self.reading.checked(), self.reading.read())).await {
@@ -230,9 +282,40 @@ impl Pages {
             }
             sleep(LOOK_AGAIN).await;
         };
-        same_stream(self.stream.created, known(self.last), &seen)?;
-        let end = self.reading.check(self.reading.read(), &seen)?;
+        same_stream(self.stream.created, known(self.last), &seen).map(|()| seen)
+    }
+
+    /// Checks that the messages that did not arrive have other subjects, and moves on over those at the end.
+    fn move_on(&mut self, seen: &Seen) -> Result<(), Gap> {
+        let end = self.reading.check(self.reading.read(), seen)?;
         self.last = end.filter(|end| end.sequence > self.last.sequence).unwrap_or(self.last);
         Ok(())
+    }
+
+    /// Waits until the stream has a missed message of this range again, or until none of them can come back.
+    async fn comes_back(&self, (from, to): (u64, u64), seen: &Seen) -> Result<bool, Gap> {
+        let singles = seen.removed.iter().copied().filter(|(first, last)| first == last && (from..=to).contains(first));
+        let mut empty: Vec<_> = [(from, seen.first - 1)].into_iter().chain(singles).collect();
+        let (broker, mut obstacle, mut waited) = (&self.stream.broker, None, 0_u64);
+        loop {
+            let reason = match self.stream.first_awaited((from, to), &empty).await {
+                Ok(None) => return Ok(false),
+                Ok(Some(sequence)) if matches!(self.stream.message(sequence).await, Ok(Some(_))) => return Ok(true),
+                Ok(Some(sequence)) => {
+                    // After a repair, the journal no longer has it among its holes.
+                    empty.extend((!empty.contains(&(sequence, sequence))).then_some((sequence, sequence)));
+                    is_awaited(sequence)
+                }
+                Err(Refused::NotFound) => return Err(Gap::Recreated),
+                Err(refused) => not_seen(refused).summary(),
+            };
+            // The relay notes a deletion within seconds.
+            waited += 1;
+            if waited == LOOKS_UNTIL_WARNING {
+                tracing::warn!(stream = broker.stream, error = reason, "waiting at a hole in the stream");
+            }
+            obstacle.replace(broker.report(reason));
+            sleep(LOOK_AGAIN).await;
+        }
     }
 }

@@ -3,12 +3,11 @@
 //! A relay with a journal stores lost messages again, at their old sequences. `waljet init` notes in the settings of the
 //! stream that there is such a relay. So a reader in any database knows that it can wait for the refill.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use waljet_event::headers::{COMMIT_TIME, FIRST_STORED, parse_commit_time};
 
-use crate::Message;
+use crate::{Message, note};
 
-/// The name of the note in the stream's `metadata`. A server before 2.10 has none, so the note is in the `description`.
 const NAME: &str = "waljet.journal";
 
 /// The note on a stream that a relay can refill.
@@ -25,8 +24,7 @@ impl RefillNote {
     /// Finds the note in the `metadata` and the `description` of a stream.
     #[must_use]
     pub fn find(metadata: &Value, description: &str) -> Option<Self> {
-        let in_description = || description.split_once(&format!("[{NAME}: "))?.1.split_once(']').map(|(text, _)| text);
-        let mut words = metadata[NAME].as_str().or_else(in_description)?.split(' ').skip(1);
+        let mut words = note::find(NAME, metadata, description)?.split(' ').skip(1);
         let history = words.next().map(str::to_owned);
         Some(Self { history, until: words.next().and_then(|until| until.parse().ok()).unwrap_or(0) })
     }
@@ -37,20 +35,7 @@ impl RefillNote {
             Some(history) => format!("continues {history} {until}"),
             None => "on".to_owned(),
         });
-        let description = settings["description"].as_str().unwrap_or_default();
-        let (before, rest) = description.split_once(&format!("[{NAME}: ")).unwrap_or((description, "]"));
-        let mut description = format!("{before}{}", rest.split_once(']').map_or("", |(_, after)| after));
-        if let Some(metadata) = settings.get_mut("metadata").and_then(Value::as_object_mut) {
-            metadata.remove(NAME);
-        }
-        match text {
-            Some(text) if has_metadata => settings["metadata"][NAME] = json!(text),
-            Some(text) => description.push_str(&format!("[{NAME}: {text}]")),
-            None => {}
-        }
-        if !description.is_empty() || settings.get("description").is_some() {
-            settings["description"] = json!(description);
-        }
+        note::set(NAME, text, settings, has_metadata);
     }
 }
 
@@ -68,6 +53,8 @@ pub(crate) fn may_be_older_than(message: &Message, time: i64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn found(settings: &Value) -> Option<RefillNote> {

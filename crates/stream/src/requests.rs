@@ -1,6 +1,7 @@
 //! Requests to the JetStream API, and single messages.
 
 use std::error::Error as StdError;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Client, RequestErrorKind};
@@ -12,7 +13,7 @@ use waljet_event::headers::parse_commit_time;
 use waljet_fault::{Code, Fault, command};
 
 use crate::answer::{self, AnswerError, NO_STREAM};
-use crate::{Message, PackedHeaders, Selection, StreamPosition, headers};
+use crate::{Journal, Message, PackedHeaders, Selection, StreamPosition, headers};
 
 /// The NATS server could not be reached at the start, or gave an unexpected answer.
 pub const BROKER: Code = Code::halt("consumer-nats");
@@ -80,13 +81,20 @@ pub(crate) fn micros(time: &str) -> i64 {
 pub struct Requests {
     pub(crate) client: Client,
     pub(crate) prefix: String,
+    pub(crate) journal: Option<Arc<dyn Journal>>,
 }
 
 impl Requests {
     /// Takes a connection. The prefix is usually `$JS.API`.
     #[must_use]
     pub fn new(client: Client, prefix: &str) -> Self {
-        Self { client, prefix: prefix.trim_end_matches('.').to_owned() }
+        Self { client, prefix: prefix.trim_end_matches('.').to_owned(), journal: None }
+    }
+
+    /// Lets its readers ask a journal why a sequence is empty.
+    #[must_use]
+    pub fn with_journal(self, journal: Option<Arc<dyn Journal>>) -> Self {
+        Self { journal, ..self }
     }
 
     /// Returns the connection.

@@ -124,6 +124,14 @@ pub(crate) struct StreamState {
     pub(crate) consumer_count: u64,
 }
 
+impl StreamState {
+    /// Counts the empty sequences after the first message. nats-server 2.9 leaves those of a damaged file out of
+    /// `num_deleted`, and out of its list.
+    pub(crate) fn empty(&self) -> u64 {
+        if self.messages == 0 { 0 } else { (self.last_seq + 1).saturating_sub(self.first_seq + self.messages) }
+    }
+}
+
 /// The servers that store a stream.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -152,9 +160,7 @@ impl Api {
     /// The same for a consumer. The client drops its connection at a header that is not UTF-8, and a lane must not lose
     /// its own. So it gets another one, if the server allows that.
     pub(crate) async fn requests_apart(&self) -> Requests {
-        let Some((options, known)) = self.origin.as_deref() else { return self.requests() };
-        let opened = Connection::open(options, known, Reconnect::Once).await;
-        opened.map_or_else(|_| self.requests(), |connection| Requests::new(connection.client, &self.prefix))
+        self.apart().await.requests()
     }
 
     /// Returns whether an answer with a whole message of this stream might be too large for a leaf node's connection,
@@ -208,6 +214,15 @@ impl Api {
     /// Like [`stream_info`](Self::stream_info), with the usual fault.
     pub(crate) async fn state(&self, stream: &str) -> Result<StreamInfo, Fault> {
         self.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))
+    }
+
+    /// Like [`state`](Self::state), and adds all settings as the server has them.
+    pub(crate) async fn state_and_settings(&self, stream: &str) -> Result<(StreamInfo, Value), Fault> {
+        let read = async {
+            let answer = self.request_raw(&format!("STREAM.INFO.{stream}"), Bytes::new()).await?;
+            Ok((parse(&answer)?, parse::<Value>(&answer)?.get_mut("config").map(Value::take).unwrap_or_default()))
+        };
+        read.await.map_err(|error: ApiError| error.fault("read the state of the stream", stream))
     }
 
     /// Like [`stream_info`](Self::stream_info); `None` if the stream does not exist. A fault names `what` was done.
@@ -273,6 +288,14 @@ impl Api {
     /// Returns what the server has said about itself. Its id is another one after each start.
     pub(crate) fn server(&self) -> async_nats::ServerInfo {
         self.client.server_info()
+    }
+
+    /// Returns the API on another connection, if the server allows one. A lane would take a refused request for a
+    /// fault of its own.
+    pub(crate) async fn apart(&self) -> Self {
+        let Some((options, known)) = self.origin.as_deref() else { return self.clone() };
+        let opened = Connection::open(options, known, Reconnect::Once).await;
+        opened.map_or_else(|_| self.clone(), |connection| Self::new(&connection, options, self.timeout))
     }
 
     /// Returns whether the server's streams have `metadata`.

@@ -1,11 +1,13 @@
 //! Creates the stream if it does not exist.
 
-use async_nats::Client;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
+use serde_json::{Map, Value};
+use tracing::warn;
 use waljet_fault::{Action, Fault, command};
-use waljet_stream::RefillNote;
+use waljet_stream::{Copies, RefillNote, note_copies};
 
+use super::edits;
 use crate::connect::api::Api;
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{Connection, Reconnect};
@@ -75,6 +77,22 @@ pub fn plan(options: &StreamOptions, version: Option<Version>) -> StreamSettings
     }
 }
 
+/// The same for the server of a connection, in the form of a request.
+pub(crate) fn planned(api: &Api, options: &StreamOptions) -> Value {
+    serde_json::json!(plan(options, version(&api.server().version)))
+}
+
+/// What a new stream gets from the relay's journal.
+#[derive(Clone, Debug, Default)]
+pub struct Inherited {
+    /// Tells readers that a relay can refill it.
+    pub note: RefillNote,
+    /// The copies that the lost stream had.
+    pub copies: Copies,
+    /// Its [settings](waljet_pipeline::journal::StreamState::settings).
+    pub settings: Map<String, Value>,
+}
+
 /// An object that `init` checked or created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Done {
@@ -107,22 +125,22 @@ pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxF
     })
 }
 
-/// Creates the stream if it does not exist. A new stream gets `note`, which tells readers that a relay can refill it.
+/// Creates the stream if it does not exist. `inherited` is `None` for a relay without a journal.
 ///
-/// In an existing stream, nothing is changed but whether it has such a note. That needs a permission which the users of
+/// In an existing stream, nothing is changed but whether it has a [`RefillNote`]. That needs a permission which the users of
 /// many installations lack, so a failure there is no fault: `waljet check` says if the note is missing.
 pub fn init<'a>(
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
-    note: Option<&'a RefillNote>,
+    inherited: Option<&'a Inherited>,
 ) -> BoxFuture<'a, Result<Vec<Done>, Fault>> {
     Box::pin(async move {
         let connection = Connection::open(nats, &[], Reconnect::Once).await?;
         let (api, name) = (Api::new(&connection, nats, nats.connect_timeout), &options.stream);
         let outcome = match api.find_stream("read the stream", name).await? {
-            None => create(&connection.client, &api, options, note).await?,
+            None => create(&api, options, inherited).await?,
             Some(info) => {
-                let wanted = note.filter(|_| info.allows_journal()).map(|_| RefillNote::default());
+                let wanted = inherited.filter(|_| info.allows_journal()).map(|_| RefillNote::default());
                 if wanted.is_some() != info.note().is_some() {
                     api.set_note(name, wanted.as_ref()).await.ok();
                 }
@@ -133,16 +151,23 @@ pub fn init<'a>(
     })
 }
 
-async fn create(
-    client: &Client,
-    api: &Api,
-    options: &StreamOptions,
-    note: Option<&RefillNote>,
-) -> Result<Outcome, Fault> {
-    let name = &options.stream;
-    let mut settings = serde_json::json!(plan(options, version(&client.server_info().version)));
-    RefillNote::set(note, &mut settings, api.has_metadata());
-    match api.create_stream(name, &settings).await {
+async fn create(api: &Api, options: &StreamOptions, inherited: Option<&Inherited>) -> Result<Outcome, Fault> {
+    let (name, planned) = (&options.stream, planned(api, options));
+    let create = |mut settings: Value| async move {
+        if let Some(Inherited { note, copies, .. }) = inherited {
+            RefillNote::set(Some(note), &mut settings, api.has_metadata());
+            note_copies(copies, &mut settings, api.has_metadata());
+        }
+        api.create_stream(name, &settings).await
+    };
+    let edited = inherited.map(|lost| edits::apply(&lost.settings, &planned)).filter(|edited| *edited != planned);
+    let mut created = create(edited.clone().unwrap_or_else(|| planned.clone())).await;
+    // The new server may be smaller or older than the lost one.
+    if let (Some(settings), Err(ApiError::Broker { description, .. })) = (edited, &created) {
+        warn!(stream = name, error = description, %settings, "the server refuses the settings of the lost stream, so the new one gets the configured ones");
+        created = create(planned).await;
+    }
+    match created {
         Ok(()) => Ok(Outcome::Created),
         // Another client has just created it with other settings.
         Err(ApiError::Broker { err_code: 10058, .. }) => Ok(Outcome::Existed),

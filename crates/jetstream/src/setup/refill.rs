@@ -38,7 +38,7 @@ fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
         "stream {stream:?} has {settings}: a refill fails if it has to leave sequences empty, such as those of \
          expired events"
     );
-    let hint = format!("after a loss, let {Init} create the stream, and set {settings} only after the refill");
+    let hint = format!("after a loss, let {Init} create the stream, which then gets {settings} only after the refill");
     Some(Check::warning(NAME, what, hint))
 }
 

@@ -115,8 +115,9 @@ impl ConsumerMonitor {
             let schedule = if is_watched { Schedule::Every(INTERVAL) } else { Schedule::OnDemand };
             let is_logged = is_watched && config.consumer_databases.iter().any(|named| database_name(named) == name);
             let is_own = name == database_name(&config.relay.source.connect);
+            let journal = config.dispatch.options.journal_for_readers();
             let new_reader = move || {
-                let reader = reading::Reader::new(&database, &nats);
+                let reader = reading::Reader::new(&database, &nats, journal.clone());
                 DatabaseReader { reader, interest: interest.clone(), is_watched, is_logged, last_code: None }
             };
             Database { name, cache: Cache::start(schedule, new_reader), is_watched, is_own }

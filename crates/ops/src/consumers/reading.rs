@@ -1,6 +1,7 @@
 //! Reads the rows of consumers in a database, and compares them with their streams.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, Settings};
@@ -12,7 +13,8 @@ use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::now;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
-use waljet_stream::{Broker, Requests, StreamPosition};
+use waljet_stream::gap::Seen;
+use waljet_stream::{Broker, Journal, Requests, StreamPosition};
 
 use super::causes::{self, Cause, TYPE_UNSURE};
 use super::handlers::Handler;
@@ -202,12 +204,12 @@ impl ConsumerState {
     }
 
     /// Adds the lag in the stream, or the gap. The position stays before an event that is in the owner's memory.
-    async fn compare(&mut self, row: &ConsumerRow, client: &Client, nats: &NatsOptions) -> Result<(), Fault> {
-        let stream = &stream_of(client, nats, row).await?;
-        self.gap = gap(row, stream).await?.or(self.gap);
+    async fn compare(&mut self, row: &ConsumerRow, requests: &Requests, nats: &NatsOptions) -> Result<(), Fault> {
+        let stream = &stream_of(requests.client(), nats, row).await?;
+        self.gap = gap(row, stream, requests).await?.or(self.gap);
         // An owner may have read the messages after its stored position before they were removed. It stops if not.
         let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.last;
-        if may_have_holes && Box::pin(removed_after(client, nats, row)).await? > 0 {
+        if may_have_holes && Box::pin(removed_after(requests, row)).await? > 0 {
             self.gap = Some(EVENTS_EXPIRED);
         }
         if self.gap.is_some() {
@@ -229,6 +231,7 @@ impl ConsumerState {
 pub(crate) struct Reader {
     pub(crate) database: ConnectOptions,
     nats: NatsOptions,
+    journal: Option<Arc<dyn Journal>>,
     tables: Option<ConsumerTables>,
     client: Option<Client>,
     /// Set while the waiting events are counted, too.
@@ -236,8 +239,8 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) fn new(database: &ConnectOptions, nats: &NatsOptions) -> Self {
-        Self { database: database.clone(), nats: nats.clone(), tables: None, client: None, counter: None }
+    pub(crate) fn new(database: &ConnectOptions, nats: &NatsOptions, journal: Option<Arc<dyn Journal>>) -> Self {
+        Self { database: database.clone(), nats: nats.clone(), journal, tables: None, client: None, counter: None }
     }
 
     /// Returns what can be read, and why the rest cannot. Without NATS, only the lag in the stream is missing.
@@ -292,6 +295,7 @@ impl Reader {
             Some(client) => client,
             None => waljet_jetstream::connect(&self.nats).await?,
         };
+        let requests = Requests::new(client.clone(), &self.nats.js_prefix()).with_journal(self.journal.clone());
         let silent = silence::among(streams, &client, &self.nats).await;
         // A stream that is missing must not hide the lag of other streams' consumers.
         let knows_workers = result.is_ok();
@@ -299,7 +303,7 @@ impl Reader {
             let compared = if silent.contains(&row.stream) {
                 Err(silence::fault(&row.stream))
             } else {
-                report.compare(row, &client, &self.nats).await
+                report.compare(row, &requests, &self.nats).await
             };
             report.is_partly_read = !knows_workers || compared.is_err();
             result = result.and(compared);
@@ -322,8 +326,19 @@ impl Reader {
 }
 
 /// Returns the code of the crate if the stream does not continue at the consumer's position.
-pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Option<&'static str>, Fault> {
-    Ok(stream.gap(row.stream_created, row.stream_position()).await?.map(|gap| match gap {
+pub(crate) async fn gap(
+    row: &ConsumerRow,
+    stream: &StreamTimes,
+    requests: &Requests,
+) -> Result<Option<&'static str>, Fault> {
+    let gap = stream.gap(row.stream_created, row.stream_position()).await?;
+    // The sequences before the first message may have had only the copies of a replay.
+    if matches!(gap, Some(Gap::Expired { .. }))
+        && Box::pin(ahead_of(requests, row)).await.is_ok_and(|seen| seen.first <= row.position + 1)
+    {
+        return Ok(None);
+    }
+    Ok(gap.map(|gap| match gap {
         Gap::Recreated => "consumer-stream-recreated",
         Gap::WentBack => causes::WENT_BACK,
         Gap::Expired { .. } => EVENTS_EXPIRED,
@@ -331,12 +346,14 @@ pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Optio
 }
 
 /// Returns how many messages after the consumer's position were removed behind an older one that stays.
-pub(super) async fn removed_after(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<u64, Fault> {
-    let requests = Requests::new(client.clone(), &nats.js_prefix());
-    let broker = Broker::find(requests, Some(row.stream.clone()), row.subjects.clone()).await?;
+pub(super) async fn removed_after(requests: &Requests, row: &ConsumerRow) -> Result<u64, Fault> {
+    Ok(ahead_of(requests, row).await?.removed.iter().map(|(first, last)| last - first + 1).sum())
+}
+
+async fn ahead_of(requests: &Requests, row: &ConsumerRow) -> Result<Seen, Fault> {
+    let broker = Broker::find(requests.clone(), Some(row.stream.clone()), row.subjects.clone()).await?;
     let seen = broker.inspect_ahead(StreamPosition::default(), row.position, u64::MAX).await;
-    let removed = seen.map_err(|refused| refused.fault("look for removed messages"))?.removed;
-    Ok(removed.iter().map(|(first, last)| last - first + 1).sum())
+    seen.map_err(|refused| refused.fault("look for removed messages"))
 }
 
 /// Reads the state of a consumer's stream.

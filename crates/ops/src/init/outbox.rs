@@ -1,6 +1,6 @@
 //! Creates what the relay needs on both servers.
 
-use waljet_fault::{Action, Fault, Finding};
+use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure};
 use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl};
 use waljet_relay::checkpoint::Store;
@@ -8,6 +8,7 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, gap, journal};
 
+use super::warnings::warn_of;
 use super::{Roles, Step, StepReporter};
 
 /// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not
@@ -37,8 +38,8 @@ pub(super) async fn check(
 
 /// Creates the stream unless it exists. If the journal has a lost one, the new stream says that it continues that.
 pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream::Done>, Fault> {
-    let note = journal::note_for_new_stream(relay).await?;
-    waljet_jetstream::init(&relay.nats, &relay.stream, note.as_ref()).await
+    let inherited = journal::for_new_stream(relay).await?;
+    waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await
 }
 
 /// Creates everything, and returns whether the slot is new.
@@ -55,9 +56,12 @@ pub(super) async fn create(
         reporter.step(if is_new { Step::Created(&done.what) } else { Step::Exists(&done.what) });
         is_new
     };
-    for done in create_stream(relay).await? {
-        if report(&done) {
-            warn_before_refill(relay, reporter).await?;
+    let inherited = journal::for_new_stream(relay).await?;
+    for done in waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await? {
+        // The operator can still prevent what the refill would do to other streams.
+        if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
+            let checks = waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await;
+            warn_of(checks.unwrap_or_default(), reporter);
         }
     }
     let had_bucket = match Store::new(relay, SharedControl::default()) {
@@ -96,17 +100,4 @@ pub(super) async fn create(
         }
     }
     Ok(is_new_slot)
-}
-
-/// Says what the refill of a new stream will do to other streams, while the operator can still prevent it.
-async fn warn_before_refill(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<(), Fault> {
-    if relay.has_own_broker || journal::note_for_new_stream(relay).await?.is_none_or(|note| note.until == 0) {
-        return Ok(());
-    }
-    for check in waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await.unwrap_or_default() {
-        if let Finding::Warning { message, hint } = check.finding {
-            reporter.warn(&format!("{message}; {hint}"));
-        }
-    }
-    Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! `unsent` is the rows that the tables had before, if the slot or the checkpoint is new.
 
-use waljet_fault::{Fault, Finding, command};
+use waljet_fault::{Check, Fault, Finding, command};
 use waljet_job::{Job, Reporter};
 use waljet_postgres::{
     ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
@@ -18,13 +18,18 @@ pub fn warn_of_subscribers<'a>(
     reporter: &'a dyn Reporter,
 ) -> Job<'a, ()> {
     Box::pin(async move {
-        for check in subscribers::check(database, relay).await? {
-            if let Finding::Warning { message, hint } = check.finding {
-                reporter.warn(&format!("{message}; {hint}"));
-            }
-        }
+        warn_of(subscribers::check(database, relay).await?, reporter);
         Ok(())
     })
+}
+
+/// Prints the warnings among these checks.
+pub(super) fn warn_of(checks: Vec<Check>, reporter: &dyn Reporter) {
+    for check in checks {
+        if let Finding::Warning { message, hint } = check.finding {
+            reporter.warn(&format!("{message}; {hint}"));
+        }
+    }
 }
 
 pub(super) async fn of_slot(

@@ -46,7 +46,7 @@ pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
 
 /// Judges the events that the stream lacks without a known reason.
 pub(crate) fn of_holes(holes: &Holes) -> Problem {
-    Problem::new(Part::Relay, "", Stuck, "missing events", holes.describe()).hint(holes.hint())
+    Problem::new(Part::Relay, "", Stuck, "missing events", holes.describe()).hint(holes.hint.clone())
 }
 
 /// Judges the dead letters of the relay.

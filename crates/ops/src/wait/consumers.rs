@@ -35,7 +35,7 @@ struct Database {
 impl<'a> Consumers<'a> {
     pub(super) fn new(config: &'a Config) -> Self {
         let database = |database| Database {
-            reader: Reader::new(database, &config.relay.nats),
+            reader: Reader::new(database, &config.relay.nats, config.dispatch.options.journal_for_readers()),
             session: None,
             is_only_watched: false,
         };

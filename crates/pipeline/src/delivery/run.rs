@@ -119,13 +119,6 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         self
     }
 
-    /// Gives up the [holes](crate::journal::Holes) that the stream has at the start.
-    pub fn accept_holes(&self) {
-        if let Some(recorder) = self.keeper.recorder.get() {
-            recorder.accept_holes();
-        }
-    }
-
     /// For a catch-up: names the open dead letters whose rows the source has. Events before these rows are published,
     /// and not parked behind the dead letters.
     #[must_use]

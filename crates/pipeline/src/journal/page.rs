@@ -155,6 +155,14 @@ impl Page {
         (source == self.source() as u8).then_some(entries)
     }
 
+    /// Returns for how many of these sequences [trimming](super::trim) has removed the entry. Before that, a page of
+    /// sent messages has one for each.
+    pub(super) fn dropped(&self, entries: &[Entry], among: &RangeInclusive<u64>) -> u64 {
+        let all = (self.last().min(*among.end()) + 1).saturating_sub(self.first().max(*among.start()));
+        let kept = entries.iter().filter(|entry| among.contains(&entry.sequence)).count() as u64;
+        if self.source() == Source::Sent { all - kept } else { 0 }
+    }
+
     /// Returns its beginning, up to a sequence. `None` if it begins later.
     pub(super) fn up_to(&self, last: u64) -> Option<Self> {
         let mut writer = PageWriter::new(self.first(), self.source());

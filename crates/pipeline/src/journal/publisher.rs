@@ -8,7 +8,8 @@ use tokio::sync::mpsc;
 use waljet_event::{Lsn, Position, headers};
 use waljet_fault::{Action, Fault};
 
-use super::{Change, Head, Journal, JournaledStream};
+use super::{Change, Journal, JournaledStream};
+use crate::error::REFILL;
 use crate::{Ack, Opened, OutboundMessage, Placement, PublisherMode, Sink};
 
 /// The most bytes of messages in flight, beside the last one.
@@ -19,8 +20,8 @@ const BYTES_IN_FLIGHT: usize = 8 * 1024 * 1024;
 pub(super) enum Step {
     /// The next sequence gets this message.
     Store(Arc<OutboundMessage>),
-    /// These sequences stay empty.
-    LeaveEmpty(RangeInclusive<u64>),
+    /// These sequences stay empty. So many of them had a message that nobody has deleted.
+    LeaveEmpty(RangeInclusive<u64>, u64),
 }
 
 /// Why the publisher has ended before the last step.
@@ -28,6 +29,8 @@ pub(super) enum Step {
 pub(super) enum Interruption {
     /// A message was refused for good, was a duplicate, or got another sequence.
     NotStored,
+    /// The stream has a lower limit than it had, or a row has grown.
+    TooLarge(Fault),
     /// A fault of a server.
     Fault(Fault),
 }
@@ -53,8 +56,8 @@ pub(super) struct Publisher<'a, K> {
     is_empty: bool,
     /// `None` while the sink has no generation that begins at the right sequence.
     generation: Option<Generation>,
-    /// The journal that learns which sequences stay empty, unless another relay writes it.
-    pub(super) journal: Option<(&'a dyn Journal, &'a Head)>,
+    /// The journal that learns which sequences stay empty, unless another relay writes it, and the name of this gap.
+    pub(super) journal: Option<(&'a dyn Journal, String)>,
 }
 
 struct Generation {
@@ -90,7 +93,7 @@ impl<'a, K: Sink> Publisher<'a, K> {
             for step in next {
                 match step {
                     Step::Store(message) => self.store(&message).await?,
-                    Step::LeaveEmpty(range) => self.leave_empty(range).await?,
+                    Step::LeaveEmpty(range, missing) => self.leave_empty(range, missing).await?,
                 }
             }
             if self.in_flight() > 0 {
@@ -117,7 +120,7 @@ impl<'a, K: Sink> Publisher<'a, K> {
             Err(fault) if fault.action == Action::DeadLetter => {
                 let headers = message.headers.iter().filter(|(name, _)| *name != headers::FIRST_STORED).collect();
                 let shorter = Arc::new(OutboundMessage { headers, ..OutboundMessage::clone(message) });
-                self.sink.send(token, &shorter, Placement::ALONE).await?;
+                self.sink.send(token, &shorter, Placement::ALONE).await.map_err(|fault| refused(message, fault))?;
             }
             sent => sent?,
         }
@@ -137,16 +140,15 @@ impl<'a, K: Sink> Publisher<'a, K> {
         Ok(())
     }
 
-    async fn leave_empty(&mut self, range: RangeInclusive<u64>) -> Result<(), Interruption> {
+    async fn leave_empty(&mut self, range: RangeInclusive<u64>, missing: u64) -> Result<(), Interruption> {
         self.drain().await?;
         self.generation = None;
         let last = *range.end();
         // First, so that the relay does not take these sequences for holes if the refill is killed.
-        if let Some((journal, head)) = self.journal {
-            let kept = head.floor.max(*range.start())..=last;
-            if !kept.clone().all(|sequence| head.is_deleted(sequence)) {
-                journal.change(Change::Deleted(vec![kept])).await?;
-            }
+        if let Some((journal, gap)) = self.journal.as_ref().filter(|_| missing > 0) {
+            journal
+                .change(Change::GiveUp { gap: gap.clone(), events: missing, sequences: vec![range.clone()] })
+                .await?;
         }
         if self.is_empty {
             self.stream.begin_at(last + 1).await?;
@@ -189,4 +191,14 @@ impl<'a, K: Sink> Publisher<'a, K> {
     fn in_flight(&self) -> usize {
         self.generation.as_ref().map_or(0, |generation| generation.sizes.len())
     }
+}
+
+/// Explains why the sink has not even sent a message.
+fn refused(message: &OutboundMessage, cause: Fault) -> Interruption {
+    if cause.action != Action::DeadLetter {
+        return Interruption::Fault(cause);
+    }
+    let hint = "raise max_payload of the server or max_msg_size of the stream, or shorten the event's row";
+    let what = format!("event {:?} does not fit into the stream any more", &*message.id);
+    Interruption::TooLarge(Fault::new(REFILL, what).hint(hint).cause(cause))
 }

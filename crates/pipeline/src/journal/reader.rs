@@ -76,6 +76,7 @@ impl<'a> Reader<'a> {
         let (pages, mut entries) = (self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?, Vec::new());
         for page in &pages {
             let Some(all) = page.range.contains(&self.next).then(|| page.entries()).flatten() else { break };
+            self.unknown += page.dropped(&all, &range);
             entries.extend(all);
             self.next = page.last() + 1;
         }

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
@@ -14,8 +13,10 @@ use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
+use super::upkeep::Compared;
 use super::{
-    Change, Entry, Head, Holes, Journal, JournaledStream, Messages, Page, PageWriter, Source, StreamState, sequences,
+    Change, Copies, Entry, Head, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
+    StreamState, sequences,
 };
 use crate::error::JOURNAL;
 use crate::stream_mark::stream_went_back;
@@ -40,8 +41,8 @@ pub struct Recorder {
     page_is_full: Notify,
     pub(super) is_attached: Notify,
     pub(super) holes: watch::Sender<Option<Holes>>,
-    /// Whether the operator has accepted the holes that the next look finds.
-    pub(super) accepts_holes: AtomicBool,
+    pub(super) compared: tokio::sync::Mutex<Option<Compared>>,
+    id_rule: Option<IdRule>,
     /// Whether the broker's store can outlive a power cut, and so can have holes.
     pub(super) has_disk: bool,
 }
@@ -96,7 +97,8 @@ impl Recorder {
             page_is_full: Notify::new(),
             is_attached: Notify::new(),
             holes: watch::Sender::new(None),
-            accepts_holes: AtomicBool::new(false),
+            compared: Default::default(),
+            id_rule: None,
             has_disk: true,
         }
     }
@@ -107,14 +109,16 @@ impl Recorder {
         Self { has_disk: false, ..self }
     }
 
+    /// Lets it note how the ids of new events are made.
+    #[must_use]
+    pub fn with_id_rule(self, rule: IdRule) -> Self {
+        Self { id_rule: Some(rule), ..self }
+    }
+
     /// Returns a view of the events that the stream lacks without a known reason.
     #[must_use]
     pub fn holes(&self) -> watch::Receiver<Option<Holes>> {
         self.holes.subscribe()
-    }
-
-    pub(crate) fn accept_holes(&self) {
-        self.accepts_holes.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -146,6 +150,9 @@ impl Recorder {
                 return Ok(());
             }
             let head = self.continue_or_begin(stored, &state, mismatch).await?;
+            if let Some(rules) = self.id_rule.as_ref().and_then(|rule| rule.added_to(&head.id_rules, state.last + 1)) {
+                self.journal.change(Change::IdRules(rules)).await?;
+            }
             let up_to = if state.last > head.end + READ_AT_START { state.last } else { head.end };
             *written = Written { created: state.created, up_to };
             *self.notes() = Notes { status: Status::On, planned_to: head.reach(), ..Notes::default() };
@@ -187,7 +194,7 @@ impl Recorder {
         }
         let (stream, created, floor) = (state.name.clone(), state.created.clone(), state.first);
         let head = Head { stream, created, history, floor, end: floor - 1, ..Head::default() };
-        self.journal.change(Change::Begin(head.clone())).await?;
+        self.journal.change(Change::Begin(Box::new(head.clone()))).await?;
         if had_journal {
             info!(floor, "the journal begins anew, with the messages that the stream has");
         }
@@ -308,7 +315,11 @@ impl Recorder {
         let is_added = self.journal.add(&writer.finish(*range.end()), created).await?;
         // After the page, which keeps these sequences from going to events. Without this note, a refill needs consent.
         if is_added && !copies.is_empty() {
-            self.journal.change(Change::Deleted(sequences::collect(copies))).await?;
+            let mut by_replay = Copies::new();
+            for (sequence, replay) in copies {
+                sequences::extend(by_replay.entry(replay).or_default(), [sequence]);
+            }
+            self.journal.change(Change::Copies(by_replay)).await?;
         }
         Ok(is_added)
     }
@@ -343,7 +354,7 @@ impl Recorder {
     }
 
     /// Lets the relay work without a journal if only an operator can fix a fault.
-    fn do_without(&self, fault: Fault) -> Result<(), Fault> {
+    pub(super) fn do_without(&self, fault: Fault) -> Result<(), Fault> {
         if fault.action != Action::Halt {
             return Err(fault);
         }

@@ -20,7 +20,7 @@ use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
 use super::floor::first_younger;
 use super::publisher::{Interruption, Publisher, open};
-use super::{Change, Head, Journal, JournaledStream, Originals, StreamState, removals};
+use super::{Change, Copies, Head, Journal, JournaledStream, Originals, StreamState, removals};
 use crate::error::REFILL;
 use crate::{PublisherMode, Sink};
 
@@ -158,10 +158,12 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             {
                 Ok(ended) => return Ok(ended.map(|()| refilled)),
                 Err(Interruption::Fault(fault)) => return Err(fault),
-                Err(Interruption::NotStored) if unstorable.is_some() && tries > 2 => {
+                // The limits of a built-in server never change, so only an edited row can exceed them.
+                Err(Interruption::TooLarge(fault)) if terms.consent != Consent::OwnBroker => return Err(fault),
+                Err(_) if unstorable.is_some() && tries > 2 => {
                     return Err(Fault::new(REFILL, format!("stream {:?} does not take the next message", state.name)));
                 }
-                Err(Interruption::NotStored) => refused = Some((state.last + 1, tries + 1)),
+                Err(_) => refused = Some((state.last + 1, tries + 1)),
             }
         }
     }
@@ -219,12 +221,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if writes && (end > state.last || head.created != state.created) {
             self.journal.change(Change::Continue(state.created.clone(), end)).await?;
         }
-        // In a shared stream, such a sequence may have had an event that was deleted before the journal had it.
-        if attempt.terms.consent == Consent::OwnBroker
-            && head.deleted.last().is_some_and(|last| *last.end() > state.last)
-        {
-            self.stream.announce_copies(removals::without_entries(self.journal, head).await?).await?;
-        }
+        self.announce_copies(head, state, attempt.terms).await?;
         let (steps, taken) = mpsc::channel(BATCHES);
         let mut walk = Walk::new(head, (floor, state), attempt, steps);
         let first = if state.is_empty() { state.last.max(floor - 1) } else { state.last };
@@ -232,7 +229,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             on_progress(Progress { done: reached.saturating_sub(first), total: end.saturating_sub(first) });
         };
         let mut publisher = Publisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
-        publisher.journal = writes.then_some((self.journal, head));
+        publisher.journal = writes.then_some((self.journal, format!("not-refilled-{}", attempt.terms.confirmed)));
         let walked = async { Ok(walk.run(self.journal, &mut self.originals, plan, end).await?) };
         let (obstacle, ()) = tokio::try_join!(walked, publisher.run(taken, show))?;
         refilled.events += walk.counts.events;
@@ -249,6 +246,26 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             self.journal.change(Change::CutAfter(last, cut.and_then(|page| page.up_to(last)))).await?;
         }
         Ok(Ok(()))
+    }
+
+    /// Tells readers which of the sequences that stay empty had only copies.
+    async fn announce_copies(&self, head: &Head, state: &StreamState, terms: Terms) -> Result<(), Fault> {
+        let mut copies = head.copies.clone();
+        // An older journal does not name its copies. In a shared stream, they may have been another publisher's messages.
+        if terms.consent == Consent::OwnBroker {
+            let unnamed = removals::without_entries(self.journal, head).await?;
+            if !unnamed.is_empty() && !terms.stands_by {
+                self.journal.change(Change::Copies(Copies::from([(String::new(), unnamed.clone())]))).await?;
+            }
+            copies.entry(String::new()).or_default().extend(unnamed);
+        }
+        if copies.values().flatten().any(|range| *range.end() > state.last)
+            && let Err(fault) = self.stream.announce_copies(&copies).await
+        {
+            let hint = "a reader that is behind them stops at a gap, unless it has access to the journal";
+            warn!(code = %REFILL, error = fault.summary(), hint, "the stream does not say which sequences had only copies");
+        }
+        Ok(())
     }
 
     /// Tells readers that a new stream continues the lost one, unless `waljet init` has done so.

@@ -8,12 +8,14 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tracing::warn;
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, Init};
-use waljet_fault::{Fault, command, shell_word};
+use waljet_fault::{Fault, shell_word};
 
 use super::floor::{READ_BYTES, first_younger};
-use super::{Head, Journal, Page, StreamState, sequences};
+use super::{Change, Head, Journal, JournaledStream, Page, Source, StreamState, sequences};
+use crate::error::JOURNAL;
 
 /// How far the broker's clock may be ahead of the relay's.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(60);
@@ -29,77 +31,181 @@ pub struct Holes {
     pub first_sequence: u64,
     /// The sequence of the last one.
     pub last_sequence: u64,
+    /// How to repair or accept that, with the flags of the process that has found them.
+    #[serde(default)]
+    pub hint: String,
+    #[serde(skip)]
+    sequences: Vec<RangeInclusive<u64>>,
 }
 
 impl Holes {
     pub(super) fn of(stream: &str, ranges: &[RangeInclusive<u64>]) -> Option<Self> {
         let (first_sequence, last_sequence) = (*ranges.first()?.start(), *ranges.last()?.end());
-        let events = ranges.iter().map(|range| range.end() + 1 - range.start()).sum();
-        Some(Self { stream: stream.to_owned(), events, first_sequence, last_sequence })
+        let name = shell_word(stream);
+        let hint = format!(
+            "if they were removed on purpose, start the relay once as: {AcceptGap}; otherwise replace the stream, which \
+             loses all messages without a row, and its durable consumers (nats consumer ls {name}): stop the relay, \
+             and run: nats stream rm {name} && {Init} && {CatchUp}"
+        );
+        let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
+        Some(Self { stream: stream.to_owned(), events, first_sequence, last_sequence, hint, sequences })
     }
 
     /// Says what is missing.
     #[must_use]
     pub fn describe(&self) -> String {
-        let Self { stream, events, first_sequence, last_sequence } = self;
+        let Self { stream, events, first_sequence, last_sequence, .. } = self;
         format!(
             "stream {stream:?} lacks {events} of the events from sequence {first_sequence} to {last_sequence}: NATS \
-             has lost them, or somebody has removed them while the relay was not connected"
-        )
-    }
-
-    /// Says how to repair or accept that.
-    #[must_use]
-    pub fn hint(&self) -> String {
-        format!(
-            "if they were removed on purpose, start the relay once with: {AcceptGap}; otherwise the stream has to \
-             be replaced, which loses its durable consumers, the settings that you have changed, and all messages \
-             without a row: stop the relay, and run: nats stream rm {} && {Init} && {CatchUp}; webhooks have \
-             passed over these events, so then run for each target, with a time before the loss: {}",
-            shell_word(&self.stream),
-            command("targets resend NAME --since TIME")
+             has lost them in a restart, or somebody has removed them while the relay was not connected"
         )
     }
 }
 
-/// Returns the sequences of the journal's events that the stream lacks, unless a limit or a note explains that.
-/// `deleted` has the empty sequences after the stream's first message.
+/// Looks for holes, also for those that no relay has seen yet. It changes nothing.
+///
+/// # Errors
+///
+/// Any fault of a server.
+pub async fn find_holes(
+    journal: &dyn Journal,
+    stream: &dyn JournaledStream,
+    now: Timestamp,
+) -> Result<Option<Holes>, Fault> {
+    let mut state = stream.state().await?;
+    let Some(head) = head_of(journal, &state).await? else { return Ok(None) };
+    let mut deleted = head.holes.clone();
+    if has_restarted(&head, &state) {
+        state = verified(stream, &state).await?;
+        deleted = list_deleted(stream, &state).await?;
+    }
+    let absent = unrecorded(&head, &state, deleted);
+    Ok(Holes::of(&state.name, &unexplained(journal, (&head, &state), &absent, now).await?))
+}
+
+/// Records that the operator does without the events of the holes that [`find_holes`] has returned.
+///
+/// # Errors
+///
+/// Any fault of the database.
+pub async fn accept_holes(journal: &dyn Journal, holes: Holes) -> Result<(), Fault> {
+    let (gap, error) = (format!("holes-{}", holes.last_sequence), holes.describe());
+    journal.change(Change::GiveUp { gap, events: holes.events, sequences: holes.sequences }).await?;
+    warn!(error, "gap accepted by the operator");
+    Ok(())
+}
+
+/// Reads the head, if it describes this stream. Another stream, or one that ends below the floor, needs a refill first.
+pub(super) async fn head_of(journal: &dyn Journal, state: &StreamState) -> Result<Option<Head>, Fault> {
+    let is_of_stream = |head: &Head| head.created == state.created && head.floor <= state.last + 1;
+    Ok(journal.head().await?.filter(|head| is_of_stream(head) && state.unsuitable.is_none()))
+}
+
+/// Returns whether a server may have restarted since the last search for holes.
+pub(super) fn has_restarted(head: &Head, state: &StreamState) -> bool {
+    head.servers.as_ref() != Some(&state.servers)
+}
+
+/// Reads the empty sequences after the first message of a stream that is still in this state.
+pub(super) async fn list_deleted(
+    stream: &dyn JournaledStream,
+    state: &StreamState,
+) -> Result<Vec<RangeInclusive<u64>>, Fault> {
+    if state.deleted == 0 {
+        return Ok(Vec::new());
+    }
+    let deleted = stream.deleted().await?;
+    of_same_run(state, stream.state().await?).map(|_| deleted)
+}
+
+/// Reads the [verified](JournaledStream::verified_state) state of a stream that has not restarted since this one.
+pub(super) async fn verified(stream: &dyn JournaledStream, state: &StreamState) -> Result<StreamState, Fault> {
+    of_same_run(state, stream.verified_state().await?)
+}
+
+fn of_same_run(state: &StreamState, later: StreamState) -> Result<StreamState, Fault> {
+    let restarted = || Fault::new(JOURNAL, format!("stream {:?} restarted during the search for holes", state.name));
+    ((&later.servers, &later.created) == (&state.servers, &state.created)).then_some(later).ok_or_else(restarted)
+}
+
+/// Returns the sequences that the stream lacks, and that the journal still takes for present.
+pub(super) fn unrecorded(
+    head: &Head,
+    state: &StreamState,
+    deleted: Vec<RangeInclusive<u64>>,
+) -> Vec<RangeInclusive<u64>> {
+    let absent = sequences::union(deleted.into_iter().chain([head.floor..=state.first - 1]));
+    sequences::without(&sequences::after(&absent, head.floor - 1), &head.deleted)
+}
+
+/// Returns the holes among the [`unrecorded`] sequences.
 pub(super) async fn unexplained(
     journal: &dyn Journal,
     (head, state): (&Head, &StreamState),
-    deleted: &[RangeInclusive<u64>],
+    absent: &[RangeInclusive<u64>],
     now: Timestamp,
 ) -> Result<Vec<RangeInclusive<u64>>, Fault> {
-    let expected_first = match state.max_age {
-        _ if state.is_full || state.first <= head.floor => state.first,
+    if absent.is_empty() || head.holes.is_empty() && !has_restarted(head, state) {
+        return Ok(Vec::new());
+    }
+    let absent = sequences::after(absent, first_within_limits(journal, head, state, now).await? - 1);
+    let new = sequences::without(&absent, &head.holes);
+    let mut holes = sequences::without(&absent, &new);
+    if has_restarted(head, state) {
+        holes.extend(with_entries(journal, &new).await?);
+        // The relay may have lost its power, too, before the journal had its last events.
+        if head.servers.is_some() {
+            holes.extend(sequences::after(&new, head.end));
+        }
+    }
+    Ok(sequences::union(holes))
+}
+
+/// Returns the first sequence that no limit of the stream can have removed.
+async fn first_within_limits(
+    journal: &dyn Journal,
+    head: &Head,
+    state: &StreamState,
+    now: Timestamp,
+) -> Result<u64, Fault> {
+    let first = match state.max_age {
+        _ if state.is_full || state.first <= head.floor => return Ok(state.first),
         Some(age) => first_younger(journal, head, age.saturating_sub(CLOCK_DIFFERENCE), now).await?,
-        None => head.floor,
+        None => return Ok(head.floor),
     };
-    let mut absent = Vec::from_iter((expected_first < state.first).then(|| expected_first..=state.first - 1));
-    absent.extend_from_slice(deleted);
-    let (mut holes, mut done) = (Vec::new(), head.floor - 1);
-    while let Some(from) = sequences::next(&absent, done + 1) {
+    let all_have_expired = journal
+        .pages(first, READ_BYTES)
+        .await?
+        .iter()
+        .filter_map(Page::entries)
+        .flatten()
+        .all(|entry| entry.sequence < first);
+    Ok(if all_have_expired { state.first } else { first.min(state.first) })
+}
+
+/// Returns those of these sequences at which the journal has an event.
+async fn with_entries(journal: &dyn Journal, among: &[RangeInclusive<u64>]) -> Result<Vec<RangeInclusive<u64>>, Fault> {
+    let (mut found, mut done) = (Vec::new(), 0);
+    while let Some(from) = sequences::next(among, done + 1) {
         let pages = journal.pages(from, READ_BYTES).await?;
         let Some(last) = pages.last().map(Page::last) else { break };
         let events = pages.iter().filter_map(Page::entries).flatten().map(|entry| entry.sequence);
-        sequences::extend(
-            &mut holes,
-            events.filter(|at| *at >= from && sequences::contains(&absent, *at) && !head.is_deleted(*at)),
-        );
+        sequences::extend(&mut found, events.filter(|at| sequences::contains(among, *at)));
         done = last;
     }
-    Ok(holes)
+    Ok(found)
 }
 
-/// Returns the [deleted](Head::deleted) sequences at which the journal has no event.
+/// Returns the [deleted](Head::deleted) sequences that had no event when they were read back, and no known copy.
 pub(super) async fn without_entries(journal: &dyn Journal, head: &Head) -> Result<Vec<RangeInclusive<u64>>, Fault> {
+    let among = sequences::without(&head.deleted, &sequences::union(head.copies.values().flatten().cloned()));
     let (mut found, mut next) = (Vec::new(), head.floor);
-    while let Some(from) = sequences::next(&head.deleted, next) {
+    while let Some(from) = sequences::next(&among, next) {
         let Some(page) = journal.pages(from, 0).await?.into_iter().next() else { break };
         next = page.last() + 1;
-        let Some(entries) = page.entries() else { continue };
+        let Some(entries) = page.entries().filter(|_| page.source() == Source::ReadBack) else { continue };
         let has_event = |at: &u64| entries.binary_search_by_key(at, |entry| entry.sequence).is_ok();
-        sequences::extend(&mut found, page.range.filter(|at| head.is_deleted(*at) && !has_event(at)));
+        sequences::extend(&mut found, page.range.filter(|at| sequences::contains(&among, *at) && !has_event(at)));
     }
     Ok(found)
 }

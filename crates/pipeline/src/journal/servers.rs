@@ -1,18 +1,23 @@
 //! The servers, as the rules of the journal see them.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::time::Duration;
 
+use serde_json::{Map, Value};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{Entry, Holes, Page, sequences};
+use super::{Entry, IdRule, Page, sequences};
 use crate::OutboundMessage;
 
 /// A request to a server. None is made for a single event, so they are boxed, and their code is generated once.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, Fault>> + Send + 'a>>;
+
+/// The sequences of the copies of each replay, by its name. The name is empty if it is not known.
+pub type Copies = BTreeMap<String, Vec<RangeInclusive<u64>>>;
 
 /// What a journal knows beside its pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +36,16 @@ pub struct Head {
     pub end: u64,
     /// The sequences that a refill leaves empty, in order: deleted messages, and the copies of replays.
     pub deleted: Vec<RangeInclusive<u64>>,
+    /// The copies among them, and those just below the floor.
+    pub copies: Copies,
+    /// The [servers](StreamState::servers) at the last search for holes.
+    pub servers: Option<String>,
+    /// The [holes](super::Holes) that it has found.
+    pub holes: Vec<RangeInclusive<u64>>,
+    /// The last known [settings](StreamState::settings) of the stream.
+    pub settings: Map<String, Value>,
+    /// How the ids of its events were made, the oldest rule first.
+    pub id_rules: Vec<IdRule>,
     /// A refill has stored messages up to this sequence, or is about to.
     pub refilled_to: u64,
     /// Entries that were written before their messages were sent. They count only after the end of the pages.
@@ -57,15 +72,32 @@ impl Head {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Removes all pages, and begins with this head.
-    Begin(Head),
+    Begin(Box<Head>),
     /// Replaces the plan.
     Plan(Option<Page>),
     /// Raises the floor, unless it is higher, and removes the pages below it. The time is [`Head::below_floor_at`].
     RaiseFloor(u64, Option<Timestamp>),
     /// Adds to [`Head::deleted`].
     Deleted(Vec<RangeInclusive<u64>>),
-    /// Notes for `waljet status` that the operator has accepted these holes.
-    GiveUp(Holes),
+    /// Adds to [`Head::copies`], and to [`Head::deleted`].
+    Copies(Copies),
+    /// Replaces [`Head::servers`] and [`Head::holes`].
+    Holes(String, Vec<RangeInclusive<u64>>),
+    /// Replaces [`Head::settings`].
+    Settings(Map<String, Value>),
+    /// Replaces [`Head::id_rules`].
+    IdRules(Vec<IdRule>),
+    /// Adds to [`Head::deleted`], and notes for `waljet status` that these events are missing.
+    GiveUp {
+        /// The name of the gap. If the last note has the same one, the events are added to that.
+        gap: String,
+        /// How many events are missing.
+        events: u64,
+        /// Their sequences.
+        sequences: Vec<RangeInclusive<u64>>,
+    },
+    /// Replaces the pages of these sequences by one.
+    Compact(Page),
     /// Says that the journal now describes the stream that was created at this time, and raises [`Head::refilled_to`].
     Continue(String, u64),
     /// Removes the pages that end after this sequence and the deletions after it, and replaces the plan.
@@ -123,8 +155,10 @@ pub struct StreamState {
     pub max_age: Option<Duration>,
     /// Whether it is at a limit of size or count, at which it removes its oldest messages.
     pub is_full: bool,
-    /// Names the server that answers, and the stream's leader. It changes when one of them restarts.
+    /// Names the present run of the stream's leader. While it stays the same, no power cut has changed the stream.
     pub servers: String,
+    /// The settings that `waljet init` would not have chosen. Only the broker's adapter knows their form.
+    pub settings: Map<String, Value>,
     /// The setting by which it removes messages that a refill would bring back, if it has one.
     pub unsuitable: Option<String>,
 }
@@ -145,14 +179,20 @@ impl StreamState {
 pub struct Messages {
     /// The events of relays, each with the time of its row if the message has it.
     pub events: Vec<(Entry, Option<Timestamp>)>,
-    /// The sequences of the copies that replays have published.
-    pub copies: Vec<u64>,
+    /// The sequences of the copies that replays have published, each with the name of its replay.
+    pub copies: Vec<(u64, String)>,
 }
 
 /// What the journal needs from a stream, beside a [`Sink`](crate::Sink).
 pub trait JournaledStream: Debug + Send + Sync {
     /// Reads its state.
     fn state(&self) -> Call<'_, StreamState>;
+
+    /// Reads its state after the broker has opened its newest files. Until then, it counts the messages that a power cut
+    /// has taken from them as present.
+    fn verified_state(&self) -> Call<'_, StreamState> {
+        self.state()
+    }
 
     /// Reads what waljet has published in a range of sequences.
     fn messages(&self, range: RangeInclusive<u64>) -> Call<'_, Messages>;
@@ -177,8 +217,8 @@ pub trait JournaledStream: Debug + Send + Sync {
     /// Deletes what an interrupted call of [`leave_empty`](Self::leave_empty) has left.
     fn remove_fillers(&self) -> Call<'_, ()>;
 
-    /// Tells readers that these sequences had only the copies of replays, and stay empty.
-    fn announce_copies(&self, copies: Vec<RangeInclusive<u64>>) -> Call<'_, ()>;
+    /// Tells the readers without access to the journal which sequences had only copies.
+    fn announce_copies<'a>(&'a self, copies: &'a Copies) -> Call<'a, ()>;
 
     /// Tells readers that the stream continues a history, and is being refilled up to a sequence. With `None`, it has
     /// its own history.

@@ -5,7 +5,10 @@ use std::time::Duration;
 use waljet_fault::Fault;
 
 use super::floor::{READ_BYTES, raise_floor};
-use super::{Entry, Journal, OutboxRows, Page};
+use super::{Change, Entry, Journal, Origin, OutboxRows, Page, PageWriter, Source};
+
+/// Pages above the floor are only rewritten if that removes so many entries.
+const WORTH_COMPACTING: usize = 1000;
 
 /// Raises the floor above the first events whose rows are gone, whoever has removed them. The events after the sequence
 /// `last` stay, and so do pages that are younger than `keep`: a refill has to report their loss.
@@ -27,12 +30,50 @@ pub async fn trim(journal: &dyn Journal, rows: &mut dyn OutboxRows, keep: Durati
         if next > floor {
             raise_floor(journal, next).await?;
         }
+        // The entries of another relay have no rows here, and a refill has to know them.
+        if kept.is_some() && !head.is_shared {
+            return compact(journal, rows, next, last).await;
+        }
         if next == floor || kept.is_some() {
             break;
         }
         floor = next;
     }
     Ok(())
+}
+
+/// Removes the entries whose rows are gone from the pages between two sequences. Otherwise, one forgotten row would
+/// keep all later entries for ever.
+async fn compact(journal: &dyn Journal, rows: &mut dyn OutboxRows, mut from: u64, last: u64) -> Result<(), Fault> {
+    while last.saturating_sub(from) >= WORTH_COMPACTING as u64 {
+        let mut pages = journal.pages(from, READ_BYTES).await?;
+        pages.retain(|page| page.last() <= last);
+        let Some(first) = pages.first().map(Page::first) else { break };
+        let (entries, end) = consecutive_entries(&pages, first);
+        let (mut writer, mut gone) = (PageWriter::new(first, Source::Sent), 0);
+        for (entry, exists) in entries.iter().zip(rows.exist(&entries).await?) {
+            // A dead letter needs no row.
+            if exists || entry.origin != Origin::Row {
+                writer.push(entry, None);
+            } else {
+                gone += 1;
+            }
+        }
+        if gone >= WORTH_COMPACTING {
+            let oldest_row_at = pages.iter().filter_map(|page| page.oldest_row_at).min();
+            let stored_at = entries.last().map(|entry| entry.stored_at);
+            journal.change(Change::Compact(Page { oldest_row_at, stored_at, ..writer.finish(end) })).await?;
+        } else if end < from || gone == 0 && !pages.iter().any(is_compacted) {
+            // Nobody has deleted rows of this age, so the younger pages need not be read.
+            break;
+        }
+        from = end + 1;
+    }
+    Ok(())
+}
+
+fn is_compacted(page: &Page) -> bool {
+    page.entries().is_some_and(|entries| page.dropped(&entries, &page.range) > 0)
 }
 
 /// Returns the entries from a sequence on, up to the first page that is missing or damaged, and where they end.

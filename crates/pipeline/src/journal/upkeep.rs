@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -15,6 +14,7 @@ use super::recorder::PAGE;
 use super::{
     Change, Head, Holes, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState, removals, sequences,
 };
+use crate::error::JOURNAL;
 
 /// How often the stream is looked at.
 const EVERY: Duration = Duration::from_secs(3);
@@ -23,19 +23,22 @@ const LOOKS_UNTIL_RETRY: u32 = 5;
 /// The broker lists up to so many deleted messages in one answer. For more, the whole stream has to be read.
 pub const LISTED: u64 = 50_000;
 
-/// What the last look has found. While the stream says the same, the database is not asked.
+/// The last comparison of the stream with the journal. While the stream says the same, the database is not asked.
+#[derive(Debug)]
+pub(super) struct Compared {
+    state: StreamState,
+    holes: Vec<RangeInclusive<u64>>,
+}
+
+/// What the last look has found beside that.
 #[derive(Debug, Default)]
 struct Known {
-    state: Option<StreamState>,
-    refilled_to: u64,
+    /// The head at the first look after the journal was attached, with the settings that it has now.
+    head: Option<Head>,
     /// Up to this sequence, the stream has no copies that the lane does not know.
     searched_to: u64,
     /// The stream's last sequence.
     end: u64,
-    /// Whether the stream has failed to answer since then. A server behind the connected one may have restarted.
-    was_away: bool,
-    /// The events that the stream lacks without a known reason.
-    holes: Vec<RangeInclusive<u64>>,
 }
 
 impl Recorder {
@@ -44,7 +47,7 @@ impl Recorder {
         let (mut known, mut has_warned) = (Known::default(), false);
         for look in (1..=LOOKS_UNTIL_RETRY).cycle() {
             if timeout(EVERY, self.is_attached.notified()).await.is_ok() {
-                known.state = None;
+                known.head = None;
             }
             let result = match self.status() {
                 Status::On => self.look(&mut known, clock()).await,
@@ -64,89 +67,114 @@ impl Recorder {
     }
 
     async fn look(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
-        let state = self.stream.state().await.inspect_err(|_| known.was_away = true)?;
+        let state = self.follow_removals(now).await?;
         // Reading the copies back would slow down a replay that still runs.
         let stands_still = std::mem::replace(&mut known.end, state.last) == state.last;
         if stands_still && state.last != known.searched_to && !self.has_notes() {
             self.look_for_copies(state.last).await?;
             known.searched_to = state.last;
         }
-        let before = known.state.clone().filter(|before| before.servers == state.servers && !known.was_away);
-        let before = before.as_ref();
-        let has_removed = before.is_none_or(|before| (before.first, before.deleted) != (state.first, state.deleted));
-        let may_expire = state.max_age.is_some() && known.refilled_to >= state.first;
-        if !has_removed && !may_expire && known.holes.is_empty() {
-            return Ok(());
+        let head = match &mut known.head {
+            Some(head) => head,
+            None => {
+                let Some(head) = removals::head_of(&*self.journal, &state).await? else { return Ok(()) };
+                self.build(&head).await?;
+                known.head.insert(head)
+            }
+        };
+        if head.settings != state.settings && head.created == state.created {
+            self.journal.change(Change::Settings(state.settings.clone())).await?;
+            head.settings.clone_from(&state.settings);
         }
-        // If it is another stream, or a shorter one, the lane is about to find the gap.
-        let is_of_stream = |head: &Head| head.created == state.created && head.floor <= state.last + 1;
-        let Some(head) = self.journal.head().await?.filter(is_of_stream) else { return Ok(()) };
         // The broker counts the age of a refilled message from the refill.
-        if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first) {
+        if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first)
+            && let Some(head) = removals::head_of(&*self.journal, &state).await?
+        {
             let first = first_younger(&*self.journal, &head, age, now).await?.min(head.refilled_to.min(state.last) + 1);
             if first > state.first.max(head.floor) {
                 self.stream.begin_at(first).await?;
             }
         }
-        let mut deleted = Vec::new();
-        if state.deleted > before.filter(|_| state.deleted > LISTED).map_or(0, |before| before.deleted) && has_removed {
-            let is_new = |sequence: &u64| *sequence >= head.floor && !head.is_deleted(*sequence);
-            deleted = sequences::collect(self.stream.deleted().await?.into_iter().flatten().filter(is_new));
-            // The list may be that of a server which has restarted meanwhile.
-            if !deleted.is_empty() && self.stream.state().await?.servers != state.servers {
-                return Ok(());
-            }
-        }
-        match before {
-            // A purge or a limit has passed a hole, or another relay has accepted it.
-            Some(before) => {
-                let first = if state.first > before.first { state.first } else { head.floor };
-                known.holes.retain(|hole| *hole.end() >= first && !head.is_deleted(*hole.end()));
-            }
-            None if self.has_disk && (state.first > head.floor || !deleted.is_empty()) => {
-                self.write_notes().await?;
-                known.holes = removals::unexplained(&*self.journal, (&head, &state), &deleted, now).await?;
-            }
-            None => known.holes.clear(),
-        }
-        self.report_holes(known, &state.name).await?;
-        self.record_removals((&head, &state), deleted, &known.holes).await?;
-        self.accepts_holes.store(false, Ordering::Relaxed);
-        if known.state.is_none() {
-            self.build(&head).await?;
-        }
-        (known.state, known.refilled_to, known.was_away) = (Some(state), head.refilled_to, false);
         Ok(())
     }
 
-    async fn report_holes(&self, known: &mut Known, stream: &str) -> Result<(), Fault> {
-        let mut holes = Holes::of(stream, &known.holes);
-        if let Some(accepted) = holes.take_if(|_| self.accepts_holes.load(Ordering::Relaxed)) {
-            warn!(error = accepted.describe(), "gap accepted by the operator");
-            self.journal.change(Change::GiveUp(accepted)).await?;
-            known.holes.clear();
+    /// Looks for holes before the lane publishes to a server that may have restarted.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server that may pass, or a hole after the sequence `stored_to`. The source sends those events
+    /// again, and a reader that has seen them would get them at a second sequence.
+    pub(crate) async fn check_holes(&self, stored_to: Option<u64>, now: Timestamp) -> Result<(), Fault> {
+        if self.status() != Status::On || !self.has_disk {
+            return Ok(());
         }
-        if self.holes.send_replace(holes.clone()) != holes
-            && let Some(holes) = holes
+        // Reading the whole stream is left to the next look.
+        let state = self.stream.state().await?;
+        if state.deleted <= LISTED
+            && self.compared.lock().await.as_ref().is_none_or(|last| last.state.servers != state.servers)
         {
-            warn!(error = holes.describe(), hint = holes.hint(), "the stream has holes, so the clean-up waits");
+            self.follow_removals(now).await.map(drop).or_else(|fault| self.do_without(fault))?;
         }
-        Ok(())
+        match self.holes.borrow().as_ref().filter(|holes| stored_to.is_some_and(|last| holes.last_sequence > last)) {
+            Some(holes) => Err(Fault::new(JOURNAL, holes.describe()).hint(holes.hint.clone())),
+            None => Ok(()),
+        }
     }
 
-    /// Notes all that the stream lacks as removed on purpose, except the holes.
-    async fn record_removals(
-        &self,
-        (head, state): (&Head, &StreamState),
-        deleted: Vec<RangeInclusive<u64>>,
-        holes: &[RangeInclusive<u64>],
-    ) -> Result<(), Fault> {
+    /// Reads the state of the stream, and notes all that it lacks, as a hole or as removed on purpose.
+    async fn follow_removals(&self, now: Timestamp) -> Result<StreamState, Fault> {
+        let mut compared = self.compared.lock().await;
+        let mut state = self.stream.state().await?;
+        let is_same_run =
+            |last: &&Compared| (&last.state.servers, &last.state.created) == (&state.servers, &state.created);
+        let last = compared.as_ref().filter(is_same_run);
+        let is_unchanged =
+            last.is_some_and(|last| (last.state.first, last.state.deleted) == (state.first, state.deleted));
+        if is_unchanged && last.is_some_and(|last| last.holes.is_empty()) {
+            return Ok(state);
+        }
+        if last.is_none() {
+            self.write_notes().await?;
+        }
+        let Some(mut head) = removals::head_of(&*self.journal, &state).await? else { return Ok(state) };
+        let stored = (head.servers.clone(), head.holes.clone());
+        // The table of an older release cannot store these.
+        if let Some(last) = compared.as_ref().filter(|_| head.servers.is_none()) {
+            (head.servers, head.holes) = (Some(last.state.servers.clone()), last.holes.clone());
+        }
+        if self.has_disk && removals::has_restarted(&head, &state) && last.is_none() {
+            state = removals::verified(&*self.stream, &state).await?;
+        }
+        let is_listed =
+            is_unchanged || last.is_some_and(|last| (LISTED + 1..=last.state.deleted).contains(&state.deleted));
+        let deleted =
+            if is_listed { head.holes.clone() } else { removals::list_deleted(&*self.stream, &state).await? };
+        let (absent, mut holes) = (removals::unrecorded(&head, &state, deleted), Vec::new());
+        if self.has_disk {
+            holes = removals::unexplained(&*self.journal, (&head, &state), &absent, now).await?;
+        }
+        if stored != (Some(state.servers.clone()), holes.clone()) {
+            self.journal.change(Change::Holes(state.servers.clone(), holes.clone())).await?;
+        }
+        self.report(Holes::of(&state.name, &holes));
         let floor = holes.first().map_or(state.first, |hole| state.first.min(*hole.start()));
         if floor > head.floor {
             raise_floor(&*self.journal, floor).await?;
         }
-        let deleted = sequences::collect(deleted.into_iter().flatten().filter(|at| !sequences::contains(holes, *at)));
-        if deleted.is_empty() { Ok(()) } else { self.journal.change(Change::Deleted(deleted)).await }
+        let removed = sequences::after(&sequences::without(&absent, &holes), floor - 1);
+        if !removed.is_empty() {
+            self.journal.change(Change::Deleted(removed)).await?;
+        }
+        *compared = Some(Compared { state: state.clone(), holes });
+        Ok(state)
+    }
+
+    fn report(&self, holes: Option<Holes>) {
+        if self.holes.send_replace(holes.clone()) != holes
+            && let Some(holes) = holes
+        {
+            warn!(error = holes.describe(), hint = holes.hint, "the stream has holes, so the clean-up waits");
+        }
     }
 
     /// Makes the missing pages from the stream, the newest first: those messages are the most likely to be lost.

@@ -6,8 +6,12 @@
 
 use std::borrow::Cow;
 
-/// How the ids of one origin (a table, or the messages of a prefix) become the ids of its events.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+use serde::{Deserialize, Serialize};
+
+/// How the ids of one origin (a table, or the messages of a prefix) become the ids of its events. The journal stores
+/// the names of the variants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum EventIds {
     /// They are used unchanged.
     #[default]

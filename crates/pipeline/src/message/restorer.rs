@@ -7,7 +7,7 @@ use waljet_pgoutput::Tuple;
 use crate::journal::Entry;
 use crate::message::compose::{Composer, Made, SubjectBy};
 use crate::message::outbox::Mapping;
-use crate::{DeadLetter, MessageOptions, OutboundMessage, TableLayout};
+use crate::{DeadLetter, EventIds, MessageOptions, OutboundMessage, TableLayout};
 
 /// Makes messages with the positions and the commit times of the journal.
 #[derive(Debug)]
@@ -36,6 +36,13 @@ impl Restorer {
             mappings.push(mapping);
         }
         Ok(Self { composer, mappings })
+    }
+
+    /// Lets the next rows of the table with this index get their ids by other settings than the present ones.
+    pub fn use_ids(&mut self, table: usize, ids: &EventIds) {
+        if let Some(origin) = self.composer.origins.get_mut(table).filter(|origin| origin.ids != *ids) {
+            origin.ids = ids.clone();
+        }
     }
 
     /// Makes the message of a row of the table with this index. `None` if the row is no valid event any more.

@@ -10,7 +10,7 @@ use waljet_fault::{Code, Fault};
 
 use super::database::{OUTBOX, layout, row};
 use super::{Database, MemoryCheckpoints, options};
-use crate::journal::{Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page};
+use crate::journal::{Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page, sequences};
 use crate::{Checkpoints, MessageOptions, OutboundMessage, Replace, Restorer};
 
 /// The time that a request and its answer each take, so that a crash can come before and after a write.
@@ -120,23 +120,23 @@ impl State {
 
     fn change(&mut self, change: Change) {
         match (change, &mut self.head) {
-            (Change::Begin(head), _) => (self.head, self.pages) = (Some(head), Vec::new()),
+            (Change::Begin(head), _) => (self.head, self.pages) = (Some(*head), Vec::new()),
             (Change::Plan(plan), Some(head)) => head.plan = plan.filter(|_| self.keeps_plans),
             (Change::RaiseFloor(floor, below), Some(head)) if floor > head.floor => {
                 (head.floor, head.below_floor_at) = (floor, below);
                 self.pages.retain(|page| page.last() >= floor);
             }
-            (Change::Deleted(ranges), Some(head)) => {
-                let mut all: Vec<u64> = head.deleted.drain(..).chain(ranges).flatten().collect();
-                all.sort_unstable();
-                head.deleted = all.into_iter().map(|sequence| sequence..=sequence).collect();
+            (Change::Deleted(ranges) | Change::GiveUp { sequences: ranges, .. }, Some(head)) => {
+                head.deleted = sequences::union(head.deleted.drain(..).chain(ranges));
             }
+            (Change::Copies(copies), _) => self.change(Change::Deleted(copies.into_values().flatten().collect())),
+            (Change::Holes(servers, holes), Some(head)) => (head.servers, head.holes) = (Some(servers), holes),
             (Change::Continue(created, to), Some(head)) => {
                 (head.created, head.refilled_to) = (created, head.refilled_to.max(to));
             }
             (Change::CutAfter(last, plan), Some(head)) => {
                 head.plan = plan;
-                head.deleted.retain(|range| *range.end() <= last);
+                head.deleted = sequences::without(&head.deleted, &[last + 1..=u64::MAX]);
                 self.pages.retain(|page| page.last() <= last);
             }
             _ => {}

@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Value};
+use waljet_pipeline::journal::{Entry, IdRule, TableIds};
 use waljet_pipeline::{Columns, EventIds, OutboxOptions, TableLayout};
 
 use super::layout;
@@ -32,6 +33,10 @@ const SETTINGS: &[(&str, &str)] = &[("statement_timeout", "0"), ("enable_seqscan
 pub struct RowLookup {
     control: Control,
     tables: Vec<Table>,
+    /// How the ids were made, each from a sequence on.
+    noted_ids: Vec<(u64, TableIds)>,
+    /// What is tried for an id that does not fit those: the present settings, and no prefix.
+    other_ids: Vec<TableIds>,
     rows: Option<Pin<Box<SimpleQueryStream>>>,
     /// A row that was read too early, with the index of its id.
     next: Option<(usize, SimpleQueryRow)>,
@@ -52,7 +57,6 @@ enum Reads {
 struct Table {
     name: TableName,
     layout: TableLayout,
-    ids: EventIds,
     id: IdColumn,
     /// Where its columns are in a row of the result.
     columns: Range<usize>,
@@ -100,11 +104,37 @@ impl RowLookup {
         for (table, options) in source.tables.iter().zip(&outbox.tables) {
             // The first column of the result is the number of the id.
             let first = tables.last().map_or(1, |before| before.columns.end);
-            tables
-                .push(Table::read(&control, (table, &options.columns), outbox.event_ids(options), first, reads).await?);
+            tables.push(Table::read(&control, (table, &options.columns), first, reads).await?);
         }
         control.set(SETTINGS).await?;
-        Ok(Self { control, tables, rows: None, next: None })
+        let mut other_ids = vec![IdRule::of(outbox).for_tables(outbox)];
+        // Among several tables, a number without its prefix could find the wrong row.
+        other_ids.extend((tables.len() == 1).then(|| vec![Some(EventIds::Plain)]));
+        Ok(Self { control, tables, noted_ids: Vec::new(), other_ids, rows: None, next: None })
+    }
+
+    /// Lets it find the rows of events whose ids were made with earlier settings.
+    #[must_use]
+    pub fn with_id_rules(self, rules: &[IdRule], outbox: &OutboxOptions) -> Self {
+        Self { noted_ids: rules.iter().map(|rule| (rule.from, rule.for_tables(outbox))).collect(), ..self }
+    }
+
+    /// Returns how a row of the table with this index can have got the id of an entry.
+    #[must_use]
+    pub fn ids_of(&self, entry: &Entry, table: usize) -> Option<&EventIds> {
+        self.fitting_ids(entry)?.get(table)?.as_ref()
+    }
+
+    fn fitting_ids(&self, entry: &Entry) -> Option<&TableIds> {
+        let noted = self.noted_ids.iter().rfind(|(from, _)| *from <= entry.sequence).or(self.noted_ids.first());
+        let fits = |(table, ids): (&Table, &Option<EventIds>)| table.row_id(ids.as_ref(), entry).is_some();
+        let mut candidates = noted.map(|(_, ids)| ids).into_iter().chain(&self.other_ids);
+        candidates.find(|ids| self.tables.iter().zip(*ids).any(fits))
+    }
+
+    /// Returns the array of the ids that the rows of these events have in a table.
+    fn array(&self, (index, table): (usize, &Table), entries: &[Entry]) -> String {
+        table.array(entries.iter().map(|entry| table.row_id(self.ids_of(entry, index), entry)))
     }
 
     /// Returns the layout of each table's rows.
@@ -122,31 +152,31 @@ impl RowLookup {
         })
     }
 
-    /// Begins to read the rows of the events with these ids.
+    /// Begins to read the rows of these events.
     ///
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub async fn begin(&mut self, ids: &[&str]) -> Result<(), Fault> {
+    pub async fn begin(&mut self, entries: &[Entry]) -> Result<(), Fault> {
         (self.rows, self.next) = (None, None);
         if !self.tables.is_empty() {
-            self.rows = Some(Box::pin(self.control.stream(CONTEXT, &self.query(ids)).await?));
+            self.rows = Some(Box::pin(self.control.stream(CONTEXT, &self.query(entries)).await?));
         }
         Ok(())
     }
 
-    /// Returns for each of these ids whether a table has its row. No payload is read.
+    /// Returns for each of these events whether a table has its row. No payload is read.
     ///
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub async fn exist(&mut self, ids: &[&str]) -> Result<Vec<bool>, Fault> {
+    pub async fn exist(&mut self, entries: &[Entry]) -> Result<Vec<bool>, Fault> {
         (self.rows, self.next) = (None, None);
         let mut found = HashSet::new();
-        for table in &self.tables {
+        for (number, table) in self.tables.iter().enumerate() {
             let sql = format!(
                 "SELECT wanted.number FROM unnest({}) WITH ORDINALITY wanted (id, number) {} WHERE t.{} IS NOT NULL",
-                table.array(ids),
+                self.array((number, table), entries),
                 table.join("t", "wanted.id"),
                 table.id_column()
             );
@@ -154,19 +184,20 @@ impl RowLookup {
                 found.insert(parsed::<usize>(&row, "number")?);
             }
         }
-        Ok((1..=ids.len()).map(|number| found.contains(&number)).collect())
+        Ok((1..=entries.len()).map(|number| found.contains(&number)).collect())
     }
 
-    /// Returns whether a row of any table can give its event this id, with the present settings.
+    /// Returns whether an event may have a row that cannot be looked for: its id fits no known settings, and it is older
+    /// than the first that were noted.
     #[must_use]
-    pub fn can_find(&self, id: &str) -> bool {
-        self.tables.iter().any(|table| table.row_id(id).is_some())
+    pub fn has_unknown_prefix(&self, entry: &Entry) -> bool {
+        self.noted_ids.first().is_none_or(|(from, _)| entry.sequence < *from) && self.fitting_ids(entry).is_none()
     }
 
-    fn query(&self, ids: &[&str]) -> String {
+    fn query(&self, entries: &[Entry]) -> String {
         let (mut arrays, mut names, mut columns, mut joins) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (number, table) in self.tables.iter().enumerate() {
-            arrays.push(table.array(ids));
+            arrays.push(self.array((number, table), entries));
             names.push(format!("id{number}"));
             columns.extend(table.column_names().map(|name| format!("t{number}.{name}")));
             joins.push(table.join(&format!("t{number}"), &format!("wanted.id{number}")));
@@ -211,7 +242,6 @@ impl Table {
     async fn read(
         control: &Control,
         (table, names): (&SourceTable, &Columns),
-        ids: EventIds,
         first: usize,
         reads: Reads,
     ) -> Result<Self, Fault> {
@@ -251,11 +281,11 @@ impl Table {
         let is_indexed = flag(&rows[index], "is_indexed") && !matches!(form, IdForm::Other);
         let layout = layout::table(oid, name, rows.iter().map(layout::column).collect());
         let (id, columns) = (IdColumn { index, form, is_indexed }, first..first + rows.len());
-        Ok(Self { name: name.clone(), layout, ids, id, columns })
+        Ok(Self { name: name.clone(), layout, id, columns })
     }
 
-    fn row_id<'a>(&self, event_id: &'a str) -> Option<&'a str> {
-        self.ids.row_id(event_id).filter(|id| self.id.form.takes(id))
+    fn row_id<'a>(&self, ids: Option<&EventIds>, entry: &'a Entry) -> Option<&'a str> {
+        ids?.row_id(&entry.id).filter(|id| self.id.form.takes(id))
     }
 
     fn id_column(&self) -> String {
@@ -266,11 +296,11 @@ impl Table {
         self.layout.columns.iter().map(|column| quote_ident(&column.name))
     }
 
-    /// Returns the array of the ids that the rows of these events have. It has NULL where no row can have the event.
-    fn array(&self, ids: &[&str]) -> String {
+    /// Returns an array of row ids. It has NULL where no row can have the event.
+    fn array<'a>(&self, ids: impl Iterator<Item = Option<&'a str>>) -> String {
         let mut items = String::new();
         for id in ids {
-            match self.row_id(id) {
+            match id {
                 Some(id) if id.contains(['\\', '"']) => {
                     items.extend(["\"", &id.replace('\\', "\\\\").replace('"', "\\\""), "\","]);
                 }

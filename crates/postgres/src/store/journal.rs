@@ -1,15 +1,21 @@
 //! Stores a relay's journal in `waljet.journal` and `waljet.journal_page`.
 
+mod absences;
+mod changes;
+
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::JOURNAL;
-use waljet_pipeline::journal::{Call, Change, Head, Journal, Page};
+use waljet_pipeline::journal::{Call, Change, Copies, Head, Journal, Page};
 
 use crate::PolledDatabase;
 use crate::accepted_gaps::add_given_up;
@@ -46,6 +52,8 @@ pub struct JournalTable {
     shared: Option<SharedConnection>,
     own: Reopening,
     reads_as_owner: bool,
+    /// Whether the table had the columns of version 5 when it was last looked for.
+    is_upgraded: AtomicBool,
 }
 
 /// The connection over which a running relay stores its checkpoint. The journal uses it too, and so needs no other.
@@ -61,7 +69,14 @@ impl JournalTable {
     /// Makes a store for the journal of a slot; connects to nothing.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: &str, shared: Option<SharedConnection>) -> Self {
-        Self { own: Reopening::common(&connect), connect, slot: quote_literal(slot), shared, reads_as_owner: false }
+        Self {
+            own: Reopening::common(&connect),
+            connect,
+            slot: quote_literal(slot),
+            shared,
+            reads_as_owner: false,
+            is_upgraded: AtomicBool::new(false),
+        }
     }
 
     /// Lets it read its head and its missing pages as the owner of the tables, for a caller that may be a superuser.
@@ -76,9 +91,12 @@ impl JournalTable {
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub async fn note_given_up(&self, gap: &str, events: Option<u64>, since: Option<Timestamp>) -> Result<(), Fault> {
-        let sql =
-            format!("UPDATE waljet.journal SET {} WHERE slot = {}", add_given_up(gap, events, &time(since)), self.slot);
+    pub async fn note_given_up(&self, gap: &str, since: Timestamp) -> Result<(), Fault> {
+        let sql = format!(
+            "UPDATE waljet.journal SET {} WHERE slot = {}",
+            add_given_up(gap, None, &timestamptz(since)),
+            self.slot
+        );
         self.rows("note that events are given up", &sql).await.map(drop)
     }
 
@@ -168,13 +186,15 @@ impl JournalTable {
     async fn check_access(&self) -> Result<(), Fault> {
         let granted = JOURNAL_PRIVILEGES.map(|privilege| format!("has_table_privilege(c.oid, '{privilege}')"));
         let sql = format!(
-            "SELECT has_schema_privilege(n.oid, 'USAGE') AND {} AS is_granted, pg_is_in_recovery() AS is_standby \
+            "SELECT has_schema_privilege(n.oid, 'USAGE') AND {} AS is_granted, pg_is_in_recovery() AS is_standby, \
+             EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'holes') AS is_upgraded \
              FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
              WHERE nspname = 'waljet' AND relname IN ('{}')",
             granted.join(" AND "),
             JOURNAL_TABLES.join("', '")
         );
         let tables = self.rows("look for the journal", &sql).await?;
+        self.is_upgraded.store(tables.iter().any(|table| flag(table, "is_upgraded")), Ordering::Relaxed);
         if tables.len() < JOURNAL_TABLES.len() {
             Err(not_created())
         } else if tables.iter().any(|table| flag(table, "is_standby")) {
@@ -196,55 +216,6 @@ impl JournalTable {
             role = quote_ident(role),
         ))
     }
-
-    fn statements(&self, change: &Change) -> String {
-        let slot = &self.slot;
-        let set = |columns: String| format!("UPDATE waljet.journal SET {columns} WHERE slot = {slot}");
-        let set_plan = |plan: &Option<Page>| {
-            set(format!("plan = {}", plan.as_ref().map_or_else(|| "NULL".to_owned(), |plan| bytea(&plan.to_plan()))))
-        };
-        let remove_pages = format!("DELETE FROM waljet.journal_page WHERE slot = {slot}");
-        match change {
-            Change::Begin(Head { stream, created, history, floor, .. }) => {
-                let [stream, created, history] = [stream, created, history].map(|text| quote_literal(text));
-                format!(
-                    "{remove_pages}; WITH old AS (DELETE FROM waljet.journal WHERE slot = {slot} RETURNING given_up) \
-                     INSERT INTO waljet.journal (slot, stream, stream_created, history, floor, given_up) \
-                     VALUES ({slot}, {stream}, {created}, {history}, {floor}, coalesce((TABLE old), '[]'))"
-                )
-            }
-            Change::Plan(plan) => set_plan(plan),
-            Change::RaiseFloor(floor, below) => {
-                let above = format!("'{{[{floor},)}}'");
-                let columns = format!(
-                    "floor = {floor}, below_floor_at = {}, deleted = deleted * {above}, missing = missing * {above}",
-                    time(*below)
-                );
-                format!("{} AND floor < {floor}; {remove_pages} AND last_sequence < {floor}", set(columns))
-            }
-            Change::Deleted(ranges) => {
-                let ranges: Vec<_> =
-                    ranges.iter().map(|range| format!("[{},{}]", range.start(), range.end())).collect();
-                set(format!("deleted = deleted + '{{{}}}'", ranges.join(",")))
-            }
-            Change::GiveUp(holes) => {
-                set(add_given_up(&format!("holes-{}", holes.last_sequence), Some(holes.events), &time(None)))
-            }
-            Change::Continue(created, refilled_to) => set(format!(
-                "stream_created = {}, refilled_to = greatest(refilled_to, {refilled_to})",
-                quote_literal(created)
-            )),
-            Change::CutAfter(last, plan) => {
-                let cut = set(format!("deleted = deleted * '{{(,{last}]}}'"));
-                format!("{}; {cut}; {remove_pages} AND last_sequence > {last}", set_plan(plan))
-            }
-            Change::Refilled { created, closed_gap } => format!(
-                "UPDATE waljet.checkpoint SET stream_created = {}, gap = nullif(gap, {}) WHERE slot = {slot}",
-                quote_literal(created),
-                quote_literal(closed_gap.as_deref().unwrap_or_default())
-            ),
-        }
-    }
 }
 
 fn not_created() -> Fault {
@@ -255,21 +226,39 @@ impl Journal for JournalTable {
     fn head(&self) -> Call<'_, Option<Head>> {
         Box::pin(async move {
             self.check_access().await?;
+            // The table of an older release lacks these columns.
+            let later = ["servers", "holes", "copies", "stream_settings", "id_rules"];
+            let later = later.map(|name| format!("whole ->> '{name}' AS {name}")).join(", ");
             let sql = format!(
-                "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, {END} AS last, \
+                "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, {later}, {END} AS last, \
                  (extract(epoch FROM below_floor_at) * 1000000)::bigint AS below_floor_at, \
                  EXISTS (SELECT FROM waljet.checkpoint WHERE slot <> j.slot AND stream = j.stream) AS is_shared \
-                 FROM waljet.journal j WHERE slot = {}",
+                 FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {}",
                 self.slot
             );
             let columns = "stream text, stream_created text, history text, floor text, deleted text, \
-                refilled_to text, plan text, last text, below_floor_at text, is_shared boolean";
+                refilled_to text, plan text, last text, below_floor_at text, is_shared boolean, servers text, \
+                holes text, copies text, stream_settings text, id_rules text";
             self.read_row(&sql, columns).await?.as_ref().map(head).transpose()
         })
     }
 
     fn change(&self, change: Change) -> Call<'_, ()> {
-        Box::pin(async move { self.rows("change the journal", &self.statements(&change)).await.map(drop) })
+        Box::pin(async move {
+            // `waljet init` may have run since.
+            if matches!(change, Change::Copies(_) | Change::GiveUp { .. }) && !self.is_upgraded.load(Ordering::Relaxed)
+            {
+                self.check_access().await?;
+            }
+            let mut statements = changes::of_first_columns(&self.slot, &change);
+            if self.is_upgraded.load(Ordering::Relaxed) {
+                statements.extend(changes::of_later_columns(&self.slot, &change));
+            }
+            if statements.is_empty() {
+                return Ok(());
+            }
+            self.rows("change the journal", &statements.join("; ")).await.map(drop)
+        })
     }
 
     fn add<'a>(&'a self, page: &'a Page, created: &'a str) -> Call<'a, bool> {
@@ -348,10 +337,29 @@ fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
         below_floor_at: read_time(row, "below_floor_at"),
         end: parsed(row, "last")?,
         deleted: ranges(text(row, "deleted"))?,
+        copies: copies(row)?,
+        servers: optional(row, "servers"),
+        holes: ranges(text(row, "holes"))?,
+        settings: json(row, "stream_settings")?,
+        id_rules: json(row, "id_rules")?,
         refilled_to: parsed(row, "refilled_to")?,
         plan: Page::from_plan(&read_bytea(row, "plan")?),
         is_shared: flag(row, "is_shared"),
     })
+}
+
+fn copies(row: &SimpleQueryRow) -> Result<Copies, Fault> {
+    let stored: BTreeMap<String, String> = json(row, "copies")?;
+    stored.into_iter().map(|(replay, sequences)| Ok((replay, ranges(&sequences)?))).collect()
+}
+
+/// Reads a `jsonb`. NULL is empty.
+fn json<T: DeserializeOwned + Default>(row: &SimpleQueryRow, column: &str) -> Result<T, Fault> {
+    match text(row, column) {
+        "" => Ok(T::default()),
+        stored => serde_json::from_str(stored)
+            .map_err(|cause| error::protocol(format_args!("waljet.journal.{column} has another form: {cause}"))),
+    }
 }
 
 fn page(row: &SimpleQueryRow) -> Result<Page, Fault> {

@@ -4,17 +4,19 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Check, Fault, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::units::format_duration;
-use waljet_pipeline::journal::{Entry, Journal, JournaledStream, Origin, Page, Source, StreamState};
+use waljet_pipeline::journal::{Entry, Journal, JournaledStream, Origin, Originals, Page, Source, StreamState};
 use waljet_postgres::RowLookup;
 use waljet_postgres::error::PRIVILEGE;
 
-use super::{table, usable_head};
+use super::{Outbox, holes, id_rules, table, usable_head};
 use crate::{Call, RelayOptions};
 
 const NAME: &str = "journal";
 /// For how many of the newest messages the rows are looked up, and how many bytes of pages are read for them.
 const SAMPLE: u64 = 1000;
 const SAMPLE_BYTES: usize = 512 * 1024;
+/// Their messages are made, the newest first, until they have so many bytes.
+const MEASURED_BYTES: usize = 64 << 20;
 
 /// Warns if the relay lacks the tables of its journal, or the privileges for them.
 pub(crate) async fn check_access(config: &RelayOptions) -> Option<Check> {
@@ -55,6 +57,7 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         );
         checks.push(Check::warning(NAME, message, format!("{Init}, as a user of NATS that may update the stream")));
     }
+    checks.extend(holes(config).await?.map(|holes| Check::warning(NAME, holes.describe(), holes.hint)));
     checks.extend(removed_rows(config, &state));
     checks.extend(waljet_jetstream::check_for_refill(&config.nats, &state.name).await?);
     match Box::pin(of_rows(config, &state)).await {
@@ -87,7 +90,8 @@ async fn extent(config: &RelayOptions, state: &StreamState) -> Result<Check, Fau
 
 /// Looks for the rows of the newest messages, as a refill after a power cut would.
 async fn of_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check>, Fault> {
-    let mut lookup = RowLookup::open(&config.source, &config.outbox).await?;
+    let rules = id_rules(config).await?;
+    let mut lookup = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
     let mut checks = Vec::new();
     for (table, create) in lookup.without_index() {
         let message = format!(
@@ -97,20 +101,51 @@ async fn of_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check
         checks.push(Check::warning(NAME, message, hint));
     }
     let entries = newest_entries(config, state).await?;
-    let ids: Vec<_> = entries.iter().map(|entry| &*entry.id).collect();
-    let gone = lookup.exist(&ids).await?.into_iter().filter(|exists| !exists).count();
+    let gone = lookup.exist(&entries).await?.into_iter().filter(|exists| !exists).count();
     if gone > 0 {
         let message = format!(
             "the outbox has no rows for {gone} of the newest {} events in stream {:?}: if NATS loses them, a refill \
              cannot bring them back",
-            ids.len(),
+            entries.len(),
             state.name
         );
         let hint = "keep each row until all readers have processed its event, for example with retention.mode = \
                     \"delete\"; or give the stream three replicas, and back up NATS";
         checks.push(Check::warning(NAME, message, hint));
     }
+    drop(lookup);
+    checks.extend(of_sizes(config, entries).await?);
     Ok(checks)
+}
+
+/// Makes the messages of these entries, and warns of the newest one that the stream would refuse now.
+async fn of_sizes(config: &RelayOptions, mut entries: Vec<Entry>) -> Result<Option<Check>, Fault> {
+    if entries.is_empty() {
+        return Ok(None);
+    }
+    let stream = &config.stream.stream;
+    let Some(limit) = waljet_jetstream::largest_message(&config.nats, stream).await else { return Ok(None) };
+    let (mut outbox, mut measured) = (Outbox::new(config), 0);
+    entries.reverse();
+    outbox.look_up(&entries).await?;
+    for (index, entry) in entries.iter().enumerate() {
+        let message = outbox.message(index, entry).await?;
+        let size = message.map_or(0, |message| message.headers.as_str().len() + message.payload.len());
+        if size > limit {
+            let message = format!(
+                "event {:?} has {size} bytes, but stream {stream:?} takes only {limit} now: if NATS loses it, a refill \
+                 stops there",
+                &*entry.id
+            );
+            let hint = "raise max_payload of the server or max_msg_size of the stream, or shorten the event's row";
+            return Ok(Some(Check::warning(NAME, message, hint)));
+        }
+        measured += size;
+        if measured > MEASURED_BYTES {
+            break;
+        }
+    }
+    Ok(None)
 }
 
 /// Reads the entries of this relay's last messages that the stream still has.

@@ -27,7 +27,8 @@ impl<'a> Outbox<'a> {
     }
 
     async fn open(config: &RelayOptions) -> Result<(RowLookup, Restorer), Fault> {
-        let rows = RowLookup::open(&config.source, &config.outbox).await?;
+        let rules = super::id_rules(config).await?;
+        let rows = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
         let restorer = Restorer::new(config.message_options(), &rows.layouts())?;
         Ok((rows, restorer))
     }
@@ -48,7 +49,7 @@ impl Originals for Outbox<'_> {
             Some(tables) => tables,
             None => self.tables.insert(Self::open(self.config).await?),
         };
-        rows.begin(&entries.iter().map(|entry| &*entry.id).collect::<Vec<_>>()).await
+        rows.begin(entries).await
     }
 
     async fn message(&mut self, index: usize, entry: &Entry) -> Result<Option<OutboundMessage>, Fault> {
@@ -57,7 +58,9 @@ impl Originals for Outbox<'_> {
         // The row counts unless an operator has edited the event, so that data which was erased in it stays erased.
         if !record.as_ref().is_some_and(DeadLetterRecord::is_edited)
             && let Some((table, row)) = rows.row(index).await?
+            && let Some(ids) = rows.ids_of(entry, table)
         {
+            restorer.use_ids(table, ids);
             return Ok(restorer.of_row(table, &row, entry));
         }
         let Some(mut record) = record else { return Ok(None) };

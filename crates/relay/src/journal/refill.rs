@@ -1,10 +1,11 @@
 //! One try of a refill, while no other relay publishes.
 
+use tracing::warn;
 use waljet_fault::Fault;
 use waljet_jetstream::JetStreamSink;
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
-use waljet_pipeline::journal::{Consent, Obstacle, Progress, Refill};
+use waljet_pipeline::journal::{Consent, JournaledStream, Obstacle, Progress, Refill};
 use waljet_pipeline::poll::Compare;
 
 use super::originals::Outbox;
@@ -25,9 +26,7 @@ pub(crate) async fn refill(
     on_progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<Result<(), Obstacle>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Err(Obstacle::NoJournal)) };
-    if usable_head(&journal).await?.is_none() {
-        return Ok(Err(Obstacle::NoJournal));
-    }
+    let Some(head) = usable_head(&journal).await? else { return Ok(Err(Obstacle::NoJournal)) };
     let owner = Box::pin(Owner::take(config, Compare::Unconfirmed)).await?;
     let repair = async {
         let Some(stored) = checkpoint::load(config).await? else { return Ok(Err(Obstacle::NoJournal)) };
@@ -40,9 +39,15 @@ pub(crate) async fn refill(
         let mut refill = Refill { journal: &journal, stream: &stream, sink, originals: Outbox::new(config) };
         let repaired =
             refill.repair((&Broker::new(config, owner.claim()), &stored), (consent, now()), on_progress).await?;
-        if let Ok(missing @ 1..) = repaired {
-            let last = stored.stream.as_ref().map_or(0, |stream| stream.last_sequence);
-            journal.note_given_up(&format!("not-refilled-{last}"), Some(missing), None).await?;
+        if repaired.is_ok()
+            && !config.has_own_broker
+            && stream
+                .state()
+                .await
+                .is_ok_and(|state| stored.stream.as_ref().is_some_and(|lost| lost.created != state.created))
+            && let Err(fault) = stream.finish_settings(&head.settings).await
+        {
+            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the stream lacks settings that it had");
         }
         Ok(repaired.map(drop))
     };

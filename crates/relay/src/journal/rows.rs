@@ -28,15 +28,17 @@ impl OutboxRows for Tables<'_> {
         Box::pin(async move {
             let lookup = match &mut self.lookup {
                 Some(lookup) => lookup,
-                None => self.lookup.insert(RowLookup::open_for_ids(&self.config.source, &self.config.outbox).await?),
+                None => {
+                    let (rules, outbox) = (super::id_rules(self.config).await?, &self.config.outbox);
+                    let lookup = RowLookup::open_for_ids(&self.config.source, outbox).await?;
+                    self.lookup.insert(lookup.with_id_rules(&rules, outbox))
+                }
             };
-            let ids: Vec<_> = entries.iter().map(|entry| &*entry.id).collect();
-            let found = lookup.exist(&ids).await?;
-            // After a change of `outbox.id_prefix`, the database cannot be asked for the older rows. But the events of
-            // logical messages and of other relays never had one.
+            let found = lookup.exist(entries).await?;
+            // The events of logical messages and of other relays never had a row.
             let has_only_rows = self.config.outbox.message_prefix.is_none();
-            let may_exist = |id: &str| has_only_rows && !id.is_empty() && !lookup.can_find(id);
-            Ok(ids.into_iter().zip(found).map(|(id, is_found)| is_found || may_exist(id)).collect())
+            let may_exist = |entry: &Entry| has_only_rows && !entry.id.is_empty() && lookup.has_unknown_prefix(entry);
+            Ok(entries.iter().zip(found).map(|(entry, is_found)| is_found || may_exist(entry)).collect())
         })
     }
 }

@@ -52,17 +52,10 @@ impl Service<'_> {
             () = shutdown.draining() => return Err(unreached()),
             checked = staying_alive(&relay.views, checked(config, control.clone())) => checked?,
         }
-        if gap == Gap::Accept {
-            match crate::gap::pending(config).await {
-                // The operator means this gap, and may never have seen the holes.
-                Some(pending) => {
-                    if let Err(fault) = Box::pin(journal::note_accepted_gap(config, &pending)).await {
-                        let error = fault.summary();
-                        warn!(code = %fault.code, error, "waljet status will not show that this gap was accepted");
-                    }
-                }
-                None => relay.pipeline.accept_holes(),
-            }
+        if gap == Gap::Accept
+            && let Err(fault) = Box::pin(journal::note_accepted(config, crate::gap::pending(config))).await
+        {
+            warn!(code = %fault.code, error = fault.summary(), "the journal has no note of what was accepted");
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
         let replays = relay.pipeline.source().replays().clone();

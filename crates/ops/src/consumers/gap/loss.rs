@@ -142,8 +142,9 @@ impl<'a> Search<'a> {
             let damage = Damage::WentBack { stored_again: position.saturating_sub(continues_after) };
             return Ok(Self { relay, consumer, client, stream, damage, continues_after });
         }
+        let requests = waljet_stream::Requests::new(client.clone(), &relay.nats.js_prefix());
         let in_front = stream.first.saturating_sub(position + 1);
-        let damage = Damage::Removed(in_front + removed_after(&client, &relay.nats, consumer).await?);
+        let damage = Damage::Removed(in_front + removed_after(&requests, consumer).await?);
         Ok(Self { relay, consumer, client, stream, damage, continues_after: position })
     }
 

@@ -42,7 +42,8 @@ pub(super) async fn of_database(
     let (tables, mut verdicts) = (connect(database).await?, Vec::new());
     let rows = tables.consumers().await?;
     tables.check_declarations_readable().await?;
-    let (states, fault) = Reader::new(database, &config.relay.nats).read().await;
+    let (states, fault) =
+        Reader::new(database, &config.relay.nats, config.dispatch.options.journal_for_readers()).read().await;
     if states.is_empty() {
         return fault.map_or(Ok(verdicts), Err);
     }

@@ -27,11 +27,16 @@ impl Queue {
             return Ok(Some(Ok(())));
         }
         let is_known = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
-        if is_known && self.takeover.tail_checked && recorder.status() != Status::Off {
-            return Ok(Some(Ok(())));
-        }
+        let is_attached = is_known && self.takeover.tail_checked && recorder.status() != Status::Off;
         let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
-        self.meanwhile(recorder.attach(if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap })).await
+        let (stored_to, now) = ((is_known && !is_accepted).then(|| self.last_sequence()), (self.clock)());
+        let attach = async {
+            if !is_attached {
+                recorder.attach(if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap }).await?;
+            }
+            recorder.check_holes(stored_to, now).await
+        };
+        self.meanwhile(Box::pin(attach)).await
     }
 
     /// Notes the messages with these tokens, if their acknowledgement shows the sequence of each.

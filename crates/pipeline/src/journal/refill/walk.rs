@@ -51,6 +51,8 @@ pub(super) struct Walk<'a> {
     decided: u64,
     /// The last sequence that has a step. Those between it and `decided` stay empty.
     sent: u64,
+    /// How many of the missing events are in those steps.
+    sent_missing: u64,
     batch: Vec<Step>,
     batch_bytes: usize,
     steps: Option<mpsc::Sender<Vec<Step>>>,
@@ -73,6 +75,7 @@ impl<'a> Walk<'a> {
             attempt,
             decided: state.last,
             sent: state.last,
+            sent_missing: 0,
             batch: Vec::new(),
             batch_bytes: 0,
             steps: Some(steps),
@@ -201,8 +204,8 @@ impl<'a> Walk<'a> {
 
     fn leave_empty_up_to(&mut self, last: u64) {
         if self.sent < last {
-            self.batch.push(Step::LeaveEmpty(self.sent + 1..=last));
-            self.sent = last;
+            self.batch.push(Step::LeaveEmpty(self.sent + 1..=last, self.counts.missing - self.sent_missing));
+            (self.sent, self.sent_missing) = (last, self.counts.missing);
         }
     }
 

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use waljet_fault::Fault;
 
 use super::{Broker, State, fault};
-use crate::journal::{Call, Entry, JournaledStream, Messages, Origin, StreamState};
+use crate::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, StreamState};
 
 /// The time that a request and its answer each take, so that a crash can come before and after a change.
 const WAY: Duration = Duration::from_millis(2);
@@ -86,7 +86,7 @@ impl JournaledStream for Broker {
             let is_copy =
                 |sequence: &u64| state.at(*sequence).is_some() && state.stream[*sequence as usize - 1].id == COPY;
             let events = range.clone().filter_map(|sequence| Some((state.entry(sequence)?, None))).collect();
-            Ok(Messages { events, copies: range.filter(is_copy).collect() })
+            Ok(Messages { events, copies: range.filter(is_copy).map(|sequence| (sequence, COPY.to_owned())).collect() })
         })
     }
 
@@ -117,7 +117,7 @@ impl JournaledStream for Broker {
         self.request(|_| Ok(()))
     }
 
-    fn announce_copies(&self, _: Vec<RangeInclusive<u64>>) -> Call<'_, ()> {
+    fn announce_copies<'a>(&'a self, _: &'a Copies) -> Call<'a, ()> {
         self.request(|_| Ok(()))
     }
 

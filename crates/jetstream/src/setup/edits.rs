@@ -1,0 +1,59 @@
+//! The settings of a stream that `waljet init` would not have chosen. The journal keeps them for the next stream.
+//!
+//! Each has the form `"max_age": {"planned": 0, "actual": 3600000000000}`. If the configuration plans another value by
+//! then, that is the later wish, and it counts.
+
+use serde_json::{Map, Value, json};
+use waljet_stream::{Copies, RefillNote, note_copies};
+
+/// A new stream is the only way to get rid of these, or they keep a relay from publishing.
+const NEVER: [&str; 10] = [
+    "storage",
+    "persist_mode",
+    "retention",
+    "first_seq",
+    "mirror",
+    "sealed",
+    "no_ack",
+    "max_msgs_per_subject",
+    "discard_new_per_subject",
+    "allow_batched",
+];
+
+/// These would keep a refill from leaving sequences empty, or would take its sequences.
+const AFTER_REFILL: [&str; 3] = ["deny_purge", "deny_delete", "sources"];
+
+/// Compares the settings of a stream with the planned ones.
+pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
+    RefillNote::set(None, &mut actual, true);
+    note_copies(&Copies::new(), &mut actual, true);
+    if let Some(metadata) = actual.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.retain(|name, _| !name.starts_with("_nats."));
+    }
+    let defaults = [json!(false), json!(0), json!(-1), json!(""), json!("none"), json!({})];
+    let is_edited = |(name, value): &(&String, &Value)| {
+        !NEVER.contains(&name.as_str()) && planned.get(name).map_or(!defaults.contains(value), |plan| plan != *value)
+    };
+    let edited = actual.as_object().into_iter().flatten().filter(is_edited);
+    edited.map(|(name, value)| (name.clone(), json!({ "planned": planned[name], "actual": value }))).collect()
+}
+
+/// Returns the planned settings with the edits that a stream can have during a refill.
+pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
+    let mut settings = planned.clone();
+    for (name, edit) in edits {
+        if edit["planned"] == planned[name] && !AFTER_REFILL.contains(&name.as_str()) {
+            settings[name] = edit["actual"].clone();
+        }
+    }
+    // The broker refuses a duplicate window that is longer than the messages are kept.
+    if let Some(age @ 1..) = settings["max_age"].as_u64() {
+        settings["duplicate_window"] = json!(settings["duplicate_window"].as_u64().unwrap_or(age).min(age));
+    }
+    settings
+}
+
+/// Returns the values of the other edits.
+pub(crate) fn after_refill(edits: &Map<String, Value>) -> Map<String, Value> {
+    AFTER_REFILL.iter().filter_map(|name| Some(((*name).to_owned(), edits.get(*name)?["actual"].clone()))).collect()
+}

@@ -1,0 +1,45 @@
+//! The settings with which the ids of the journal's events were made. A row can only be found with these.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{EventIds, OutboxOptions};
+
+/// For each configured table, how its ids were made. `None` if the relay did not read it then.
+pub type TableIds = Vec<Option<EventIds>>;
+
+/// How the ids of rows became the ids of events, up to the next rule. The journal stores the member names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct IdRule {
+    /// The first sequence to which it applies.
+    pub from: u64,
+    tables: BTreeMap<String, EventIds>,
+}
+
+impl IdRule {
+    /// Takes the present settings.
+    #[must_use]
+    pub fn of(outbox: &OutboxOptions) -> Self {
+        Self {
+            from: 0,
+            tables: outbox.tables.iter().map(|table| (table.to_string(), outbox.event_ids(table))).collect(),
+        }
+    }
+
+    /// Applies it to the tables that are configured now.
+    #[must_use]
+    pub fn for_tables(&self, outbox: &OutboxOptions) -> TableIds {
+        let names: Vec<String> = outbox.tables.iter().map(ToString::to_string).collect();
+        // A table that has come while another one has gone was renamed.
+        let mut renamed = self.tables.iter().filter(|(name, _)| !names.contains(name)).map(|(_, ids)| ids);
+        names.iter().map(|name| self.tables.get(name).or_else(|| renamed.next()).cloned()).collect()
+    }
+
+    /// Returns the rules in which this one applies from a sequence on. `None` if it does so already.
+    pub(super) fn added_to(&self, rules: &[Self], from: u64) -> Option<Vec<Self>> {
+        let applies = rules.last().is_some_and(|last| last.tables == self.tables && last.from <= from);
+        let earlier = rules.iter().filter(|rule| rule.from < from).cloned();
+        (!applies).then(|| earlier.chain([Self { from, ..self.clone() }]).collect())
+    }
+}

@@ -1,0 +1,30 @@
+//! What the readers of a stream may know about its empty sequences.
+
+use waljet_fault::Fault;
+use waljet_pipeline::journal::Head;
+
+use super::{JournalTable, copies, ranges};
+use crate::connect::control::{parsed, text};
+use crate::sql::quote_literal;
+
+impl JournalTable {
+    /// Reads the floor, the deletions, the holes and the copies of a stream with this history, whichever relay has
+    /// noted them. `None` if there is no such journal, or the role may not use the schema.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn absences(&self, stream: &str, history: &str) -> Result<Option<Head>, Fault> {
+        let context = "read why the stream lacks messages";
+        let may_call = "SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace \
+            WHERE nspname = 'waljet' AND proname = 'absences' \
+            AND has_schema_privilege(n.oid, 'USAGE') AND has_function_privilege(p.oid, 'EXECUTE')";
+        if self.rows(context, may_call).await?.is_empty() {
+            return Ok(None);
+        }
+        let sql = format!("SELECT * FROM waljet.absences({}, {})", quote_literal(stream), quote_literal(history));
+        let Some(row) = self.rows(context, &sql).await?.pop() else { return Ok(None) };
+        let (deleted, holes) = (ranges(text(&row, "deleted"))?, ranges(text(&row, "holes"))?);
+        Ok(Some(Head { floor: parsed(&row, "floor")?, deleted, holes, copies: copies(&row)?, ..Head::default() }))
+    }
+}

@@ -1,0 +1,127 @@
+//! The statements that change a journal. `slot` is its name, as SQL.
+
+use std::ops::RangeInclusive;
+
+use serde_json::json;
+use waljet_pipeline::journal::{Change, Head, Page};
+
+use super::time;
+use crate::accepted_gaps::add_given_up;
+use crate::sql::{bytea, quote_literal};
+
+/// Returns those for the pages, and for the columns that each version of the table has.
+pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
+    let set = |columns: String| update(slot, &columns);
+    let set_plan = |plan: &Option<Page>| {
+        set(format!("plan = {}", plan.as_ref().map_or_else(|| "NULL".to_owned(), |plan| bytea(&plan.to_plan()))))
+    };
+    let add_deleted = |ranges: &[_]| set(format!("deleted = deleted + {}", multirange(ranges)));
+    let remove_pages = format!("DELETE FROM waljet.journal_page WHERE slot = {slot}");
+    match change {
+        Change::Begin(head) => {
+            let Head { stream, created, history, floor, .. } = &**head;
+            let [stream, created, history] = [stream, created, history].map(|text| quote_literal(text));
+            let replace = format!(
+                "WITH old AS (DELETE FROM waljet.journal WHERE slot = {slot} RETURNING given_up) \
+                 INSERT INTO waljet.journal (slot, stream, stream_created, history, floor, given_up) \
+                 VALUES ({slot}, {stream}, {created}, {history}, {floor}, coalesce((TABLE old), '[]'))"
+            );
+            vec![remove_pages, replace]
+        }
+        Change::Plan(plan) => vec![set_plan(plan)],
+        Change::RaiseFloor(floor, below) => {
+            let above = format!("'{{[{floor},)}}'");
+            let columns = format!(
+                "floor = {floor}, below_floor_at = {}, deleted = deleted * {above}, missing = missing * {above}",
+                time(*below)
+            );
+            vec![format!("{} AND floor < {floor}", set(columns)), format!("{remove_pages} AND last_sequence < {floor}")]
+        }
+        Change::Deleted(ranges) => vec![add_deleted(ranges)],
+        Change::Copies(copies) => copies.values().map(|ranges| add_deleted(ranges)).collect(),
+        Change::GiveUp { gap, events, sequences } => {
+            let is_new = format!("given_up #>> '{{-1,gave_up}}' IS DISTINCT FROM {}", quote_literal(gap));
+            let sum = format!("to_jsonb(coalesce((given_up #>> '{{-1,events}}')::bigint, 0) + {events})");
+            vec![
+                format!("{} AND {is_new}", set(add_given_up(gap, Some(0), &time(None)))),
+                set(format!("given_up = jsonb_set(given_up, '{{-1,events}}', {sum})")),
+                add_deleted(sequences),
+            ]
+        }
+        Change::Compact(page) => vec![compact(slot, page)],
+        Change::Continue(created, refilled_to) => {
+            let created = quote_literal(created);
+            vec![set(format!("stream_created = {created}, refilled_to = greatest(refilled_to, {refilled_to})"))]
+        }
+        Change::CutAfter(last, plan) => {
+            let cut = set(format!("deleted = deleted * '{{(,{last}]}}'"));
+            vec![set_plan(plan), cut, format!("{remove_pages} AND last_sequence > {last}")]
+        }
+        Change::Refilled { created, closed_gap } => vec![format!(
+            "UPDATE waljet.checkpoint SET stream_created = {}, gap = nullif(gap, {}) WHERE slot = {slot}",
+            quote_literal(created),
+            quote_literal(closed_gap.as_deref().unwrap_or_default())
+        )],
+        Change::Holes(..) | Change::Settings(_) | Change::IdRules(_) => Vec::new(),
+    }
+}
+
+/// Returns those for the columns of version 5.
+pub(super) fn of_later_columns(slot: &str, change: &Change) -> Vec<String> {
+    let set = |columns: String| vec![update(slot, &columns)];
+    match change {
+        Change::Copies(copies) => copies.iter().map(|(replay, ranges)| add_copies(slot, replay, ranges)).collect(),
+        Change::Holes(servers, holes) => {
+            set(format!("servers = {}, holes = {}", quote_literal(servers), multirange(holes)))
+        }
+        Change::GiveUp { .. } => set("holes = holes - deleted".to_owned()),
+        Change::Settings(settings) => set(format!("stream_settings = {}", quote_literal(&json!(settings).to_string()))),
+        Change::IdRules(rules) => set(format!("id_rules = {}", quote_literal(&json!(rules).to_string()))),
+        // A reader that is just before the copies below the floor has missed no event.
+        Change::RaiseFloor(..) => {
+            let all = "SELECT range_agg(one) FROM jsonb_each_text(copies), unnest(value::int8multirange) one";
+            let first = format!("SELECT lower(run) FROM unnest(({all})) run WHERE run @> floor - 1");
+            vec![keep_copies(slot, &format!("int8range(coalesce(({first}), floor), NULL)"))]
+        }
+        Change::CutAfter(last, _) => vec![keep_copies(slot, &format!("int8range(NULL, {last}, '(]')"))],
+        _ => Vec::new(),
+    }
+}
+
+fn add_copies(slot: &str, replay: &str, ranges: &[RangeInclusive<u64>]) -> String {
+    let replay = quote_literal(replay);
+    let all = format!("coalesce(copies ->> {replay}, '{{}}')::int8multirange + {}", multirange(ranges));
+    update(slot, &format!("copies = copies || jsonb_build_object({replay}, {all})"))
+}
+
+fn keep_copies(slot: &str, range: &str) -> String {
+    let kept = format!(
+        "copies = (SELECT coalesce(jsonb_object_agg(key, kept), '{{}}') FROM jsonb_each_text(copies), \
+           LATERAL (SELECT value::int8multirange * int8multirange({range}) AS kept) cut WHERE NOT isempty(kept))"
+    );
+    format!("{} AND copies <> '{{}}'", update(slot, &kept))
+}
+
+/// The last page takes the place of all. If that one is gone or is another by now, nothing changes.
+fn compact(slot: &str, page: &Page) -> String {
+    let (first, last) = (page.first(), page.last());
+    let [oldest_row_at, stored_at] = [page.oldest_row_at, page.stored_at].map(time);
+    format!(
+        "WITH merged AS (UPDATE waljet.journal_page \
+           SET first_sequence = {first}, oldest_row_at = {oldest_row_at}, stored_at = {stored_at}, entries = {} \
+           WHERE slot = {slot} AND last_sequence = {last} AND first_sequence >= {first} \
+             AND (stored_at = {stored_at}) IS NOT FALSE RETURNING 1) \
+         DELETE FROM waljet.journal_page USING merged \
+         WHERE slot = {slot} AND last_sequence >= {first} AND last_sequence < {last}",
+        bytea(&page.bytes)
+    )
+}
+
+fn update(slot: &str, columns: &str) -> String {
+    format!("UPDATE waljet.journal SET {columns} WHERE slot = {slot}")
+}
+
+fn multirange(ranges: &[RangeInclusive<u64>]) -> String {
+    let ranges: Vec<_> = ranges.iter().map(|range| format!("[{},{}]", range.start(), range.end())).collect();
+    format!("'{{{}}}'", ranges.join(","))
+}

@@ -1,0 +1,26 @@
+//! Named notes in the `metadata` of a stream. A server before 2.10 has none, so they are in the `description` there.
+
+use serde_json::{Value, json};
+
+pub(crate) fn find<'a>(name: &str, metadata: &'a Value, description: &'a str) -> Option<&'a str> {
+    let in_description = || description.split_once(&format!("[{name}: "))?.1.split_once(']').map(|(text, _)| text);
+    metadata[name].as_str().or_else(in_description)
+}
+
+/// Writes a note into the settings of a stream, or removes it. All other settings stay.
+pub(crate) fn set(name: &str, text: Option<String>, settings: &mut Value, has_metadata: bool) {
+    let description = settings["description"].as_str().unwrap_or_default();
+    let (before, rest) = description.split_once(&format!("[{name}: ")).unwrap_or((description, "]"));
+    let mut description = format!("{before}{}", rest.split_once(']').map_or("", |(_, after)| after));
+    if let Some(metadata) = settings.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove(name);
+    }
+    match text {
+        Some(text) if has_metadata => settings["metadata"][name] = json!(text),
+        Some(text) => description.push_str(&format!("[{name}: {text}]")),
+        None => {}
+    }
+    if !description.is_empty() || settings.get("description").is_some() {
+        settings["description"] = json!(description);
+    }
+}
