@@ -12,6 +12,7 @@ def test_lost_copies_stop_only_a_consumer_that_has_accepted_a_replay() -> None:
         shop.check_effects()
         assert serve.stop() == 0
         shop.sql("UPDATE waljet.consumer_declaration SET replays = '{again}' WHERE name = 'shipping'")
+        shop.sql("UPDATE waljet.consumer_declaration SET replays = '{another}' WHERE name = 'billing'")
 
         # Without their workers, both consumers stay before the copies.
         serve = shop.serve(())

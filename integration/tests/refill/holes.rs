@@ -5,9 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::Config;
 use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, run_cli, until_true, wal_end};
-use waljet_testbed::{Rig, STREAM, wait_for};
+use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
-use super::losses::{by_sequence, cut_power, until_journaled};
+use super::losses::{SMALL_FILES, by_sequence, cut_power, damage_first_file, until_holes, until_journaled};
+use super::shop::Shop;
 
 async fn with_ten_events() -> Result<Rig> {
     let mut rig = newest().await?;
@@ -46,6 +47,7 @@ async fn a_loss_that_nats_shows_as_deletions_is_reported_and_the_printed_repair_
     rig.nats.start_again().await?;
     cut_power(&rig.nats, 0.45).await?;
     until_status_says(&rig, "nats stream rm OUTBOX && waljet init && waljet run --catch-up").await?;
+    ensure!(rig.get("/metrics").await?.body.contains("\nwaljet_stream_missing_events 5\n"));
     rig.relay()?.terminate(LIMIT)?;
     broker(&rig).await?.delete_stream(STREAM).await?;
     rig.init().await?;
@@ -63,6 +65,10 @@ async fn removals_that_no_relay_has_seen_are_reported_until_they_are_accepted() 
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
     stream.purge().sequence(3).await?;
     stream.delete_message(5).await?;
+    rig.nats.restart().await?;
+    until_status_says(&rig, "lacks 3 of the events").await?;
+    let clean_up = run_cli(&rig, &["retention", "--yes"]).await?;
+    ensure!(clean_up.code != 0 && clean_up.err.contains("no row is removed, since stream"), "{}", clean_up.err);
     // This start accepts only the loss of the slot.
     lose_slot(&rig).await?;
     rig.start_relay_with(&["run", "--accept-gap"])?;
@@ -91,6 +97,7 @@ async fn the_limits_of_the_stream_explain_what_it_has_removed_while_no_relay_ran
         let before = rig.stored().await?;
         edit_stream(&rig.nats.url(), limit).await?;
         wait_for("the removal", LIMIT, async || anyhow::Ok(rig.stored().await? < before)).await?;
+        rig.nats.restart().await?;
         rig.start_relay()?;
         until_true(&rig, &format!("SELECT floor >= 11 - {} FROM waljet.journal", rig.stored().await?)).await?;
         rig.ready().await?;
@@ -117,4 +124,67 @@ async fn a_replay_across_an_accepted_gap_names_the_command_for_its_events() -> R
     let later = run_cli(&rig, &["replay", "--from-lsn", &after_gap, "--yes"]).await?.err;
     ensure!(later.contains("published 1 event in") && !later.contains("accepted gap"), "{later}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_beside_a_stopped_relay_is_no_hole_while_the_server_keeps_running() -> Result<()> {
+    let mut rig = with_ten_events().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    let stream = broker(&rig).await?.get_stream(STREAM).await?;
+    stream.purge().sequence(3).await?;
+    stream.delete_message(5).await?;
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    rig.start_relay()?;
+    rig.ready().await?;
+    until_true(&rig, "SELECT floor = 3 AND deleted = '{[5,5]}' AND given_up = '[]' FROM waljet.journal").await
+}
+
+/// Damages events that workers and webhooks have not read, and repairs the stream once they have reached the hole.
+async fn repair_reaches_readers(pair: &Pair) -> Result<()> {
+    let test = async |shop: &mut Shop| {
+        shop.place(1..=2).await?;
+        shop.check_effects(2).await?;
+        shop.restart(&["run"])?;
+        shop.place(3..=70).await?;
+        until_journaled(&shop.rig, 70).await?;
+        shop.rig.relay()?.terminate(LIMIT)?;
+        damage_first_file(&shop.rig.nats).await?;
+        shop.restart(&["run", "--with", "dispatch"])?;
+        // This one runs through the repair.
+        let deliverer = shop.rig.deliverer(&[], &[])?;
+        let hint = until_holes(&shop.rig).await?;
+        let waits = async || {
+            deliverer.log().contains("which the relay may store again") && shop.rig.log().contains("had not read")
+        };
+        wait_for("the readers to reach the hole", LIMIT, waits).await.with_context(|| shop.rig.log())?;
+        shop.repair(&hint).await?;
+        assert_eq!(shop.check_effects(70).await?, 0);
+        Ok(())
+    };
+    Box::pin(Shop::open_with(pair, false, &[SMALL_FILES]).await?.with_readers(test)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_the_printed_repair_workers_and_webhooks_get_each_event_in_order() -> Result<()> {
+    repair_reaches_readers(&Pair::newest()?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hole_that_the_oldest_server_does_not_list_is_repaired_too() -> Result<()> {
+    repair_reaches_readers(&Pair::oldest()?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hole_is_found_in_a_file_that_the_server_has_not_opened() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set(SMALL_FILES.0, SMALL_FILES.1)?;
+    rig.up().await?;
+    waljet_testbed::large_transaction(&rig.postgres.url(), 70, 600).await?;
+    until_journaled(&rig, 70).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    // At its start, the server reads only the messages within this window.
+    edit_stream(&rig.nats.url(), |config| config.duplicate_window = Duration::from_millis(100)).await?;
+    damage_first_file(&rig.nats).await?;
+    rig.start_relay()?;
+    until_holes(&rig).await.map(drop)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, broker, until_true};
+use waljet_integration::{LIMIT, broker, status, until_true};
 use waljet_testbed::{Nats, Rig, STREAM, wait_for};
 
 /// Kills a server, cuts off this share of the file with its newest messages, and starts it again.
@@ -19,6 +19,24 @@ pub(super) async fn cut_power(nats: &Nats, lost_share: f64) -> Result<()> {
         file.set_len((file.metadata()?.len() as f64 * (1.0 - lost_share)) as u64)?;
     }
     nats.start_again().await
+}
+
+/// With this limit, the files of a stream have 32 KiB.
+pub(super) const SMALL_FILES: (&str, &str) = ("nats.max_bytes", "120KiB");
+
+/// Lets a server write its index, and cuts off the second half of the file with its first messages.
+pub(super) async fn damage_first_file(nats: &Nats) -> Result<()> {
+    nats.stop().await?;
+    let path = nats.store_dir().join(format!("jetstream/$G/streams/{STREAM}/msgs/1.blk"));
+    let file = File::options().write(true).open(path)?;
+    file.set_len(file.metadata()?.len() / 2)?;
+    nats.start_again().await
+}
+
+/// Waits until the relay reports holes, and returns their hint.
+pub(super) async fn until_holes(rig: &Rig) -> Result<String> {
+    let hint = async || anyhow::Ok(status(rig).await?["holes"]["hint"].as_str().map(str::to_owned));
+    wait_for("the holes", LIMIT, hint).await.with_context(|| rig.log())
 }
 
 /// Kills a server, and starts it with an empty store.

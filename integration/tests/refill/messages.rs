@@ -144,6 +144,7 @@ async fn keeps_erased(mut rig: Rig) -> Result<()> {
     let after = by_sequence(&rig.nats.url()).await?;
     assert_eq!(after.keys().copied().collect::<Vec<_>>(), [3, 4, 6, 8, 9, 11], "{}", rig.log());
     assert_eq!(after[&6].payload, "{}");
+    until_true(&rig, "SELECT given_up #> '{0,events}' = '2' FROM waljet.journal").await?;
     ensure!(rig.log().contains("2 lost messages cannot be restored"), "{}", rig.log());
     Ok(())
 }

@@ -2,10 +2,12 @@
 
 mod between_requests;
 mod checks;
+mod copies;
 mod holes;
 mod journal;
 mod losses;
 mod messages;
+mod power_cuts;
 mod readers;
 mod rows;
 mod shop;

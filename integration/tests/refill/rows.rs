@@ -102,3 +102,43 @@ async fn trimming_reads_only_ids_and_keeps_those_that_it_cannot_look_for() -> Re
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_are_found_after_each_change_of_the_id_prefix() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    for (prefix, version) in ["eu-", "", "shop-"].into_iter().zip(1..) {
+        if version > 1 {
+            rig.relay()?.terminate(LIMIT)?;
+        }
+        rig.set("outbox.id_prefix", prefix)?;
+        rig.start_relay()?;
+        insert(&rig, version..=version).await?;
+        until_journaled(&rig, version.into()).await?;
+    }
+    let before = by_sequence(&rig.nats.url()).await?;
+    rig.set("outbox.id_prefix", "new-")?;
+    refill_new_stream(&mut rig, 3).await?;
+    assert_eq!(by_sequence(&rig.nats.url()).await?, before, "{}", rig.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forgotten_row_does_not_keep_the_later_entries() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("retention.keep", "0s")?;
+    rig.set("retention.interval", "500ms")?;
+    rig.up().await?;
+    insert(&rig, 1..=1).await?;
+    until_journaled(&rig, 1).await?;
+    waljet_testbed::large_transaction(&rig.postgres.url(), 1100, 0).await?;
+    until_journaled(&rig, 1101).await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE seq > 1").await?;
+    let is_small = "SELECT sum(length(entries)) < 100 AND min(first_sequence) = 1 AND max(last_sequence) = 1101
+        FROM waljet.journal_page";
+    until_true(&rig, is_small).await?;
+    let replay = run_cli(&rig, &["replay", "--from-lsn", "0/0"]).await?;
+    let said = replay.out + &replay.err;
+    ensure!(said.contains("1 event would be") && said.contains("1100"), "{said}");
+    Ok(())
+}

@@ -3,13 +3,14 @@
 //! All have only the privileges that `init` grants, and the permissions that `config nats-permissions` prints.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio_postgres::NoTls;
 use waljet_consumer::Database;
-use waljet_integration::{LIMIT, nap, options, run_cli, run_cli_with, sql_on};
+use waljet_integration::{LIMIT, broker, nap, options, run_cli, run_cli_with, sql_on};
 use waljet_testbed::{Pair, Receiver, Reply, Rig, connect, wait_for};
 
 use crate::workers::url;
@@ -19,6 +20,8 @@ const EFFECTS: &str =
     GRANT INSERT ON effect TO shop";
 
 const INIT: [&str; 7] = ["init", "--with", "dispatch,deliver", "--grant-to", "waljet", "--producer", "shop"];
+
+pub(super) const RUN: [&str; 3] = ["run", "--with", "dispatch,deliver"];
 
 /// The user of the test itself. A reload cannot add `no_auth_user`.
 fn logins(more: &str) -> String {
@@ -37,6 +40,10 @@ pub(super) struct Shop {
 
 impl Shop {
     pub(super) async fn open(pair: &Pair, polls: bool) -> Result<Self> {
+        Self::open_with(pair, polls, &[]).await
+    }
+
+    pub(super) async fn open_with(pair: &Pair, polls: bool, settings: &[(&str, &str)]) -> Result<Self> {
         let mut options = options(pair)?;
         (options.nats.extra, options.polls) = (logins(""), polls);
         let mut rig = Rig::start(options).await?;
@@ -49,6 +56,7 @@ impl Shop {
         rig.set("postgres.url", &own)?;
         rig.set("postgres.on_gap", "catch-up")?;
         rig.set("dispatch.databases", &format!("{own},{}", other(&own)))?;
+        settings.iter().try_for_each(|(key, value)| rig.set(key, value))?;
         rig.allow_webhooks()?;
         let permissions = run_cli(&rig, &["config", "nats-permissions", "--for", "process"]).await?.out;
         rig.nats.reload(&logins(&format!("{{ user: process, password: secret\n{permissions} }}"))).await?;
@@ -70,7 +78,7 @@ impl Shop {
         shop.as_administrator(&other(&shop.rig.postgres.url()), &["init", "--consumer", "--dispatcher", "shop"])
             .await?;
         sql_on(&shop.rig, &target).await?;
-        shop.rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;
+        shop.rig.start_relay_with(&RUN)?;
         shop.rig.ready().await?;
         Ok(shop)
     }
@@ -78,6 +86,60 @@ impl Shop {
     /// Creates what is missing, such as the stream.
     pub(super) async fn init(&self) -> Result<()> {
         self.as_administrator(&self.rig.postgres.url(), &INIT).await
+    }
+
+    /// Commits these versions of one order, with about 1 KiB each.
+    pub(super) async fn place(&self, versions: RangeInclusive<u32>) -> Result<()> {
+        let (first, last) = versions.into_inner();
+        let sql = format!(
+            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+             SELECT 'order', '1', 'changed', jsonb_build_object('order', 1, 'version', n, 'note', repeat('x', 600))
+             FROM generate_series({first}, {last}) n"
+        );
+        sql_on(&self.rig, &sql).await
+    }
+
+    /// Replaces the process by another command.
+    pub(super) fn restart(&mut self, command: &[&str]) -> Result<()> {
+        if self.rig.relay()?.ended()?.is_none() {
+            self.rig.relay()?.terminate(LIMIT)?;
+        }
+        self.rig.start_relay_with(command)
+    }
+
+    /// Runs the commands that the hint of a hole names for its repair.
+    pub(super) async fn repair(&mut self, hint: &str) -> Result<()> {
+        let (_, commands) = hint.split_once("stop the relay, and run: ").with_context(|| hint.to_owned())?;
+        self.rig.relay()?.terminate(LIMIT)?;
+        for command in commands.split(" && ") {
+            // The rig names its own configuration.
+            let words: Vec<_> = command.split(' ').take_while(|word| *word != "--config").collect();
+            match words[..] {
+                ["nats", "stream", "rm", stream] => _ = broker(&self.rig).await?.delete_stream(stream).await?,
+                ["waljet", "run", ..] => self.rig.start_relay_with(&words[1..])?,
+                _ => self.as_administrator(&self.rig.postgres.url(), &words[1..]).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a test beside the readers, and starts them again when one stops at a gap, as a platform would.
+    pub(super) async fn with_readers(mut self, test: impl AsyncFnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let (nats, own) = (self.rig.nats.url(), url(&self.rig, "shop"));
+        let keep_running = async |name, database: String, is_worker| loop {
+            println!("{:?}", read(&nats, name, &database, is_worker).await.map_err(|error| format!("{error:#}")));
+            nap(1000).await;
+        };
+        let test = async {
+            self.until_declared().await?;
+            test(&mut self).await
+        };
+        tokio::select! {
+            never = keep_running("billing", own.clone(), true) => never,
+            never = keep_running("shipping", other(&own), true) => never,
+            never = keep_running("archive", other(&own), false) => never,
+            result = Box::pin(test) => result,
+        }
     }
 
     async fn as_administrator(&self, database: &str, command: &[&str]) -> Result<()> {
@@ -90,24 +152,11 @@ impl Shop {
     pub(super) fn readers(&self) -> impl Future<Output = Result<()>> + use<> {
         let (nats, own) = (self.rig.nats.url(), url(&self.rig, "shop"));
         async move {
-            let read = async |name: &'static str, database: &str, is_worker: bool| {
-                let consumer =
-                    waljet_consumer::connect(nats.as_str(), Database::new(database, NoTls)?).await?.named(name);
-                let consumer = if is_worker { consumer.worker_for("order.*") } else { consumer.subject("outbox.>") };
-                let running = consumer.lanes(2).run(async |tx, event| {
-                    let payload: Value = event.json()?;
-                    let [order, version] =
-                        ["order", "version"].map(|member| payload[member].as_i64().map(|n| n as i32));
-                    let sql = "INSERT INTO effect (reader, aggregate, version) VALUES ($1, $2, $3)";
-                    anyhow::Ok(_ = tx.execute(sql, &[&name, &order, &version]).await?)
-                });
-                Box::pin(running).await.with_context(|| format!("{name} has ended"))
-            };
             let other = other(&own);
             tokio::try_join!(
-                read("billing", &own, true),
-                read("shipping", &other, true),
-                read("archive", &other, false)
+                read(&nats, "billing", &own, true),
+                read(&nats, "shipping", &other, true),
+                read(&nats, "archive", &other, false)
             )?;
             Ok(())
         }
@@ -128,7 +177,12 @@ impl Shop {
     pub(super) async fn check(&self) -> Result<usize> {
         self.rig.settle(LIMIT).await?;
         self.rig.compare().await?.check_by_key()?;
-        let (own, events) = (self.rig.postgres.url(), self.rig.stored().await? as usize);
+        self.check_effects(self.rig.stored().await? as usize).await
+    }
+
+    /// The same for so many events, without a look at the stream.
+    pub(super) async fn check_effects(&self, events: usize) -> Result<usize> {
+        let own = self.rig.postgres.url();
         for (reader, database) in [("billing", own.clone()), ("shipping", other(&own)), ("archive", other(&own))] {
             let client = connect(&database).await?;
             let count = async || {
@@ -148,6 +202,19 @@ impl Shop {
         until_all("the webhooks", events, count).await.with_context(|| self.rig.log())?;
         repeats(self.webhooks.lock().unwrap().iter().copied())
     }
+}
+
+/// Runs a reader that notes each event as an effect.
+async fn read(nats: &str, name: &'static str, database: &str, is_worker: bool) -> Result<()> {
+    let consumer = waljet_consumer::connect(nats, Database::new(database, NoTls)?).await?.named(name);
+    let consumer = if is_worker { consumer.worker_for("order.*") } else { consumer.subject("outbox.>") };
+    let running = consumer.lanes(2).run(async |tx, event| {
+        let payload: Value = event.json()?;
+        let [order, version] = ["order", "version"].map(|member| payload[member].as_i64().map(|n| n as i32));
+        let sql = "INSERT INTO effect (reader, aggregate, version) VALUES ($1, $2, $3)";
+        anyhow::Ok(_ = tx.execute(sql, &[&name, &order, &version]).await?)
+    });
+    Box::pin(running).await.with_context(|| format!("{name} has ended"))
 }
 
 /// Waits until a reader has processed exactly so many events. After many faults it can be far behind, so the time limit
