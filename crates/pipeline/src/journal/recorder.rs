@@ -13,7 +13,6 @@ use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
-use super::upkeep::Compared;
 use super::{
     Change, Copies, Entry, Head, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
     StreamState, sequences,
@@ -45,6 +44,13 @@ pub struct Recorder {
     id_rule: Option<IdRule>,
     /// Whether the broker's store can outlive a power cut, and so can have holes.
     pub(super) has_disk: bool,
+}
+
+/// The last comparison of the stream with the journal. While the stream says the same, the database is not asked.
+#[derive(Debug)]
+pub(super) struct Compared {
+    pub(super) state: StreamState,
+    pub(super) holes: Vec<RangeInclusive<u64>>,
 }
 
 #[derive(Debug, Default)]

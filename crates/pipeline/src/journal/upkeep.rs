@@ -1,7 +1,6 @@
 //! Keeps the journal in step with what the stream removes, and builds the pages that it lacks.
 
 use std::convert::Infallible;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -10,7 +9,7 @@ use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::floor::{first_younger, raise_floor};
-use super::recorder::PAGE;
+use super::recorder::{Compared, PAGE};
 use super::{
     Change, Head, Holes, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState, removals, sequences,
 };
@@ -23,14 +22,7 @@ const LOOKS_UNTIL_RETRY: u32 = 5;
 /// The broker lists up to so many deleted messages in one answer. For more, the whole stream has to be read.
 pub const LISTED: u64 = 50_000;
 
-/// The last comparison of the stream with the journal. While the stream says the same, the database is not asked.
-#[derive(Debug)]
-pub(super) struct Compared {
-    state: StreamState,
-    holes: Vec<RangeInclusive<u64>>,
-}
-
-/// What the last look has found beside that.
+/// What the last look has found.
 #[derive(Debug, Default)]
 struct Known {
     /// The head at the first look after the journal was attached, with the settings that it has now.
