@@ -38,6 +38,8 @@ async fn read(url: &str, from: u64) -> Result<Vec<Message>> {
         ack_policy: AckPolicy::None,
         headers_only: true,
         deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: from },
+        // By default, the server removes it after 5 s without a request. On a busy machine, reading a page takes longer.
+        inactive_threshold: LIMIT,
         ..pull::Config::default()
     };
     let consumer = stream.create_consumer(config).await?;
@@ -58,6 +60,7 @@ async fn read(url: &str, from: u64) -> Result<Vec<Message>> {
         }
         // On a busy machine, a fetch can end before the stream does.
         if all[before..].last().is_none_or(|last| last.sequence >= stream.cached_info().state.last_sequence) {
+            stream.delete_consumer(&consumer.cached_info().name).await?;
             return Ok(all);
         }
     }
