@@ -15,11 +15,14 @@ import { timed } from './values.js';
 const SHOW = { title: 'Show an event', what: 'Events are shown only with the token.', verb: 'Show' };
 /** A repair only records a decision. So the event is read again after these pauses, in milliseconds. */
 const AFTER_REPAIR = [500, 1000, 2000, 4000];
+/** Milliseconds until an event is read again if a server has not answered. The pause doubles each time. */
+const FIRST_BACKOFF = 2000;
 
 /**
  * @typedef {object} Sheet
  * @property {Record<string, string>} query It names the event by id or sequence.
  * @property {() => Promise<void>} refreshList
+ * @property {number} [retry] The timer that reads the event again.
  */
 
 /** @type {Sheet | undefined} */
@@ -54,13 +57,15 @@ export function connectEvent(refreshList) {
 }
 
 /** @param {Sheet} sheet */
-async function read(sheet) {
+async function read(sheet, backoff = FIRST_BACKOFF) {
   let content;
   try {
     /** @type {Trace | undefined} */
     const trace = await ask({ ...SHOW, path: `event?${new URLSearchParams({ ...sheet.query, payload: 'true' })}` });
     if (!trace) return;
     content = parts(sheet, trace);
+    clearTimeout(sheet.retry);
+    if (trace.unread.length) sheet.retry = setTimeout(() => sheet === current && read(sheet, 2 * backoff), backoff);
   } catch (error) {
     content = [wrong(messageOf(error))];
   }
