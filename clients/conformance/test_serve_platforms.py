@@ -137,19 +137,27 @@ def test_a_restart_behind_a_pooler_is_noticed(shop: Installation, cleanup: conte
     pooler = Pooler(shop.folder, shop.postgres, "shop")
     cleanup.callback(pooler.process.kill)
     shop.variables["WALJET_SERVE__NAME"] = "production"
-    shop.lead()
-    events_flow(shop)
+    leader = shop.serve([])
+    leader.wait_until("to lead", lambda: leader.leads() and shop.count("waljet.journal"))
     direct, pooled = shop.variables["DATABASE_URL"], pooler.url.removesuffix("postgres") + "shop"
-    # A standby has no other connections than those to the pooler.
+    # An idle standby opens no new connections, and the pooler keeps its old ones.
     standby = shop.serve([], DATABASE_URL=pooled, WALJET_POSTGRES__SOURCE="poll", WALJET_DISPATCH__DATABASES=direct)
     standby.wait_until("to be ready", standby.is_ready)
     standby.signal(signal.SIGSTOP)
     shop.postgres.stop()
     shop.postgres.start()
-    events_flow(shop)
+    noticed = "the store of NATS is filled from it again"
+    leader.wait_until("to lead again", lambda: noticed in leader.log.read_text() and leader.leads())
+    pooler.process.wait_until("to reach the server", lambda: accepts_queries(pooled))
     standby.signal(signal.SIGCONT)
-    standby.wait_until("to notice", lambda: "the store of NATS is filled from it again" in standby.log.read_text())
+    standby.wait_until("to notice", lambda: noticed in standby.log.read_text())
     assert "the server was restarted or replaced" in standby.log.read_text()
+
+
+def accepts_queries(url: str) -> bool:
+    with contextlib.suppress(psycopg.Error), psycopg.connect(url) as connection:
+        return connection.execute("SELECT 1").fetchone() is not None
+    return False
 
 
 def libpq_variables(shop: Installation) -> dict[str, str]:
