@@ -56,7 +56,9 @@ impl Symptoms {
         // even hold the present events, which workers can still process.
         let could_grow = code == RESOURCES.name() && room.now > room.at_start / 2;
         self.faulty_looks += u32::from(could_grow || OF_BROKEN_SERVER.iter().any(|known| known.name() == code));
-        let is_broken = self.faulty_looks >= LOOKS << self.doublings;
+        // Somebody has made room, and is waiting for the result.
+        let is_relieved = could_grow && room.now / 2 > room.at_start;
+        let is_broken = is_relieved || self.faulty_looks >= LOOKS << self.doublings;
         if is_broken {
             *self = Self { doublings: MOST_DOUBLINGS.min(self.doublings + 1), ..Self::default() };
         }
@@ -81,7 +83,7 @@ mod tests {
     fn a_server_is_replaced_only_if_a_new_one_could_help() {
         let looks = |code, room| looks_until_replaced(&mut Symptoms::default(), code, room);
         assert_eq!([STREAM_FULL, UNAVAILABLE, RESOURCES].map(|code| looks(code, USED_UP)), [None; 3]);
-        assert_eq!(looks(RESOURCES, Room { now: 500, ..USED_UP }), Some(LOOKS));
+        assert_eq!([80, 500].map(|now| looks(RESOURCES, Room { now, ..USED_UP })), [Some(LOOKS), Some(1)]);
     }
 
     #[test]
