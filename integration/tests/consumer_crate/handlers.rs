@@ -8,7 +8,8 @@ use anyhow::{Result, bail, ensure};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio_postgres::{IsolationLevel, Transaction};
 use waljet_consumer::{Delivery, Event};
-use waljet_testbed::{Pair, connect};
+use waljet_integration::LIMIT;
+use waljet_testbed::{Pair, connect, wait_for};
 
 use super::world::{World, record};
 
@@ -110,4 +111,16 @@ async fn a_call_is_repeated_with_the_same_key_until_its_answer_is_stored() -> Re
     let calls = calls.lock().unwrap();
     ensure!(calls.len() == 50 && calls["3-4"] == 3 && calls.values().sum::<u32>() == 52, "{calls:?}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_shows_that_its_consumer_is_stopping() -> Result<()> {
+    let mut world = World::new(&Pair::newest()?, 1).await?;
+    world.publish(1).await?;
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let mut events = world.consumer().await?.stop_when(async { _ = stopped.await }).events().await?;
+    let Some(event) = events.next().await? else { bail!("the consumer has ended without an event") };
+    ensure!(!event.is_stopping());
+    drop(stop);
+    wait_for("the event to show the stop", LIMIT, async || anyhow::Ok(event.is_stopping())).await
 }
