@@ -447,7 +447,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 12 THEN RETURN; END IF;
+IF installed >= 13 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -674,6 +674,22 @@ COMMENT ON COLUMN waljet.consumer_dispatch.server_started_at IS 'When the server
 COMMENT ON COLUMN waljet.consumer_dispatch.rival_stream IS 'The stream that another dispatcher would have given the consumer, since its workers name none.';
 COMMENT ON COLUMN waljet.consumer_dispatch.rival_seen_at IS 'When that dispatcher last said so.';
 
+-- A dispatcher writes these rows only when it stops. A ticket is valid while its row has the consumer's present epoch
+-- and subject. A rewind changes the epoch. A restart, a restore and a copy of the database change the subject.
+CREATE TABLE waljet.consumer_job (
+    consumer     integer     NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    owner_lock   bigint      NOT NULL,
+    task         bigint      NOT NULL,
+    events       bigint[]    NOT NULL,  -- the numbers of its rows in waljet.consumer_event
+    epoch        bigint,  -- NULL if the ticket is revoked
+    work_subject text,
+    terms        text        NOT NULL,  -- its limits and its rules for retries, as JSON
+    reported_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    outcome      bytea,  -- its worker's answer, as JSON in UTF-8
+    PRIMARY KEY (consumer, owner_lock, task)
+);
+COMMENT ON TABLE waljet.consumer_job IS 'The long jobs that have outlived their dispatcher, and what that has last heard of them.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
@@ -684,6 +700,7 @@ ALTER TABLE waljet.consumer_discarded DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_job DISABLE ROW LEVEL SECURITY;
 $sql$; END IF;
 
 EXECUTE $sql$
@@ -808,6 +825,9 @@ $$;
 -- THE FENCE refuses the tickets of a former owner. That is needed because a new owner deletes old marks, and goes on to
 -- later events of the same aggregate. The fence has three parts, which are numbered below.
 --
+-- A LONG JOB is exempt from the fence while waljet.consumer_job has its ticket. It needs none: all its events are rows,
+-- which hold back their aggregates until they are deleted, whoever the owner is.
+--
 -- THE OUTCOMES. After an error, the transaction can only roll back, which also undoes the marks of this call.
 --
 --   true    All events of the ticket belong to this transaction. The result is never false.
@@ -869,6 +889,28 @@ BEGIN
             setting := set_config(setting, time_limit_ms::text, true);
         END IF;
     END LOOP;
+
+    IF stream_count = 0 THEN
+        row_numbers := numbers[7 :];
+        -- A long job does not take the lock of fence 1, since a takeover would end its transaction. A rewind or a
+        -- removal waits for the locks on its rows instead.
+        IF EXISTS (
+            SELECT FROM waljet.consumer_job j JOIN waljet.consumer c ON (c.id, c.epoch) = (j.consumer, j.epoch)
+            WHERE (j.consumer, j.owner_lock, j.task, j.events) = (consumer_id, numbers[3], numbers[4], row_numbers)
+                AND j.work_subject =
+                    (SELECT waljet.work_subject(d.identity) FROM waljet.consumer_declaration d WHERE d.name = c.name)
+        ) THEN
+            PERFORM pg_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer);
+            DELETE FROM waljet.consumer_event e WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id;
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+            IF deleted < waiting_count THEN
+                RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
+            ELSIF guard THEN
+                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+            END IF;
+            RETURN true;
+        END IF;
+    END IF;
 
     -- Fence 1: the owner cannot change before this transaction ends. A new owner needs this lock exclusively to raise
     -- the epoch. 1463897418 is WALJ in ASCII. The attempt without waiting comes first only because it costs less.
@@ -1294,8 +1336,27 @@ BEGIN
 END
 $$;
 
+-- Keeps the tickets of long jobs valid at a takeover. A program before release 0.5.0 would start those jobs a second
+-- time, so it stays a standby for as long as one is reported as running.
+CREATE OR REPLACE FUNCTION waljet.pass_jobs_on() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF current_setting('waljet.adopts_jobs', true) = 'on' THEN
+        UPDATE waljet.consumer_job SET epoch = NEW.epoch WHERE consumer = OLD.id AND epoch = OLD.epoch;
+    ELSIF EXISTS (
+        SELECT FROM waljet.consumer_job WHERE consumer = OLD.id AND epoch = OLD.epoch AND outcome IS NULL
+            AND clock_timestamp() - reported_at BETWEEN interval '0' AND interval '6 s'
+    ) THEN
+        RETURN NULL;
+    END IF;
+    RETURN NEW;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 12, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 13, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1305,6 +1366,8 @@ CREATE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
     FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
 CREATE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
     FOR EACH ROW WHEN (NEW.workers > 0) EXECUTE FUNCTION waljet.note_database_history();
+CREATE TRIGGER pass_jobs_on BEFORE UPDATE OF owner ON waljet.consumer
+    FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_jobs_on();
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1329,6 +1392,7 @@ REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text
 GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.pass_jobs_on FROM PUBLIC;
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1341,9 +1405,10 @@ DECLARE
     names constant name[] := '{add_consumer, add_types, begin_event, check_bound_role,
         check_stream, claim, consumer, consumer_declaration,
         consumer_discarded, consumer_dispatch, consumer_done, consumer_event,
-        consumer_position, consumer_type, consumers_version, database_history,
-        is_being_restored, keep_declared_stream, note_database_history, oldest_transaction,
-        refuse_commit, stream_marks, work_subject}';
+        consumer_job, consumer_position, consumer_type, consumers_version,
+        database_history, is_being_restored, keep_declared_stream, note_database_history,
+        oldest_transaction, pass_jobs_on, refuse_commit, stream_marks,
+        work_subject}';
     statement text;
 BEGIN
     FOR statement IN
@@ -1619,6 +1684,45 @@ DO $$
 BEGIN
     EXECUTE format('ALTER FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) OWNER TO %s',
         (SELECT relowner::regrole FROM pg_class WHERE oid = 'waljet.consumer_type'::regclass));
+END
+$$;
+$sql$; END IF;
+
+IF installed < 13 THEN EXECUTE $sql$
+-- A dispatcher writes these rows only when it stops. A ticket is valid while its row has the consumer's present epoch
+-- and subject. A rewind changes the epoch. A restart, a restore and a copy of the database change the subject.
+CREATE TABLE IF NOT EXISTS waljet.consumer_job (
+    consumer     integer     NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    owner_lock   bigint      NOT NULL,
+    task         bigint      NOT NULL,
+    events       bigint[]    NOT NULL,  -- the numbers of its rows in waljet.consumer_event
+    epoch        bigint,  -- NULL if the ticket is revoked
+    work_subject text,
+    terms        text        NOT NULL,  -- its limits and its rules for retries, as JSON
+    reported_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    outcome      bytea,  -- its worker's answer, as JSON in UTF-8
+    PRIMARY KEY (consumer, owner_lock, task)
+);
+COMMENT ON TABLE waljet.consumer_job IS 'The long jobs that have outlived their dispatcher, and what that has last heard of them.';
+ALTER TABLE waljet.consumer_job DISABLE ROW LEVEL SECURITY;
+REVOKE EXECUTE ON FUNCTION waljet.pass_jobs_on FROM PUBLIC;
+CREATE OR REPLACE TRIGGER pass_jobs_on BEFORE UPDATE OF owner ON waljet.consumer
+    FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_jobs_on();
+-- The new objects get the owner of the others, and the roles of today's dispatchers may use the table.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_dispatch'::regclass);
+    grantee text;
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.consumer_job OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.pass_jobs_on OWNER TO %s', owner);
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.consumer_dispatch'::regclass AND a.privilege_type = 'UPDATE' AND a.grantee <> c.relowner
+    LOOP
+        EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.consumer_job TO %s', grantee);
+    END LOOP;
 END
 $$;
 $sql$; END IF;

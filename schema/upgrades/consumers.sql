@@ -256,3 +256,42 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 13 THEN EXECUTE $sql$
+-- A dispatcher writes these rows only when it stops. A ticket is valid while its row has the consumer's present epoch
+-- and subject. A rewind changes the epoch. A restart, a restore and a copy of the database change the subject.
+CREATE TABLE IF NOT EXISTS waljet.consumer_job (
+    consumer     integer     NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    owner_lock   bigint      NOT NULL,
+    task         bigint      NOT NULL,
+    events       bigint[]    NOT NULL,  -- the numbers of its rows in waljet.consumer_event
+    epoch        bigint,  -- NULL if the ticket is revoked
+    work_subject text,
+    terms        text        NOT NULL,  -- its limits and its rules for retries, as JSON
+    reported_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    outcome      bytea,  -- its worker's answer, as JSON in UTF-8
+    PRIMARY KEY (consumer, owner_lock, task)
+);
+COMMENT ON TABLE waljet.consumer_job IS 'The long jobs that have outlived their dispatcher, and what that has last heard of them.';
+ALTER TABLE waljet.consumer_job DISABLE ROW LEVEL SECURITY;
+REVOKE EXECUTE ON FUNCTION waljet.pass_jobs_on FROM PUBLIC;
+CREATE OR REPLACE TRIGGER pass_jobs_on BEFORE UPDATE OF owner ON waljet.consumer
+    FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_jobs_on();
+-- The new objects get the owner of the others, and the roles of today's dispatchers may use the table.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_dispatch'::regclass);
+    grantee text;
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.consumer_job OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.pass_jobs_on OWNER TO %s', owner);
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.consumer_dispatch'::regclass AND a.privilege_type = 'UPDATE' AND a.grantee <> c.relowner
+    LOOP
+        EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.consumer_job TO %s', grantee);
+    END LOOP;
+END
+$$;
+$sql$; END IF;

@@ -6,6 +6,7 @@
 
 #[cfg(test)]
 mod cost;
+mod former_owner;
 mod hints;
 mod known_handlers;
 mod post;
@@ -26,7 +27,7 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use waljet_engine::database::{Abandoned, OwnerStatus};
+use waljet_engine::database::{Abandoned, JobChanges, OwnerStatus};
 use waljet_engine::keeper::{Job, Keeper, Reply};
 use waljet_engine::lifecycle::Halt;
 use waljet_engine::outlet::End;
@@ -42,7 +43,7 @@ use waljet_stream::Broker;
 
 pub use self::hints::UNSURE_TYPE_GAP;
 use self::remote::RemoteWorkers;
-use self::rules::{Beginning, Dispatch};
+use self::rules::{Beginning, Dispatch, Stop};
 
 /// Event and stream have their times from different clocks, which may be so many microseconds apart.
 const CLOCK_SKEW: i64 = 300_000_000;
@@ -161,6 +162,8 @@ pub(crate) struct Dispatcher {
     pub(crate) max_moved_events: usize,
     /// Lets open tasks end, and then gives the consumer up.
     pub(crate) stop: watch::Receiver<bool>,
+    /// Says why it stops. It is dropped when the consumer is released, for which a handover waits.
+    pub(crate) stop_reason: watch::Receiver<Stop>,
     /// Gets each change of the role.
     pub(crate) role: watch::Sender<Role>,
 }
@@ -188,6 +191,7 @@ impl Dispatcher {
             journal,
             max_moved_events,
             mut stop,
+            stop_reason,
             role,
         } = self;
         let mut consumer = last_read.borrow().clone();
@@ -214,6 +218,7 @@ impl Dispatcher {
         role.send_replace(Role::Starting);
         let owned = takeover.owned;
         let keeper = service.keeper.clone();
+        let mut drained = None;
         let ended = async {
             let Some((takeover, mut flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
             let Reply::Issuer(issuer) = keeper.clone().perform(Job::Issue(owned, takeover.position)).await? else {
@@ -238,26 +243,40 @@ impl Dispatcher {
             };
             // One that cannot be read costs only the pauses in it.
             let handover = handover.and_then(|(json, age)| Some((serde_json::from_str(&json).ok()?, age)));
-            let beginning = Beginning { declaration, handover, max_moved_events, now: ownership.since.elapsed() };
+            let Reply::Jobs(table) = keeper.clone().perform(Job::SyncJobs(owned, JobChanges::default())).await? else {
+                return Ok(End::TakenOver);
+            };
+            let (jobs, now) = (table.unwrap_or_default().jobs, ownership.since.elapsed());
+            let beginning = Beginning { declaration, handover, jobs, owner_lock: issuer.token, max_moved_events, now };
             let post = post::Post::open(client, (consumer.subject, former_subjects), issuer, max_payload).await?;
-            let workers = RemoteWorkers::new(
+            let mut workers = RemoteWorkers::new(
                 post,
                 Dispatch::new(&mut flow, beginning),
                 Arc::clone(&ownership),
                 (service.broker.clone(), takeover.created),
-                changes,
+                (changes, stop_reason.clone()),
                 role,
                 results::ResultLog::new(service.name.clone()),
             );
             owners.add(&ownership);
-            match service.own(ownership, &takeover, flow, workers).await? {
+            match service.own(ownership, &takeover, flow, &mut workers).await? {
                 End::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),
+                End::Stopped => {
+                    drained = Some(workers.leave());
+                    Ok(End::Stopped)
+                }
                 end => Ok(end),
             }
         };
         let ended: Result<End, Halt> = ended.await;
         let gap = ended.as_ref().err().and_then(|halt| halt.gap.clone());
-        service.release([Job::Report { owned, status: OwnerStatus::default(), gap }, Job::Release(owned)]).await;
+        let (handover, long_jobs) = drained.unzip();
+        let report = Job::Report { owned, status: OwnerStatus::default(), gap };
+        service.release(handover.into_iter().chain([report, Job::Release(owned)])).await;
+        drop(stop_reason);
+        if let Some((jobs, post)) = long_jobs {
+            Box::pin(former_owner::report_jobs(jobs, post, keeper)).await?;
+        }
         ended.map(drop).map_err(|halt| halt.fault)
     }
 }

@@ -24,6 +24,7 @@ use self::world::World;
 /// How many seeds a test run has. Together they take about half a minute.
 const SEEDS: u64 = 2_000;
 const SEEDS_WITH_WORKERS: u64 = 150;
+const SEEDS_WITH_DEPLOYMENTS: u64 = 25;
 const SEEDS_WITH_RESTORES: u64 = 40;
 
 /// Names the seed if the rules themselves panic.
@@ -89,6 +90,18 @@ fn each_event_has_its_effect_once_and_in_order_after_restores_of_the_database() 
         if seed.is_multiple_of(10) { world.with_workers() } else { world }
     };
     run(SEEDS_WITH_RESTORES, new, |_| ());
+}
+
+#[test]
+fn a_job_that_outlives_its_dispatcher_has_its_effect_once_and_in_order() {
+    let mut survivors = 0;
+    let add = |world: &World| {
+        let incidents = world.crew.iter().flat_map(|crew| &crew.incidents);
+        survivors += incidents.filter(|incident| **incident == Incident::CommittedAfterHandover).count();
+    };
+    let is_whole = run(SEEDS_WITH_DEPLOYMENTS, |seed| World::new(seed).with_workers().with_deployments(), add);
+    println!("{survivors} jobs have committed under a later owner");
+    assert!(!is_whole || survivors > 0);
 }
 
 #[test]

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use async_nats::Client;
 use async_nats::connection::State;
 use serde::Serialize;
+use tokio::sync::watch;
 use waljet_engine::database::{Failures, Report};
 use waljet_engine::rules::AttemptCounts;
 use waljet_fault::Fault;
 
+use crate::dispatcher::rules::Stop;
 use crate::error::STALLED;
 
 /// After this time without a sign of life, the process should be restarted.
@@ -89,9 +91,13 @@ pub enum ConsumerState {
     Stopped,
 }
 
-/// Has the current [`Status`]. Clones share it, also between threads.
+/// Has the current [`Status`], and tells the dispatcher about the worker beside it. Clones share it, also between threads.
 #[derive(Clone, Debug, Default)]
-pub struct Monitor(Arc<Mutex<Observations>>);
+pub struct Monitor {
+    observations: Arc<Mutex<Observations>>,
+    /// Whatever owns a consumer, or may still take one, has a receiver.
+    stop_reason: watch::Sender<Stop>,
+}
 
 #[derive(Debug, Default)]
 struct Observations {
@@ -128,6 +134,37 @@ impl Monitor {
         self.lock().alive_at.is_none_or(|at| at.elapsed() < DEAD_AFTER)
     }
 
+    /// Lets the dispatcher drain and release all consumers before its shutdown, and waits for that.
+    ///
+    /// It is for a dispatcher whose workers stop with it. Their long jobs keep running, and the dispatcher reports
+    /// about them through the database until its shutdown.
+    ///
+    /// # Cancel safety
+    ///
+    /// The handover goes on if this is dropped.
+    pub async fn hand_over(&self) {
+        self.give_reason(Stop::WithWorkers);
+        self.stop_reason.closed().await;
+    }
+
+    /// Says before the shutdown that the worker has exited by itself, so that its running events become suspects.
+    pub fn note_worker_exit(&self) {
+        self.give_reason(Stop::AfterWorkerExit);
+    }
+
+    /// Only the first reason counts.
+    fn give_reason(&self, reason: Stop) {
+        self.stop_reason.send_modify(|known| *known = if *known == Stop::Alone { reason } else { *known });
+    }
+
+    pub(crate) fn stop_reason(&self) -> watch::Receiver<Stop> {
+        self.stop_reason.subscribe()
+    }
+
+    pub(crate) fn has_released_all(&self) -> bool {
+        self.stop_reason.is_closed()
+    }
+
     /// Never ends.
     pub(crate) async fn show_life(self) {
         loop {
@@ -153,7 +190,7 @@ impl Monitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

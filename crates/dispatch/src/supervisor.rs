@@ -22,6 +22,7 @@ use waljet_stream::Broker;
 use crate::Options;
 use crate::consumer::{Consumer, Engine};
 use crate::database::{self, Connector, Declarations, Listed};
+use crate::dispatcher::rules::Stop;
 use crate::dispatcher::{Dispatcher, Role};
 use crate::error::RESTORING;
 use crate::nats::Nats;
@@ -72,17 +73,22 @@ impl<'a> Supervisor<'a> {
 
     pub(crate) async fn run(mut self, mut shutdown: Shutdown) {
         let renewals = self.owners.clone().renew_leases(Connector(self.database.clone()));
+        let mut stop_reason = self.monitor.stop_reason();
         tokio::select! {
+            biased;
+            _ = stop_reason.wait_for(|reason| *reason != Stop::Alone) => {}
+            () = shutdown.draining() => {}
             () = Box::pin(self.supervise()) => {}
             () = Box::pin(renewals) => {}
-            () = shutdown.draining() => {}
         }
         for engine in self.consumers.values().filter_map(|consumer| consumer.engine.as_ref()) {
             engine.stop.send_replace(true);
         }
+        drop(stop_reason);
+        shutdown.draining().await;
         let drained = async { while self.engines.join_next().await.is_some() {} };
         tokio::select! {
-            drained = timeout(self.options.drain_timeout, drained) => if drained.is_err() {
+            drained = timeout(self.options.drain_timeout, drained) => if drained.is_err() && !self.monitor.has_released_all() {
                 let hint = "shutdown.drain_timeout allows more time";
                 warn!(database = self.name, hint, "tasks are still open; the next dispatcher gives them out again");
             },
@@ -204,6 +210,7 @@ impl<'a> Supervisor<'a> {
         let (journal, max_moved_events) = (self.options.journal.clone(), self.options.max_moved_events);
         let consumer = consumer.declared.subscribe();
         let (owners, changes) = (self.owners.clone(), self.changes.subscribe());
+        let stop_reason = self.monitor.stop_reason();
         let engine = async move {
             let client = requests.client().clone();
             let broker = Box::pin(Broker::find(requests, Some(stream), subjects)).await?;
@@ -218,6 +225,7 @@ impl<'a> Supervisor<'a> {
                 journal,
                 max_moved_events,
                 stop,
+                stop_reason,
                 role,
             };
             dispatcher.run(database).await

@@ -5,6 +5,7 @@
 
 mod due;
 mod failed_tries;
+mod long_jobs;
 mod marks;
 mod ownership;
 mod report;
@@ -16,6 +17,7 @@ mod workers;
 
 pub use self::due::{DueCursor, DuePage, InventoryPage};
 pub use self::failed_tries::StoredTry;
+pub use self::long_jobs::{JobChanges, JobReport, JobTable, NewJob, StoredJob, TicketId};
 pub(crate) use self::marks::journal_end;
 pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
 pub(crate) use self::ownership::{STAND_BY, add, look, prepare, renew, take_over};

@@ -12,8 +12,8 @@ use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
 use crate::database::{
-    Abandoned, Declaration, DueCursor, DuePage, InventoryPage, Issuer, Listing, Owned, OwnerStatus, Takeover, add,
-    journal_end, look, prepare, take_over,
+    Abandoned, Declaration, DueCursor, DuePage, InventoryPage, Issuer, JobChanges, JobReport, JobTable, Listing, Owned,
+    OwnerStatus, Takeover, add, journal_end, look, prepare, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::rules::{Command, EventLocation, Loaded, MovedMark, Opened, Position};
@@ -104,6 +104,10 @@ pub enum Job {
     ReadHandover(Owned),
     /// Leave this JSON for the next owner.
     HandOver(Owned, String),
+    /// Change and read the long jobs that outlive their owners.
+    SyncJobs(Owned, JobChanges),
+    /// As a former owner, pass on what workers say about their long jobs.
+    ReportJobs(Owned, Vec<JobReport>),
     /// Find out which of these events are done.
     Check(Owned, Vec<EventLocation>),
     /// End the transactions of the tasks up to `last` that are not `open`.
@@ -149,6 +153,8 @@ pub enum Reply {
     Inventory(InventoryPage),
     /// Its JSON, and its age.
     Handover(Option<(String, Duration)>),
+    /// The long jobs, unless their table cannot be used.
+    Jobs(Option<JobTable>),
     /// This owner can issue tickets now.
     Issuer(Issuer),
     /// What workers have declared.
@@ -280,7 +286,7 @@ impl Job {
     /// Returns the owner, if only the owner may do this.
     fn owned(&self) -> Option<Owned> {
         match self {
-            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } => None,
+            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } | Self::ReportJobs(..) => None,
             Self::JournalEnd(owned, _) => *owned,
             Self::Open(owned, _)
             | Self::Identify { owned, .. }
@@ -291,6 +297,7 @@ impl Job {
             | Self::Inventory(owned, _)
             | Self::ReadHandover(owned)
             | Self::HandOver(owned, _)
+            | Self::SyncJobs(owned, _)
             | Self::Release(owned)
             | Self::Issue(owned, _)
             | Self::Declaration(owned)
@@ -358,6 +365,8 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::Inventory(owned, after) => owned.inventory(tx, after).await.map(Reply::Inventory),
         Job::ReadHandover(owned) => owned.handover(tx).await.map(Reply::Handover),
         Job::HandOver(owned, handover) => owned.hand_over(tx, handover).await.map(done),
+        Job::SyncJobs(owned, changes) => owned.sync_jobs(tx, changes).await.map(Reply::Jobs),
+        Job::ReportJobs(owned, reports) => owned.report_jobs(tx, reports).await.map(done),
         Job::Release(owned) => owned.release(tx).await.map(done),
         Job::Issue(owned, position) => {
             owned.prepare_declaration(tx).await?;

@@ -39,6 +39,14 @@ pub trait Outlet: Send {
     /// Starts what can start without waiting, if `may_start`.
     fn start(&mut self, _flow: &mut Flow<Event>, _may_start: bool) {}
 
+    /// Learns that the owner stops, so that no event may start any more.
+    fn stop(&mut self) {}
+
+    /// Returns whether an owner that stops has nothing more to wait for.
+    fn is_drained(&self, flow: &Flow<Event>) -> bool {
+        flow.running() == 0
+    }
+
     /// Returns whether it should get another message.
     fn wants_message(&self, _flow: &Flow<Event>) -> bool {
         true

@@ -180,7 +180,7 @@ impl<O: Outlet> Session<O> {
     async fn serve(&mut self, service: &mut Service) -> Result<End, Fault> {
         let mut tick = ticks(TICK);
         loop {
-            if self.stopping && self.flow.running() == 0 && self.job.is_none() && !self.has_writes() {
+            if self.stopping && self.outlet.is_drained(&self.flow) && self.job.is_none() && !self.has_writes() {
                 return Ok(self.finish(service).await);
             }
             self.admit_messages(service);
@@ -224,7 +224,10 @@ impl<O: Outlet> Session<O> {
                     self.inspect_stream(service);
                     self.may_ask_journal |= self.inspecting.is_none();
                 }
-                () = stopped(&mut service.stop), if !self.stopping => self.stopping = true,
+                () = stopped(&mut service.stop), if !self.stopping => {
+                    self.stopping = true;
+                    self.outlet.stop();
+                }
             }
         }
     }

@@ -47,6 +47,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0031_fingerprints",
     "0034_unusual_declarations",
     "0037_id_hashes",
+    "0041_long_jobs",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -75,6 +76,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0034_unusual_declarations.up.sql"),
     "\n",
     include_str!("../migrations/0037_id_hashes.up.sql"),
+    "\n",
+    include_str!("../migrations/0041_long_jobs.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

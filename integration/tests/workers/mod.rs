@@ -12,6 +12,7 @@ mod hints;
 mod idle;
 mod insight;
 mod limits;
+mod long_jobs;
 mod neighbours;
 mod of_the_crate;
 mod old_snapshot;

@@ -89,7 +89,14 @@ impl Service {
         let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
         // Busy workers get an eighth of the memory. There is no database here that could take the waiting events.
         flow.limits.queued += 8 * shape.waiting as usize;
-        let beginning = Beginning { declaration, handover: None, max_moved_events: 0, now: Time::ZERO };
+        let beginning = Beginning {
+            declaration,
+            handover: None,
+            jobs: Vec::new(),
+            owner_lock: 0,
+            max_moved_events: 0,
+            now: Time::ZERO,
+        };
         let worker = |number: usize| Worker { address: number.to_string().into(), tasks: VecDeque::new() };
         Self {
             shape,

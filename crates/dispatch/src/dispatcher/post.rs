@@ -23,8 +23,8 @@ use waljet_stream::Event;
 
 use super::known_handlers::KnownHandlers;
 use super::rules::{
-    Answer, Answered, Assignment, Handler, Handlers, Listed, Quota, Request, RetryPolicy, WorkerAddress, WorkerOptions,
-    stable_hash,
+    Answer, Answered, Assignment, Handler, Handlers, JobOutcome, Listed, Quota, Request, RetryPolicy, TaskId,
+    WorkerAddress, WorkerOptions, stable_hash,
 };
 use super::size_limit::SizeLimit;
 
@@ -138,6 +138,12 @@ impl Post {
         })
     }
 
+    /// Treats the tasks that it has sent like those of any former owner.
+    pub(super) fn disown_tasks(&mut self) {
+        // No id begins with this.
+        "-".clone_into(&mut self.task_prefix);
+    }
+
     /// Sends a message to the owner itself.
     pub(super) fn echo(&self) {
         at_once(self.client.publish(format!("{}.{ECHO}", self.signal_prefix), Bytes::new()));
@@ -216,8 +222,7 @@ fn at_once<T>(publish: impl Future<Output = T>) {
     tokio::task::unconstrained(publish).now_or_never();
 }
 
-/// Returns the name of a worker and what it says, or why its request is refused. Answers to the tasks of other owners
-/// are left out.
+/// Returns the name of a worker and what it says, or why its request is refused.
 pub(super) fn read_request(
     body: &[u8],
     known: &mut KnownHandlers,
@@ -245,13 +250,25 @@ fn parse(body: &[u8], revision: u32) -> Result<protocol::Request<'_>, String> {
     Ok(request)
 }
 
-fn translate(request: protocol::Request<'_>, handlers: Handlers, task_prefix: &str) -> (String, Request) {
+fn translate(mut request: protocol::Request<'_>, handlers: Handlers, task_prefix: &str) -> (String, Request) {
     let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
     let part = |task: &str, index| u64::from_str_radix(task.split('-').nth(index)?, 16).ok();
-    let listed = |task: &String| Listed { number: number(task), label: part(task, 2), topic: part(task, 3) };
-    let answered = |mut sent: protocol::Answer| {
-        Some(Answered { task: number(&sent.task)?, event: sent.event, stack: sent.stack.take(), answer: answer(sent) })
+    let id = |task: &str| {
+        Some(TaskId { owner: part(task, 0)?.try_into().ok()?, number: task.split('-').nth(1)?.parse().ok()? })
     };
+    let listed = |task: &String| {
+        let number: Option<u64> = number(task);
+        Listed { number, id: number.is_none().then(|| id(task)).flatten(), label: part(task, 2), topic: part(task, 3) }
+    };
+    let (mut answers, mut former_answers) = (Vec::new(), Vec::new());
+    for mut sent in std::mem::take(&mut request.answers) {
+        let stack = sent.stack.take();
+        if let Some(task) = number(&sent.task) {
+            answers.push(Answered { task, event: sent.event, stack, answer: answer(sent) });
+        } else if let Some(id) = id(&sent.task) {
+            former_answers.push((id, JobOutcome { stack, answer: answer(sent) }));
+        }
+    }
     let retry_policy = retry_policy(request.retry_for_ms, request.attempts);
     let max_silence = request.max_silence();
     let is_fair = request.fair;
@@ -259,7 +276,8 @@ fn translate(request: protocol::Request<'_>, handlers: Handlers, task_prefix: &s
         concurrency: request.concurrency,
         options: WorkerOptions { handlers, max_silence, is_fair, retry_policy },
         working: request.working.iter().map(listed).collect(),
-        answers: request.answers.into_iter().filter_map(answered).collect(),
+        answers,
+        former_answers,
     };
     (request.worker.into_owned(), heard)
 }

@@ -27,7 +27,14 @@ pub fn check(lines: &[u8]) -> u64 {
     let types = vec![DeclaredType::new("*", None)];
     let declaration =
         Declaration { types, attempts: 3, pauses: OperatorPauses::default(), skips: Vec::new(), gap: None };
-    let beginning = Beginning { declaration, handover: None, max_moved_events: usize::MAX, now: Time::ZERO };
+    let beginning = Beginning {
+        declaration,
+        handover: None,
+        jobs: Vec::new(),
+        owner_lock: 0,
+        max_moved_events: usize::MAX,
+        now: Time::ZERO,
+    };
     let mut rules = Dispatch::new(&mut flow, beginning);
     (1..=EVENTS).for_each(|sequence| _ = rules.read(&mut flow, arrived(sequence), 0));
     let mut now = Time::ZERO;

@@ -19,11 +19,11 @@ use waljet_stream::{Broker, Event};
 use super::Role;
 use super::post::{Mail, Post};
 use super::results::ResultLog;
-use super::rules::{Answer, Answered, Beat, CAUSES_OF_SILENCE, Dispatch};
+use super::rules::{Answer, Answered, Assignment, Beat, CAUSES_OF_SILENCE, Dispatch, RunningJobs, Stop};
 use super::scout::Scout;
 
 /// The time between two beats.
-const BEAT: Duration = Duration::from_secs(1);
+pub(super) const BEAT: Duration = Duration::from_secs(1);
 /// So many messages are taken at once, so that their answers share a query.
 const MAIL_AT_ONCE: usize = 256;
 
@@ -48,6 +48,12 @@ pub(super) struct RemoteWorkers {
     reported: Option<(usize, Vec<String>, Report)>,
     to_report: Option<OwnerStatus>,
     is_sweep_due: bool,
+    /// The watched tasks that wait for the next handover, and those that wait for the one that is being written.
+    unwritten: Vec<Assignment<Event>>,
+    being_written: Vec<Assignment<Event>>,
+    /// Whether its last job was a handover.
+    has_handed_over: bool,
+    stop_reason: watch::Receiver<Stop>,
 }
 
 impl RemoteWorkers {
@@ -56,7 +62,7 @@ impl RemoteWorkers {
         rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
         (broker, created): (Broker, i64),
-        changes: watch::Receiver<()>,
+        (changes, stop_reason): (watch::Receiver<()>, watch::Receiver<Stop>),
         role: watch::Sender<Role>,
         results: ResultLog,
     ) -> Self {
@@ -79,7 +85,17 @@ impl RemoteWorkers {
             reported: None,
             to_report: None,
             is_sweep_due: false,
+            unwritten: Vec::new(),
+            being_written: Vec::new(),
+            has_handed_over: false,
+            stop_reason,
         }
+    }
+
+    /// Ends an owner that is drained. Returns its last handover, and what it needs to report about its long jobs.
+    pub(super) fn leave(self) -> (Job, (RunningJobs, Post)) {
+        let (handover, jobs) = self.rules.leave(self.ownership.since.elapsed());
+        (Job::HandOver(self.post.issuer.owned, serde_json::json!(handover).to_string()), (jobs, self.post))
     }
 
     fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
@@ -163,6 +179,54 @@ impl RemoteWorkers {
         }
     }
 
+    fn send(&mut self, assignments: &[Assignment<Event>]) {
+        self.results.sent(assignments);
+        for (task, size) in self.post.send(assignments) {
+            let limit = self.post.max_payload();
+            let reason = format!("with its ticket it has {size} bytes, but the NATS server's max_payload is {limit}");
+            self.rules.end(task, Answer::Failed(Failure::Rejected, reason));
+        }
+    }
+
+    /// Ends some of the tasks that wait for a handover, as if their workers had returned them.
+    fn withdraw(&mut self, is_meant: impl Fn(&Assignment<Event>) -> bool) {
+        for waiting in [&mut self.being_written, &mut self.unwritten] {
+            for assignment in waiting.extract_if(.., |assignment| is_meant(assignment)) {
+                self.rules.end(assignment.task, Answer::Returned);
+            }
+        }
+    }
+
+    fn handover_job(&mut self) -> Option<Job> {
+        let handover = self.rules.take_handover(self.ownership.since.elapsed())?;
+        self.being_written.append(&mut self.unwritten);
+        self.has_handed_over = true;
+        Some(Job::HandOver(self.post.issuer.owned, serde_json::json!(handover).to_string()))
+    }
+
+    fn other_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
+        let issuer = self.post.issuer;
+        // Before the check, so that a job is revoked when its failure is stored. A successor would count it again.
+        if let Some(changes) = self.rules.begin_job_sync() {
+            return Some(Job::SyncJobs(issuer.owned, changes));
+        }
+        if let Some(status) = self.to_report.take() {
+            return Some(Job::Report { owned: issuer.owned, status, gap: None });
+        }
+        if std::mem::take(&mut self.is_sweep_due)
+            && let Some(open) = self.rules.open_tasks(flow)
+        {
+            return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
+        }
+        let may_have_changed = self.changes.has_changed().unwrap_or(true);
+        if self.rules.needs_declaration(flow, self.declaration_age, may_have_changed) {
+            self.changes.mark_unchanged();
+            self.declaration_age = 0;
+            return Some(Job::Declaration(issuer.owned));
+        }
+        self.rules.begin_check(flow).map(|events| Job::Check(issuer.owned, events))
+    }
+
     /// Returns why events do not get from the stream to the workers.
     fn obstacle(&self) -> Option<String> {
         let too_large = self.post.size_limit.too_large().map(|bytes| {
@@ -172,7 +236,7 @@ impl RemoteWorkers {
     }
 }
 
-impl Outlet for RemoteWorkers {
+impl Outlet for &mut RemoteWorkers {
     async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
         if self.rules.is_worn_out(flow) {
             return Err(End::TakenOver);
@@ -198,18 +262,26 @@ impl Outlet for RemoteWorkers {
     }
 
     fn start(&mut self, flow: &mut Flow<Event>, may_start: bool) {
-        self.rules.take_recalls().iter().for_each(|address| self.post.recall(address));
+        for address in self.rules.take_recalls() {
+            self.post.recall(&address);
+            self.withdraw(|assignment| assignment.address == address);
+        }
         if !may_start {
             return self.rules.stop_assigning();
         }
-        let limit = self.post.max_payload();
-        let batch_bytes = self.post.size_limit.for_packing(limit);
-        let assignments = self.rules.assign(flow, self.ownership.since.elapsed(), batch_bytes);
-        self.results.sent(&assignments);
-        for (task, size) in self.post.send(&assignments) {
-            let reason = format!("with its ticket it has {size} bytes, but the NATS server's max_payload is {limit}");
-            self.rules.end(task, Answer::Failed(Failure::Rejected, reason));
-        }
+        let batch_bytes = self.post.size_limit.for_packing(self.post.max_payload());
+        let mut assignments = self.rules.assign(flow, self.ownership.since.elapsed(), batch_bytes);
+        self.unwritten.extend(assignments.extract_if(.., |assignment| assignment.is_watched));
+        self.send(&assignments);
+    }
+
+    fn stop(&mut self) {
+        self.withdraw(|_| true);
+        self.rules.stop(*self.stop_reason.borrow(), self.ownership.since.elapsed());
+    }
+
+    fn is_drained(&self, _: &Flow<Event>) -> bool {
+        self.rules.is_drained()
     }
 
     fn wants_message(&self, flow: &Flow<Event>) -> bool {
@@ -227,25 +299,12 @@ impl Outlet for RemoteWorkers {
     }
 
     fn job(&mut self, flow: &Flow<Event>) -> Option<Job> {
-        let issuer = self.post.issuer;
-        if let Some(handover) = self.rules.take_handover(self.ownership.since.elapsed()) {
-            return Some(Job::HandOver(issuer.owned, serde_json::json!(handover).to_string()));
+        // By turns, since the handover changes all the time while tasks are watched.
+        if std::mem::take(&mut self.has_handed_over) {
+            self.other_job(flow).or_else(|| self.handover_job())
+        } else {
+            self.handover_job().or_else(|| self.other_job(flow))
         }
-        if let Some(status) = self.to_report.take() {
-            return Some(Job::Report { owned: issuer.owned, status, gap: None });
-        }
-        if std::mem::take(&mut self.is_sweep_due)
-            && let Some(open) = self.rules.open_tasks(flow)
-        {
-            return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
-        }
-        let may_have_changed = self.changes.has_changed().unwrap_or(true);
-        if self.rules.needs_declaration(flow, self.declaration_age, may_have_changed) {
-            self.changes.mark_unchanged();
-            self.declaration_age = 0;
-            return Some(Job::Declaration(issuer.owned));
-        }
-        self.rules.begin_check(flow).map(|events| Job::Check(issuer.owned, events))
     }
 
     fn answered(&mut self, flow: &mut Flow<Event>, reply: Reply) {
@@ -266,6 +325,20 @@ impl Outlet for RemoteWorkers {
                 }
             }
             Reply::Committed(events) => self.rules.finish_check(flow, &events, self.ownership.since.elapsed()),
+            Reply::Jobs(table) => {
+                if table.is_none() {
+                    let init = waljet_fault::command("init --consumer --dispatcher ROLE");
+                    let hint = format!("as the owner of schema waljet: {init}");
+                    tracing::warn!(hint, "long jobs cannot be handed over without the table waljet.consumer_job");
+                }
+                self.rules.finish_job_sync(flow, table);
+            }
+            // The database does one job at a time, so this is the reply to their handover.
+            Reply::Done if !self.being_written.is_empty() => {
+                let mut written = std::mem::take(&mut self.being_written);
+                written.retain(|assignment| self.rules.is_open(assignment.task));
+                self.send(&written);
+            }
             _ => {}
         }
     }

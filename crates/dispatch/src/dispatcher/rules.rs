@@ -15,6 +15,8 @@
 //! | [`Scheduler`] | which of the events that may start goes first, to which worker, and with which others |
 //! | [`Prefetch`] | which events belong in memory |
 //! | [`Blame`] | whether a failure is the fault of the event or of its worker |
+//! | [`Crashes`] | which events were running when a worker died together with the last owner |
+//! | [`RunningJobs`] | whether the [long jobs](long_jobs) of former owners still run |
 //!
 //! Only [`Tasks`] and [`Declared`] get the [`Flow`] to change, because only they may take an event out of it. The other
 //! parts get at most its [`Schedule`](waljet_engine::rules::Schedule), with which they cannot lose or repeat an event.
@@ -30,6 +32,7 @@
 //! | it is not read yet: memory is full, all workers are busy, or the database holds the most moved events | [`Flow::is_full`] and [`Prefetch::wants_message`] |
 //! | it is not certain that its type is unwanted, or it follows such an event of its aggregate | [`Declared::read`] |
 //! | an earlier event of its aggregate is not done | its lane in the [`Flow`] |
+//! | it belongs to a long job of a former owner | [`RunningJobs::hold_events`] |
 //! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`Flow::failed`] |
 //! | it is in the database and not loaded yet, or has to be stored before a slow handler gets it | [`Prefetch::review`] |
 //! | no running worker has its type, or an operator has paused it | [`Scheduler::place`] |
@@ -42,25 +45,28 @@ mod assigning;
 mod blame;
 mod clock;
 mod counts;
+mod crashes;
 mod declared;
 mod gates;
 mod handler;
 mod handover;
 #[cfg(any(test, feature = "fuzzing"))]
 mod invariants;
+mod long_jobs;
 mod patterns;
 mod prefetch;
 mod report;
 mod request;
 mod roll_call;
 mod scheduler;
+mod succession;
 mod tasks;
 mod workers;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
+use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses, StoredJob};
 use waljet_engine::rules::{Arrived, EventLocation, Failure, Flow, Read, Time};
 
 use self::blame::Blame;
@@ -68,19 +74,23 @@ pub(crate) use self::blame::CAUSES_OF_SILENCE;
 pub(crate) use self::clock::Beat;
 use self::clock::Clock;
 use self::counts::Counts;
+use self::crashes::Crashes;
 use self::declared::Declared;
-use self::gates::Gates;
+use self::gates::{Gates, Pass};
 use self::handler::GateId;
 #[cfg(test)]
 pub(crate) use self::handler::Label;
 pub(crate) use self::handler::{Handler, Handlers, Quota, RetryPolicy, stable_hash};
 pub(crate) use self::handover::Handover;
 use self::handover::HandoverWriter;
+use self::long_jobs::JobWriter;
+pub(crate) use self::long_jobs::RunningJobs;
 pub(crate) use self::prefetch::Sighting;
 use self::prefetch::{Prefetch, Progress};
-pub(crate) use self::request::{Answer, Answered, Listed, Request, WorkerAddress, WorkerOptions};
+pub(crate) use self::request::{Answer, Answered, JobOutcome, Listed, Request, TaskId, WorkerAddress, WorkerOptions};
 use self::roll_call::RollCall;
 use self::scheduler::Scheduler;
+pub(crate) use self::succession::Stop;
 pub(crate) use self::tasks::Assignment;
 use self::tasks::{Circumstances, Tasks, Verdict};
 use self::workers::Workers;
@@ -91,6 +101,10 @@ pub(crate) struct Beginning {
     pub(crate) declaration: Declaration,
     /// What the last owner has left, and how old that is.
     pub(crate) handover: Option<(Handover, Duration)>,
+    /// The long jobs that former owners have left running.
+    pub(crate) jobs: Vec<StoredJob>,
+    /// The random number in the tickets of this owner.
+    pub(crate) owner_lock: i64,
     /// The most events that are moved into the database, so that others can start.
     pub(crate) max_moved_events: usize,
     pub(crate) now: Time,
@@ -109,13 +123,17 @@ pub(crate) struct Dispatch<M> {
     blame: Blame,
     handover: HandoverWriter,
     roll_call: RollCall,
+    crashes: Crashes,
+    jobs: RunningJobs,
+    job_writer: JobWriter,
     counts: Counts,
+    stop: Option<Stop>,
 }
 
-/// The beginning, and what passes between two owners.
+/// The beginning and the end of an ownership.
 impl<M> Dispatch<M> {
     pub(crate) fn new(flow: &mut Flow<M>, beginning: Beginning) -> Self {
-        let Beginning { declaration, handover, max_moved_events, now } = beginning;
+        let Beginning { declaration, handover, jobs, owner_lock, max_moved_events, now } = beginning;
         let (handover, age) = handover.unwrap_or_default();
         let mut rules = Self {
             clock: Clock { now, beat: 0 },
@@ -126,25 +144,21 @@ impl<M> Dispatch<M> {
             scheduler: Scheduler::default(),
             prefetch: Prefetch::new(max_moved_events),
             blame: Blame::inherit(handover.suspects),
-            roll_call: RollCall::new(handover.workers.clone(), now),
+            roll_call: RollCall::new(if handover.is_drained { BTreeSet::new() } else { handover.workers.clone() }, now),
             handover: HandoverWriter::new(handover.workers),
+            crashes: Crashes::inherit(handover.in_flight, handover.is_active),
+            jobs: RunningJobs::inherit(jobs),
+            job_writer: JobWriter::new(owner_lock),
             counts: Counts::default(),
+            stop: None,
         };
+        rules.count_inherited_calls();
         if handover.is_by_tenant {
             rules.declared.inherit_turns_by_tenant();
             flow.schedule().tell_tenants_apart();
         }
         rules.follow_operator(flow, declaration.pauses);
         rules
-    }
-
-    /// Returns what to write for the successor, if that has changed.
-    pub(crate) fn take_handover(&mut self, now: Time) -> Option<Handover> {
-        let clock = Clock { now, ..self.clock };
-        if self.blame.take_change() {
-            self.handover.mark_outdated();
-        }
-        self.handover.take(clock, &self.gates, &self.workers, &self.blame, self.declared.is_by_tenant())
     }
 
     /// Returns whether a new owner has to take over, which may be this process.
@@ -244,10 +258,14 @@ impl<M> Dispatch<M> {
             self.welcome(flow, address, &request.options.handlers);
         }
 
-        let other_tasks = self.tasks.note_listed(&request.working, self.clock.beat);
+        if self.jobs.hear(address, &request) {
+            self.follow_jobs(flow);
+        }
+        let mut other_tasks = self.tasks.note_listed(&request.working, self.clock.beat);
+        // A long job takes room at its worker, but its label and its events are counted already.
+        other_tasks.iter_mut().filter(|task| self.jobs.includes(task)).for_each(|task| *task = Listed::default());
         if self.workers.note_listed(address, request.working.len(), &other_tasks, self.clock) {
-            self.gates.count_inherited_calls(self.workers.inherited_calls());
-            self.scheduler.begin_again();
+            self.count_inherited_calls();
         }
         for answered in request.answers {
             if self.tasks.accept_answer(address, &answered) {
@@ -267,13 +285,15 @@ impl<M> Dispatch<M> {
         self.clock = Clock { now, beat: self.clock.beat + 1 };
         let given_up = self.workers.given_up_with_tasks(self.clock.beat);
         for (number, answer) in self.tasks.overdue(&self.workers, self.clock.beat) {
-            self.end(number, answer);
+            let is_excused =
+                answer == Answer::Silence && self.tasks.get(number).is_some_and(|task| self.is_told_to_stop(task));
+            self.end(number, if is_excused { Answer::Lost } else { answer });
         }
         self.workers.notice_silence(self.clock);
         self.follow_workers(flow);
 
         self.gates.tidy(flow, now);
-        self.gates.count_inherited_calls(self.workers.inherited_calls());
+        self.count_inherited_calls();
         self.follow_deployments(flow);
         self.scheduler.begin_again();
 
@@ -291,6 +311,7 @@ impl<M> Dispatch<M> {
     pub(crate) fn outage_is_over(&mut self) {
         self.workers.excuse_all(self.clock);
         self.tasks.excuse_all(self.clock.beat);
+        self.jobs.excuse_all();
     }
 
     /// Applies what the running workers ask for, if they have changed.
@@ -341,14 +362,25 @@ impl<M> Dispatch<M> {
         let Some(task) = self.tasks.end(number, answer, self.clock.now) else { return };
         let pass = task.pass;
         self.workers.note_end(&task.address, task.suspicion, self.clock);
+        self.crashes.note_end(task);
+        self.job_writer.note_end(number);
         self.gates.end(pass);
         self.scheduler.note_end(pass);
         // The provider has asked for the pause, so it does not wait for the database.
         if let Some(pause) = pause {
-            self.gates.pause(pass, self.clock.now + pause);
-            for gate in self.gates.sharing_with(pass.gate).collect::<Vec<_>>() {
-                self.gate_has_closed(gate);
-            }
+            self.pause(pass, pause);
+        }
+    }
+
+    /// Returns whether a task has no answer yet.
+    pub(crate) fn is_open(&self, number: u64) -> bool {
+        self.tasks.get(number).is_some()
+    }
+
+    fn pause(&mut self, pass: Pass, pause: Duration) {
+        self.gates.pause(pass, self.clock.now + pause);
+        for gate in self.gates.sharing_with(pass.gate).collect::<Vec<_>>() {
+            self.gate_has_closed(gate);
         }
     }
 

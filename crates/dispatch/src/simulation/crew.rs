@@ -6,7 +6,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use waljet_engine::rules::Failure;
 
-use super::database::{Claim, Database, Transaction};
+use super::database::{Claim, Database, Transaction, ticket};
 use super::stream::Message;
 use crate::dispatcher::rules::{
     Answer, Answered, Assignment, Handler, Label, Listed, Quota, Request, RetryPolicy, WorkerAddress, WorkerOptions,
@@ -33,6 +33,8 @@ pub(super) enum Incident {
     Conflict,
     Recalled,
     LostMessage,
+    /// Only with deployments, so it is not in [`Incident::COUNT`].
+    CommittedAfterHandover,
 }
 
 impl Incident {
@@ -69,15 +71,24 @@ struct Worker {
 pub(super) struct Crew {
     workers: Vec<Worker>,
     started: usize,
-    is_calm: bool,
+    pub(super) is_calm: bool,
+    /// Whether all tasks are long jobs, and dispatchers stop again and again.
+    pub(super) has_deployments: bool,
     pub(super) incidents: Vec<Incident>,
 }
 
 impl Crew {
     pub(super) fn new(random: &mut Rng) -> Self {
-        let mut crew = Self { workers: Vec::new(), started: 0, is_calm: false, incidents: Vec::new() };
+        let mut crew =
+            Self { workers: Vec::new(), started: 0, is_calm: false, has_deployments: false, incidents: Vec::new() };
         (0..WORKERS).for_each(|_| crew.start_any(random));
         crew
+    }
+
+    pub(super) fn begin_deployments(&mut self, random: &mut Rng) {
+        self.has_deployments = true;
+        self.workers.clear();
+        (0..WORKERS).for_each(|_| self.start_any(random));
     }
 
     /// The faults end, and each type has a handler.
@@ -92,7 +103,7 @@ impl Crew {
     fn start_any(&mut self, random: &mut Rng) {
         let mut handlers = Vec::new();
         for pattern in ["order.paid", "order.*", "user.created", "late"] {
-            let timeout = Duration::from_secs(if random.u8(..12) == 0 { 600 } else { 5 });
+            let timeout = Duration::from_secs(if random.u8(..12) == 0 || self.has_deployments { 600 } else { 5 });
             let quota = Quota {
                 rate: (random.u8(..6) == 0).then(|| ["30/m", "20/s"][random.usize(..2)].parse().unwrap()),
                 burst: (random.u8(..3) == 0).then_some(3),
@@ -163,7 +174,13 @@ impl Crew {
     /// Returns the requests that reach the owner with this epoch.
     pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(WorkerAddress, Request)> {
         let number = |(owner, number): (u64, u64)| (owner == epoch).then_some(number);
-        let listed = |task: &Task| Listed { number: number(task.id), label: task.label, topic: Some(task.topic) };
+        let former = |(owner, number): (u64, u64)| (owner != epoch).then(|| ticket(owner, number).into());
+        let listed = |task: &Task| Listed {
+            number: number(task.id),
+            id: former(task.id),
+            label: task.label,
+            topic: Some(task.topic),
+        };
         let mut requests = Vec::new();
         for worker in self.workers.iter_mut().filter(|worker| !worker.is_frozen) {
             // The event that an answer names may be the wrong one, or none of its task.
@@ -175,12 +192,15 @@ impl Crew {
                     stack: None,
                 })
             };
+            let former_answers =
+                worker.answers.iter().filter_map(|(id, answer)| Some((former(*id)?, answer.clone().into()))).collect();
             let answers = take(&mut worker.answers).into_iter().filter_map(answered);
             let request = Request {
                 concurrency: worker.concurrency,
                 options: worker.options.clone(),
                 working: worker.tasks.iter().filter(|task| !task.is_abandoned).map(listed).collect(),
                 answers: answers.collect(),
+                former_answers,
             };
             self.incidents.extend((!worker.unread.is_empty()).then_some(Incident::WokeUpWithUnreadTasks));
             worker.tasks.append(&mut worker.unread);
@@ -230,7 +250,8 @@ impl Crew {
         let index = random.usize(..worker.tasks.len());
         let task = &mut worker.tasks[index];
         let dice = if self.is_calm { u8::MAX } else { random.u8(..30) };
-        if task.is_abandoned && dice > 1 && !self.is_calm {
+        let is_slow = (task.is_abandoned && dice > 1) || (self.has_deployments && random.u8(..8) > 0);
+        if is_slow && !self.is_calm {
             return;
         }
         if dice == 2 {
@@ -282,6 +303,7 @@ impl Task {
             return failed(Failure::Server);
         }
         incidents.extend(self.is_abandoned.then_some(Incident::CommittedAfterTimeout));
+        incidents.extend((self.id.0 < database.epoch).then_some(Incident::CommittedAfterHandover));
         let kind = if self.is_group { Incident::CommittedGroup } else { Incident::CommittedBatch };
         incidents.extend((self.events.len() > 1).then_some(kind));
         incidents.extend((dice == 7).then_some(Incident::FalseFailure));

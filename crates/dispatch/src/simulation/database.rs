@@ -1,16 +1,20 @@
 //! The database, with the rules that the SQL of the crate has.
 
+mod jobs;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses, Skip};
+use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses, Skip, TicketId};
 use waljet_engine::rules::{
     Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
     Waiting,
 };
 use waljet_schema::waiting::is_no_handler_reason;
 
+use self::jobs::JobRow;
+pub(super) use self::jobs::ticket;
 use super::digest::Digest;
 use super::stream::{Message, id_of};
 use crate::dispatcher::rules::{Beginning, Handover};
@@ -95,6 +99,9 @@ pub(super) struct Database {
     last_row: i64,
     next_inventory: Time,
     open: Vec<Transaction>,
+    jobs: BTreeMap<TicketId, JobRow>,
+    /// The transactions that have claimed as long jobs, so that a takeover does not end them.
+    exempt: Vec<Transaction>,
     /// The effects, in the order of their commits.
     pub(super) effects: Vec<(usize, u32)>,
     /// What the owners have decided. It is kept here, because the database outlives them.
@@ -114,7 +121,15 @@ impl Database {
 
     pub(super) fn beginning(&self, now: Time) -> Beginning {
         let handover = self.handover.as_ref().map(|(json, at)| (serde_json::from_str(json).unwrap(), now - *at));
-        Beginning { declaration: self.declaration(), handover, max_moved_events: self.max_moved_events, now }
+        let (jobs, owner_lock) = (self.valid_jobs(), self.epoch.cast_signed());
+        Beginning {
+            declaration: self.declaration(),
+            handover,
+            jobs,
+            owner_lock,
+            max_moved_events: self.max_moved_events,
+            now,
+        }
     }
 
     pub(super) fn hand_over(&mut self, epoch: u64, handover: &Handover, now: Time) {
@@ -146,7 +161,8 @@ impl Database {
 
     pub(super) fn begin(&mut self, transaction: Transaction) -> Claim {
         let Transaction { epoch, location, .. } = transaction;
-        if epoch != self.epoch {
+        let is_job = self.is_job(transaction);
+        if epoch != self.epoch && !is_job {
             Claim::TakenOver
         } else if self.is_claimed(location) {
             Claim::Waits
@@ -154,6 +170,7 @@ impl Database {
             Claim::Done
         } else {
             self.open.push(transaction);
+            self.exempt.extend(is_job.then_some(transaction));
             Claim::New
         }
     }
@@ -270,7 +287,8 @@ impl Database {
 
     /// Ends all transactions of the last owner, and makes another process the owner.
     pub(super) fn take_over(&mut self) -> (u64, Opened) {
-        self.open.clear();
+        self.open.retain(|open| self.exempt.contains(open));
+        self.delete_revoked_jobs();
         self.epoch += 1;
         self.done.retain(|done| done.sequence > self.position.sequence);
         let held: BTreeSet<_> = self.rows.values().map(|row| row.key.clone()).collect();

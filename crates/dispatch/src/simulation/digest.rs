@@ -29,7 +29,7 @@ impl Digest {
     }
 
     pub(super) fn add_assignments(&mut self, assignments: &[Assignment<Message>]) {
-        for Assignment { address, task, label, topic, handler, timeout, events } in assignments {
+        for Assignment { address, task, label, topic, handler, timeout, events, .. } in assignments {
             self.add((address, task, label, topic, handler, timeout));
             events.iter().for_each(|work| self.add((&work.key, work.location, work.attempt, work.is_last_attempt)));
         }

@@ -83,10 +83,10 @@ impl Scene {
         self.now += Time::from_millis(100);
         for (address, concurrency, handler) in self.workers.clone() {
             let working = self.unanswered.iter().filter(|task| task.0 == address);
-            let working = working.map(|task| Listed { number: Some(task.1), label: None, topic: None }).collect();
+            let working = working.map(|task| Listed { number: Some(task.1), ..Listed::default() }).collect();
             let options =
                 WorkerOptions { handlers: vec![handler].into(), max_silence: self.max_silence, ..Default::default() };
-            let request = Request { concurrency, options, working, answers: Vec::new() };
+            let request = Request { concurrency, options, working, ..Request::default() };
             self.rules.hear(&mut self.flow, &address.into(), request, self.now);
         }
         if let Some(locations) = self.rules.begin_check(&self.flow) {

@@ -2,13 +2,13 @@
 
 use std::collections::HashSet;
 
-use waljet_engine::database::Declaration;
+use waljet_engine::database::{Declaration, JobTable};
 use waljet_engine::rules::{EventLocation, Flow, Time};
 
 use super::crew::Crew;
 use super::database::Database;
 use super::stream::{Message, Stream};
-use crate::dispatcher::rules::Dispatch;
+use crate::dispatcher::rules::{Dispatch, Stop};
 
 /// A batch has room for three events.
 const BYTES: usize = 3;
@@ -19,11 +19,25 @@ pub(super) struct Dispatcher {
     pub(super) rules: Dispatch<Message>,
     committed: Option<HashSet<EventLocation>>,
     declaration: Option<Declaration>,
+    jobs: Option<JobTable>,
+    is_stopping: bool,
 }
 
 impl Dispatcher {
     pub(super) fn new(epoch: u64, flow: &mut Flow<Message>, database: &Database, now: Time) -> Self {
-        Self { epoch, rules: Dispatch::new(flow, database.beginning(now)), committed: None, declaration: None }
+        Self {
+            epoch,
+            rules: Dispatch::new(flow, database.beginning(now)),
+            committed: None,
+            declaration: None,
+            jobs: None,
+            is_stopping: false,
+        }
+    }
+
+    /// Returns whether it has stopped, and releases the consumer.
+    pub(super) fn has_left(&self) -> bool {
+        self.is_stopping && self.jobs.is_none() && self.rules.is_drained()
     }
 
     pub(super) fn step(
@@ -33,7 +47,11 @@ impl Dispatcher {
         now: Time,
         random: &mut fastrand::Rng,
     ) {
-        match random.u8(..16) {
+        if crew.has_deployments && !crew.is_calm && !self.is_stopping && flow.running() > 0 && random.u8(..10) == 0 {
+            self.is_stopping = true;
+            self.rules.stop([Stop::Alone, Stop::WithWorkers, Stop::AfterWorkerExit][random.usize(..3)], now);
+        }
+        match random.u8(..if crew.has_deployments { 24 } else { 16 }) {
             0..6 => {
                 for (address, request) in crew.requests(self.epoch, random) {
                     database.digest.add(self.rules.hear(flow, &address, request, now));
@@ -43,6 +61,9 @@ impl Dispatcher {
                 recalled.iter().for_each(|address| crew.recall(address));
                 if let Some(message) = self.rules.scout_after(flow).and_then(|after| stream.next(after)) {
                     self.rules.sight(flow, message.sighting());
+                }
+                if self.is_stopping {
+                    return self.rules.stop_assigning();
                 }
                 let assignments = self.rules.assign(flow, now, BYTES);
                 self.rules.check_nothing_can_start(flow);
@@ -67,16 +88,21 @@ impl Dispatcher {
                         self.rules.needs_declaration(flow, random.u64(1..4), true).then(|| database.declaration());
                 }
             },
-            _ => {
+            15 => {
                 database.digest.add(self.rules.beat(flow, now));
                 database.digest.add_report(&self.rules);
-                if let Some(handover) = self.rules.take_handover(now) {
+                // With deployments, the roll calls would fill most of the run.
+                if let Some(handover) = self.rules.take_handover(now).filter(|_| !crew.has_deployments) {
                     database.hand_over(self.epoch, &handover, now);
                 }
                 if let Some(open) = self.rules.open_tasks(flow) {
                     database.end_others(self.epoch, &open);
                 }
             }
+            16.. => match self.jobs.take() {
+                Some(table) => self.rules.finish_job_sync(flow, Some(table)),
+                None => self.jobs = self.rules.begin_job_sync().and_then(|new| database.sync_jobs(self.epoch, new)),
+            },
         }
         database.digest.add_plans(&self.rules, flow);
     }

@@ -128,6 +128,9 @@ impl Process {
         chaos: bool,
         counts: &mut Counts,
     ) -> Result<(), End> {
+        if self.dispatcher.as_ref().is_some_and(Dispatcher::has_left) {
+            return Err(End::TakenOver);
+        }
         match random.u8(..10) {
             0..=2 => self.read(stream, now, random, chaos, counts),
             3..=6 if self.dispatcher.is_some() => Ok(()),

@@ -3,6 +3,7 @@
 //! The other simulations show that no fault loses or repeats an event. This one shows *when* events start: it records
 //! each call that a provider gets, also across takeovers. The limits of memory are the real ones.
 
+mod deployments;
 mod fairness;
 mod limits;
 mod neighbours;
@@ -16,10 +17,11 @@ use std::time::Duration;
 use waljet_engine::database::{DeclaredType, OwnerStatus};
 use waljet_engine::rules::{Failure, Flow, Limits, Retries, Time, Work};
 
-use super::database::{Claim, Database, Transaction};
+use super::database::{Claim, Database, Transaction, ticket};
 use super::stream::{Message, Stream};
 use crate::dispatcher::rules::{
-    Answer, Answered, Assignment, Dispatch, Handler, Listed, Quota, Request, RetryPolicy, WorkerAddress, WorkerOptions,
+    Answer, Answered, Assignment, Dispatch, Handler, Listed, Quota, Request, RetryPolicy, RunningJobs, Stop,
+    WorkerAddress, WorkerOptions,
 };
 
 const STEP: Duration = Duration::from_millis(10);
@@ -74,9 +76,34 @@ struct Worker {
     queue: VecDeque<Task>,
     answers: Vec<(u64, u64, Answer)>,
     next_request: Time,
+    server: u32,
 }
 
 impl Worker {
+    /// Returns its next request as the owner with this epoch reads it, if it is time for one.
+    fn request(&mut self, owner: Option<u64>, now: Time) -> Option<Request> {
+        if self.answers.is_empty() && now < self.next_request {
+            return None;
+        }
+        self.next_request = now + seconds(2);
+        let listed = |Task { epoch, assignment, .. }: &Task| Listed {
+            number: (Some(*epoch) == owner).then_some(assignment.task),
+            id: (Some(*epoch) != owner).then(|| ticket(*epoch, assignment.task).into()),
+            label: assignment.label,
+            topic: Some(assignment.topic),
+        };
+        let working = self.running.iter().chain(&self.queue).map(listed).collect();
+        let (mut answers, mut former_answers) = (Vec::new(), Vec::new());
+        for (epoch, task, answer) in self.answers.drain(..) {
+            if Some(epoch) == owner {
+                answers.push(Answered { task, answer, event: None, stack: None });
+            } else {
+                former_answers.push((ticket(epoch, task).into(), answer.into()));
+            }
+        }
+        Some(Request { concurrency: self.concurrency, options: self.options.clone(), working, answers, former_answers })
+    }
+
     fn return_queue(&mut self) {
         self.answers.extend(self.queue.drain(..).map(|task| (task.epoch, task.assignment.task, Answer::Returned)));
     }
@@ -87,6 +114,7 @@ struct Owner {
     flow: Flow<Message>,
     rules: Dispatch<Message>,
     read: u64,
+    is_stopping: bool,
 }
 
 struct Service {
@@ -96,6 +124,12 @@ struct Service {
     database: Database,
     owner: Option<Owner>,
     next_owner: Time,
+    /// The NATS server of the owner and of new workers.
+    server: u32,
+    /// The dispatchers that only report about their long jobs, with their servers.
+    former_owners: Vec<(u32, RunningJobs)>,
+    /// The type whose handler claims its ticket only at its end.
+    without_transaction: Option<&'static str>,
     workers: Vec<Worker>,
     started_workers: u32,
     provider: Provider,
@@ -144,6 +178,9 @@ impl Service {
             database,
             owner: None,
             next_owner: Time::ZERO,
+            server: 0,
+            former_owners: Vec::new(),
+            without_transaction: None,
             workers: Vec::new(),
             started_workers: 0,
             provider: Box::new(provider),
@@ -167,6 +204,7 @@ impl Service {
             answers: Vec::new(),
             // The workers do not send their heartbeats at the same moment.
             next_request: self.now + ms(u64::from(self.started_workers) * 700 % 2000),
+            server: self.server,
         });
     }
 
@@ -177,6 +215,12 @@ impl Service {
     fn kill_dispatcher(&mut self) {
         self.owner = None;
         self.next_owner = self.now + TAKEOVER;
+    }
+
+    fn stop_dispatcher(&mut self, stop: Stop) {
+        let owner = self.owner.as_mut().unwrap();
+        owner.is_stopping = true;
+        owner.rules.stop(stop, self.now);
     }
 
     /// Ends the process of a worker, with its transactions.
@@ -241,12 +285,19 @@ impl Service {
             let read = opened.done_to.sequence;
             let mut flow = Flow::new(opened, Limits::new(usize::MAX, Retries::default()));
             let rules = Dispatch::new(&mut flow, self.database.beginning(self.now));
-            self.owner = Some(Owner { epoch, flow, rules, read });
+            self.owner = Some(Owner { epoch, flow, rules, read, is_stopping: false });
         }
+        self.report_jobs();
         if let Some(mut owner) = self.owner.take() {
             self.hear(&mut owner);
             self.dispatch(&mut owner);
             self.owner = Some(owner);
+        }
+        if let Some(owner) = self.owner.take_if(|owner| owner.is_stopping && owner.rules.is_drained()) {
+            let (handover, jobs) = owner.rules.leave(self.now);
+            self.database.hand_over(owner.epoch, &handover, self.now);
+            self.former_owners.push((self.server, jobs));
+            self.next_owner = self.now + TAKEOVER;
         }
         self.begin_calls();
         self.most_stored = self.most_stored.max(self.database.stored());
@@ -257,6 +308,9 @@ impl Service {
             let has_ended = |task: &mut Task| task.end.is_some_and(|(at, _)| at <= self.now);
             for task in worker.running.extract_if(.., has_ended).collect::<Vec<_>>() {
                 let events = task.assignment.events.iter().filter_map(|work| work.message.event);
+                if self.without_transaction == Some(task.message().kind) {
+                    self.database.claim(&task.claims());
+                }
                 let answer = if let Some((_, Some(failure))) = task.end {
                     task.claims().into_iter().for_each(|claim| _ = self.database.roll_back(claim));
                     Answer::Failed(failure, "it has failed".to_owned())
@@ -272,28 +326,28 @@ impl Service {
     }
 
     fn hear(&mut self, owner: &mut Owner) {
-        for worker in &mut self.workers {
-            if worker.answers.is_empty() && self.now < worker.next_request {
-                continue;
+        for worker in self.workers.iter_mut().filter(|worker| worker.server == self.server) {
+            if let Some(request) = worker.request(Some(owner.epoch), self.now) {
+                owner.rules.hear(&mut owner.flow, &worker.address, request, self.now);
             }
-            worker.next_request = self.now + seconds(2);
-            let listed = |Task { epoch, assignment, .. }: &Task| Listed {
-                number: (*epoch == owner.epoch).then_some(assignment.task),
-                label: assignment.label,
-                topic: Some(assignment.topic),
-            };
-            let answers = worker.answers.drain(..).filter(|(epoch, ..)| *epoch == owner.epoch);
-            let request = Request {
-                concurrency: worker.concurrency,
-                options: worker.options.clone(),
-                working: worker.running.iter().chain(&worker.queue).map(listed).collect(),
-                answers: answers.map(|(_, task, answer)| Answered { task, answer, event: None, stack: None }).collect(),
-            };
-            owner.rules.hear(&mut owner.flow, &worker.address, request, self.now);
         }
     }
 
-    fn dispatch(&mut self, Owner { epoch, flow, rules, read }: &mut Owner) {
+    fn report_jobs(&mut self) {
+        for (server, jobs) in &mut self.former_owners {
+            for worker in self.workers.iter_mut().filter(|worker| worker.server == *server) {
+                if let Some(request) = worker.request(None, self.now) {
+                    jobs.hear(&worker.address, &request);
+                }
+            }
+            if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
+                jobs.beat();
+                self.database.report_jobs(jobs.take_reports());
+            }
+        }
+    }
+
+    fn dispatch(&mut self, Owner { epoch, flow, rules, read, is_stopping }: &mut Owner) {
         let now = self.now;
         let database = &mut self.database;
         if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
@@ -305,6 +359,9 @@ impl Service {
             database.due(*epoch, now).iter().for_each(|key| flow.due(key));
             flow.counted(database.stored());
             database.heartbeat(*epoch, flow.done_to(), &rules.rows_to_keep(flow.done_to().sequence));
+        }
+        if let Some(changes) = rules.begin_job_sync() {
+            rules.finish_job_sync(flow, database.sync_jobs(*epoch, changes));
         }
         if let Some(locations) = rules.begin_check(flow) {
             let committed = database.committed(&locations);
@@ -332,7 +389,10 @@ impl Service {
         }
         let recalled = rules.take_recalls();
         self.workers.iter_mut().filter(|worker| recalled.contains(&worker.address)).for_each(Worker::return_queue);
-        let assignments = rules.assign(flow, now, usize::MAX);
+        let assignments = if *is_stopping { Vec::new() } else { rules.assign(flow, now, usize::MAX) };
+        if assignments.iter().any(|assignment| assignment.is_watched) {
+            database.hand_over(*epoch, &rules.take_handover(now).unwrap(), now);
+        }
         database.digest.add(&recalled);
         database.digest.add_assignments(&assignments);
         database.digest.add_plans(rules, flow);
@@ -354,6 +414,9 @@ impl Service {
                     continue;
                 }
                 let message = task.message().clone();
+                if self.without_transaction == Some(message.kind) {
+                    task.claims().into_iter().for_each(|claim| _ = self.database.roll_back(claim));
+                }
                 let all = self.workers.iter().flat_map(|worker| &worker.running).map(Task::message);
                 let of_type: Vec<_> = all.filter(|other| other.kind == message.kind).collect();
                 let running_for_tenant = 1 + of_type.iter().filter(|other| other.tenant == message.tenant).count();

@@ -75,6 +75,12 @@ impl World {
         self
     }
 
+    /// Lets the dispatchers hand the long jobs of those workers over.
+    pub(super) fn with_deployments(mut self) -> Self {
+        self.crew.iter_mut().for_each(|crew| crew.begin_deployments(&mut self.random));
+        self
+    }
+
     pub(super) fn run(&mut self) -> Result<(), String> {
         for _ in 0..STEPS {
             self.now += Time::from_millis(self.random.u64(..20));

@@ -203,6 +203,10 @@ pub(crate) async fn take_over(
         );
         return Ok(None);
     }
+    if abandoned == Abandoned::All {
+        // Only a dispatcher follows the long jobs of the last owner. The trigger `pass_jobs_on` reads this.
+        tx.rows("SET LOCAL waljet.adopts_jobs = on", &[]).await?;
+    }
     let statement = format!(
         "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
         FROM waljet.consumer_position p

@@ -73,7 +73,7 @@ pub(super) async fn end_former(tx: &mut dyn Connection, consumer: i32) -> Result
 }
 
 /// Ends the sessions that hold such a lock. It does not look at their age, which is hidden if they have another role.
-async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Result<(), SqlError> {
+pub(super) async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Result<(), SqlError> {
     let statements = format!(
         "SAVEPOINT running;
         SELECT count(pg_terminate_backend(pid)) FROM pg_locks

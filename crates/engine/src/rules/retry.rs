@@ -7,6 +7,8 @@
 use std::mem::take;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::{LastTries, Time};
 
 /// The first pause. Each failure doubles it.
@@ -61,8 +63,8 @@ impl Default for Retries {
     }
 }
 
-/// What kind of failure it was.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What kind of failure it was. That of a long job is stored as JSON, which other versions of the program read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     /// The event could not be processed.
     Event,

@@ -7,7 +7,8 @@ use waljet_job::Job;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
     ConnectOptions, DELIVER_SQL, Grant, Grantee, connect_grant, connect_grant_sql, consumer_grants, deliverer_grants,
-    dispatcher_grants, init_consumer, init_deliver, ownership_warning, signal_grant, target_grants, watcher_grants,
+    dispatcher_grants, init_consumer, init_deliver, long_job_grant, ownership_warning, signal_grant, target_grants,
+    watcher_grants,
 };
 use waljet_schema::{OWN_RELATIONS, private_statement};
 
@@ -88,7 +89,7 @@ pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
 fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
     let named = [
         service(&roles.grant_to, consumer_grants()),
-        service(&roles.dispatcher, dispatcher_grants()),
+        service(&roles.dispatcher, [dispatcher_grants(), vec![long_job_grant()]].concat()),
         service(&roles.watcher, watcher_grants()),
     ];
     named.into_iter().flatten().collect()

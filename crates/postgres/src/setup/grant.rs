@@ -170,6 +170,13 @@ pub fn dispatcher_grants() -> Vec<Grant> {
     all.0
 }
 
+/// Returns what a dispatcher needs to hand long jobs over. It works without that, as it does with older tables.
+#[must_use]
+pub fn long_job_grant() -> Grant {
+    let table = TableName::new(OWN_SCHEMA, "consumer_job");
+    Grant { object: Object::Table(table), privileges: vec!["SELECT", "INSERT", "UPDATE", "DELETE"] }
+}
+
 /// Returns what a role needs to show the state of consumers. It cannot read their events.
 #[must_use]
 pub fn watcher_grants() -> Vec<Grant> {

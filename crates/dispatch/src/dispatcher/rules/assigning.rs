@@ -2,18 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use waljet_engine::rules::{Flow, Queue, Retries, Time};
+use waljet_engine::rules::{Failure, Flow, Queue, Retries, Time};
 
 use super::gates::Pass;
 use super::scheduler::{Advisers, Scheduler, Start};
 use super::tasks::Terms;
 use super::workers::Offer;
-use super::{Assignment, Dispatch, RetryPolicy, WorkerAddress};
+use super::{Answer, Assignment, Dispatch, RetryPolicy, WorkerAddress};
 
 impl<M> Dispatch<M> {
     /// Gives the events that can start to workers. The events of a task have at most so many bytes, or there is one.
     pub(crate) fn assign(&mut self, flow: &mut Flow<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
         self.clock.now = now;
+        self.follow_jobs(flow);
         self.declared.confirm_skips(flow);
         flow.schedule().resume(now);
         // Each start makes room for a moment, so a beat could not see these two limits by itself.
@@ -30,8 +31,23 @@ impl<M> Dispatch<M> {
             self.scheduler.note_review();
             assignments.extend(self.assign_ready(flow, bytes));
         }
+        while self.reject_poison(&mut assignments) {
+            assignments.extend(self.assign_ready(flow, bytes));
+        }
         self.workers.note_demand();
         assignments
+    }
+
+    /// Ends the tasks whose events have caused too many crashes, instead of sending them. Returns whether there was one.
+    fn reject_poison(&mut self, assignments: &mut Vec<Assignment<M>>) -> bool {
+        let before = assignments.len();
+        assignments.retain(|Assignment { task, events, .. }| {
+            let conviction = events.first().and_then(|work| self.blame.conviction(&work.key, work.location));
+            let Some(reason) = conviction else { return true };
+            self.end(*task, Answer::Failed(Failure::Rejected, reason));
+            false
+        });
+        assignments.len() < before
     }
 
     /// Returns when [`Dispatch::assign`] has to be called again, if nothing else happens.
@@ -55,6 +71,7 @@ impl<M> Dispatch<M> {
         if self.roll_call.end(self.clock.now).is_some() {
             return Vec::new();
         }
+        self.crashes.conclude(&self.roll_call, &mut self.blame);
         // For how long these wait in memory depends on the time, and on how full the memory is.
         for queue in self.scheduler.take_unserved_queues() {
             self.place(flow, queue);
@@ -114,7 +131,8 @@ impl<M> Dispatch<M> {
             self.tell_tenants_apart(flow);
         }
         let is_single = matches!(&runs[..], [run] if run.len() == 1);
-        let terms = self.terms(flow, &key, &worker, pass, is_single);
+        let mut terms = self.terms(flow, &key, &worker, pass, is_single);
+        terms.is_watched = self.crashes.note_start(gate, terms.suspicion, self.clock.now);
         self.workers.note_start(&worker.0, terms.suspicion, self.clock);
         self.tasks.open(worker, runs, terms, self.clock)
     }
@@ -134,6 +152,6 @@ impl<M> Dispatch<M> {
                 && self.workers.have_another_for(&first.kind, address);
             !is_spared && record.is_next_try_last(retries, self.gates.is_down(pass))
         });
-        Terms { pass, suspicion: self.blame.suspicion(key), retries, is_last_attempt }
+        Terms { pass, suspicion: self.blame.suspicion(key), is_watched: false, retries, is_last_attempt }
     }
 }

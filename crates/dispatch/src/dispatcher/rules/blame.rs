@@ -6,7 +6,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::{EventLocation, Failure};
 
 use super::clock::Beat;
 use super::handler::stable_hash;
@@ -53,6 +53,32 @@ pub(super) struct Silences {
     all: u8,
     /// Those at which the event was the only suspect.
     deaths: u8,
+    /// The event that ran at the last crash. It may have been committed just before, so its lane alone proves nothing.
+    crashed_at: Option<EventNumber>,
+}
+
+impl Silences {
+    fn add(&mut self, is_only_suspect: bool) {
+        self.all = self.all.saturating_add(1);
+        self.deaths = self.deaths.saturating_add(is_only_suspect.into());
+    }
+
+    /// Returns the reason for a dead letter, if these are enough for one.
+    fn conviction(self) -> Option<String> {
+        let Self { deaths, .. } = self;
+        (deaths >= MOST_DEATHS)
+            .then(|| format!("{deaths} workers became silent with it as their only suspect: {CAUSES_OF_SILENCE}"))
+    }
+}
+
+/// Tells the events of a lane apart: a sequence, or the negated number of a row.
+pub(super) type EventNumber = i64;
+
+pub(super) fn event_number(location: EventLocation) -> EventNumber {
+    match location {
+        EventLocation::Stream(position) => position.sequence.cast_signed(),
+        EventLocation::Stored(row) => -row,
+    }
 }
 
 /// How the first event of a lane has failed so far, so that its next task goes to a suitable worker.
@@ -127,20 +153,35 @@ impl Blame {
     }
 
     fn note_silence(&mut self, Suspects { key, is_only_suspect, .. }: Suspects<'_>) -> (Failure, String) {
-        let Silences { all, deaths } = self.suspects.entry(stable_hash(key)).or_default();
-        *all = all.saturating_add(1);
-        *deaths = deaths.saturating_add(is_only_suspect.into());
+        let silences = self.suspects.entry(stable_hash(key)).or_default();
+        silences.add(is_only_suspect);
         self.has_changed = true;
-        if *deaths >= MOST_DEATHS {
-            (
-                Failure::Rejected,
-                format!("{deaths} workers became silent with it as their only suspect: {CAUSES_OF_SILENCE}"),
-            )
-        } else if *all > 1 && is_only_suspect {
+        if let Some(reason) = silences.conviction() {
+            (Failure::Rejected, reason)
+        } else if silences.all > 1 && is_only_suspect {
             (Failure::Event, format!("its worker became silent, and so did one before: {CAUSES_OF_SILENCE}"))
         } else {
             (Failure::Worker, format!("its worker became silent: {CAUSES_OF_SILENCE}"))
         }
+    }
+
+    /// A worker has died together with the last owner, while it had this event of the lane whose key has this hash.
+    pub(super) fn note_crash(&mut self, key: u64, event: EventNumber, is_only_suspect: bool) {
+        let silences = self.suspects.entry(key).or_default();
+        if silences.crashed_at.replace(event).is_some_and(|earlier| earlier != event) {
+            silences.deaths = 0;
+        }
+        silences.add(is_only_suspect);
+        self.has_changed = true;
+    }
+
+    /// Returns the reason for a dead letter, if an event has caused too many crashes to get another worker.
+    pub(super) fn conviction(&self, key: &str, event: EventLocation) -> Option<String> {
+        if self.suspects.is_empty() {
+            return None;
+        }
+        let silences = self.suspects.get(&stable_hash(key))?;
+        silences.conviction().filter(|_| silences.crashed_at == Some(event_number(event)))
     }
 
     /// Ends the history of a lane.

@@ -58,8 +58,10 @@ pub(super) struct Gates {
     resumes: i32,
 }
 
-/// How a task has passed its gate. The task keeps this, and shows it again when it ends.
-#[derive(Clone, Copy, Debug, Default)]
+/// How a task has passed its gate. The task keeps this, and shows it again when it ends. That of a long job is
+/// stored as JSON, which other versions of the program read.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Pass {
     pub(super) gate: GateId,
     /// Set if a successor of this dispatcher has to count the task.

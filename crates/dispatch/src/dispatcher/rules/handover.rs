@@ -9,8 +9,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use waljet_engine::rules::Time;
 
-use super::blame::{Blame, Silences};
+use super::blame::Silences;
 use super::clock::{Beat, Clock};
+use super::crashes::InFlight;
 use super::gates::{Gates, SavedGate};
 use super::handler::stable_hash;
 use super::workers::Workers;
@@ -35,6 +36,12 @@ pub(crate) struct Handover {
     pub(super) gates: Vec<SavedGate>,
     /// The events that may have ended workers, by the hashes of their keys.
     pub(super) suspects: Vec<(u64, Silences)>,
+    /// The events that become suspects if their workers are gone.
+    pub(super) in_flight: Vec<InFlight>,
+    /// Whether nobody had told the owner to stop. A successor that reads this follows a crash.
+    pub(super) is_active: bool,
+    /// Whether only long jobs are left, so that the successor needs no roll call.
+    pub(super) is_drained: bool,
 }
 
 /// Decides when the next handover is written.
@@ -51,7 +58,8 @@ pub(super) struct HandoverWriter {
 
 impl HandoverWriter {
     pub(super) fn new(former_workers: BTreeSet<u64>) -> Self {
-        Self { is_outdated: false, has_started: false, written_at: Time::ZERO, not_before: Time::ZERO, former_workers }
+        // The first one says that this owner is active.
+        Self { is_outdated: true, has_started: false, written_at: Time::ZERO, not_before: Time::ZERO, former_workers }
     }
 
     /// Returns whether the last dispatcher knew this worker, so that it is no new deployment.
@@ -64,24 +72,24 @@ impl HandoverWriter {
         self.is_outdated = true;
     }
 
+    /// The same, but tasks wait for it, or the process may end at any moment.
+    pub(super) fn mark_urgent(&mut self) {
+        self.is_outdated = true;
+        self.not_before = Time::ZERO;
+    }
+
     /// A call has used a part of a burst.
     pub(super) fn note_start(&mut self) {
         self.has_started = true;
     }
 
-    /// Returns what to write, if it is time for that.
-    pub(super) fn take(
-        &mut self,
-        clock: Clock,
-        gates: &Gates,
-        workers: &Workers,
-        blame: &Blame,
-        is_by_tenant: bool,
-    ) -> Option<Handover> {
-        self.is_outdated |= self.has_started && clock.now >= self.written_at + BETWEEN_STARTS;
-        if !self.is_outdated || clock.now < self.not_before {
-            return None;
-        }
+    /// Returns whether it is time for the next one.
+    pub(super) fn is_due(&self, now: Time) -> bool {
+        (self.is_outdated || (self.has_started && now >= self.written_at + BETWEEN_STARTS)) && now >= self.not_before
+    }
+
+    /// Returns the next one, with its gates and its workers.
+    pub(super) fn write(&mut self, clock: Clock, gates: &Gates, workers: &Workers) -> Handover {
         if clock.beat > FORMER_WORKERS_RETURN {
             self.former_workers.clear();
         }
@@ -93,6 +101,6 @@ impl HandoverWriter {
         self.not_before = clock.now + REST_FOR_EACH_PAUSE * pauses as u32;
         let own_workers = workers.addresses().map(|address| stable_hash(address));
         let workers = own_workers.chain(self.former_workers.iter().copied()).collect();
-        Some(Handover { workers, resumes: gates.resumes(), is_by_tenant, gates: saved, suspects: blame.save() })
+        Handover { workers, resumes: gates.resumes(), gates: saved, ..Handover::default() }
     }
 }

@@ -11,11 +11,11 @@ impl<M> Dispatch<M> {
         let at_gates: Vec<_> = self.tasks.all_open().map(|task| task.pass).collect();
         let without_verdict: Vec<_> = self.tasks.all().map(|task| task.pass).collect();
         flow.check_invariants();
-        self.tasks.check_invariants(flow);
+        self.tasks.check_invariants(flow, self.jobs.held_events());
         self.declared.check_invariants();
         self.workers.check_invariants(&at_workers, self.clock);
         self.gates.check_tasks(&at_gates, &without_verdict);
-        self.gates.check_workers(self.workers.handlers(), self.workers.inherited_calls());
+        self.gates.check_workers(self.workers.handlers(), self.workers.inherited_calls().chain(self.jobs.labels()));
     }
 
     /// Panics if the last [`Dispatch::assign`] has left an event that can start, because the scheduler has not heard of

@@ -17,7 +17,7 @@ impl<M> Dispatch<M> {
         OwnerStatus {
             workers: workers.running().count(),
             idle_workers: workers.running().filter(|worker| worker.is_idle()).count(),
-            tasks: tasks.unanswered(),
+            tasks: tasks.unanswered() + self.jobs.len(),
             unserved_types: declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect(),
             succeeded: counts.succeeded(),
             failed: counts.failed_tasks(),

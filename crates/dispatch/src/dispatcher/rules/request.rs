@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+use waljet_engine::database::TicketId;
 use waljet_engine::protocol::DEFAULT_SILENCE;
 use waljet_engine::rules::Failure;
 
@@ -16,7 +18,7 @@ pub(crate) type WorkerAddress = Arc<str>;
 pub(crate) type Topic = u64;
 
 /// The whole state of a worker. So a request that gets lost needs no repair.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Request {
     /// How many tasks it runs at once. A worker that stops says 0.
     pub(crate) concurrency: usize,
@@ -24,6 +26,8 @@ pub(crate) struct Request {
     /// The tasks that it has not answered.
     pub(crate) working: Vec<Listed>,
     pub(crate) answers: Vec<Answered>,
+    /// Its answers to the tasks of other owners.
+    pub(crate) former_answers: Vec<(TaskId, JobOutcome)>,
 }
 
 /// What a worker asks for in each of its requests.
@@ -43,11 +47,27 @@ impl Default for WorkerOptions {
     }
 }
 
+/// Names a task among those of all owners.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TaskId {
+    /// The low bits of its owner's random number.
+    pub(crate) owner: u32,
+    pub(crate) number: u64,
+}
+
+impl From<TicketId> for TaskId {
+    fn from(ticket: TicketId) -> Self {
+        Self { owner: ticket.owner_lock as u32, number: ticket.task }
+    }
+}
+
 /// What the id of a task says.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Listed {
     /// `None` for a task of another owner.
     pub(crate) number: Option<u64>,
+    /// Set for a task of another owner.
+    pub(crate) id: Option<TaskId>,
     pub(crate) label: Option<Label>,
     pub(crate) topic: Option<Topic>,
 }
@@ -63,8 +83,22 @@ pub(crate) struct Answered {
     pub(crate) stack: Option<String>,
 }
 
+/// How the task of a former owner has ended. It is stored as JSON, which other versions of the program read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct JobOutcome {
+    pub(crate) answer: Answer,
+    /// The stack trace of its failure.
+    pub(crate) stack: Option<String>,
+}
+
+impl From<Answer> for JobOutcome {
+    fn from(answer: Answer) -> Self {
+        Self { answer, stack: None }
+    }
+}
+
 /// How a task has ended, as far as the dispatcher can tell without the database.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer {
     /// The worker says that it has committed.
     Done,
@@ -72,7 +106,8 @@ pub(crate) enum Answer {
     Failed(Failure, String),
     /// Its worker has taken it out of its queue without starting it. So nobody has its ticket any more.
     Returned,
-    /// It has not reached its worker, or its answer has got lost. Nothing is wrong with the worker.
+    /// It has not reached its worker, or its answer has got lost, or a deployment has killed its worker. Nobody is at
+    /// fault.
     Lost,
     /// Its worker does not send requests any more: it has died, or is blocked for longer than it may be.
     Silence,
@@ -97,6 +132,6 @@ impl Request {
     /// Returns the request of a worker that has no task.
     pub(super) fn idle(concurrency: usize, handlers: &[super::Handler]) -> Self {
         let options = WorkerOptions { handlers: handlers.to_vec().into(), ..WorkerOptions::default() };
-        Self { concurrency, options, working: Vec::new(), answers: Vec::new() }
+        Self { concurrency, options, ..Self::default() }
     }
 }

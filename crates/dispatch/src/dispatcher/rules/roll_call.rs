@@ -17,12 +17,13 @@ const LONGEST: Duration = Duration::from_secs(10);
 pub(super) struct RollCall {
     /// The hashes of the addresses that have sent no request yet.
     missing: BTreeSet<u64>,
+    has_names: bool,
     ends_at: Time,
 }
 
 impl RollCall {
     pub(super) fn new(former_workers: BTreeSet<u64>, now: Time) -> Self {
-        Self { missing: former_workers, ends_at: now + LONGEST }
+        Self { has_names: !former_workers.is_empty(), missing: former_workers, ends_at: now + LONGEST }
     }
 
     /// A worker has sent a request. So messages get through, and each living worker sends one within a heartbeat.
@@ -31,6 +32,16 @@ impl RollCall {
             self.missing.remove(&stable_hash(address));
             self.ends_at = self.ends_at.min(now + SETTLING);
         }
+    }
+
+    /// Returns whether the worker whose address has this hash has sent no request.
+    pub(super) fn misses(&self, worker: u64) -> bool {
+        self.missing.contains(&worker)
+    }
+
+    /// Returns whether all workers have survived. An owner that has named none may have died with its first one.
+    pub(super) fn has_found_all(&self) -> bool {
+        self.has_names && self.missing.is_empty()
     }
 
     /// Returns when it ends at the latest, if it still goes on.

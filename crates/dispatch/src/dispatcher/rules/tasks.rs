@@ -18,6 +18,7 @@
 //! - **The record that an event is done stays while an old ticket for it may still be claimed.** See
 //!   [`Tasks::rows_to_keep`].
 
+mod succession;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -64,7 +65,7 @@ pub(super) struct Tasks {
 }
 
 /// Events that a worker has a ticket for. The other parts can only read a task.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Task {
     pub(super) number: u64,
     pub(super) address: WorkerAddress,
@@ -72,6 +73,8 @@ pub(super) struct Task {
     pub(super) pass: Pass,
     /// Whether its event may have ended other workers.
     pub(super) suspicion: Suspicion,
+    /// Whether the handover names it, in case its worker [crashes](super::crashes).
+    pub(super) is_watched: bool,
     /// Whether its worker has become silent, and has had no other task that is as suspect.
     is_only_suspect: bool,
     /// The rules by which a failure is judged: those of the handler that runs it.
@@ -99,6 +102,7 @@ pub(super) struct Task {
 pub(super) struct Terms {
     pub(super) pass: Pass,
     pub(super) suspicion: Suspicion,
+    pub(super) is_watched: bool,
     pub(super) retries: Retries,
     pub(super) is_last_attempt: bool,
 }
@@ -122,6 +126,8 @@ pub(crate) struct Assignment<M> {
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
     pub(crate) events: Vec<Work<M>>,
+    /// Whether it may be sent only when the next handover is written.
+    pub(crate) is_watched: bool,
 }
 
 /// While a task is open.
@@ -149,7 +155,7 @@ impl Tasks {
         terms: Terms,
         clock: Clock,
     ) -> Assignment<M> {
-        let Terms { pass, suspicion, retries, is_last_attempt } = terms;
+        let Terms { pass, suspicion, is_watched, retries, is_last_attempt } = terms;
         let Offer { handler, timeout, has_groups, .. } = offer;
         let run = |events: &Vec<Work<M>>| {
             let locations = events.iter().map(|work| work.location).collect();
@@ -161,6 +167,7 @@ impl Tasks {
             address: address.clone(),
             pass,
             suspicion,
+            is_watched,
             is_only_suspect: false,
             retries,
             is_last_attempt,
@@ -178,7 +185,7 @@ impl Tasks {
         self.last_number = number;
         self.open.insert(number, task);
         let events = runs.into_iter().flatten().map(|work| Work { is_last_attempt, ..work }).collect();
-        Assignment { address, task: number, label: pass.label, topic, handler, timeout, events }
+        Assignment { address, task: number, label: pass.label, topic, handler, timeout, events, is_watched }
     }
 
     /// Takes the tasks that a worker says it has. Returns those that are no open tasks of this owner.
@@ -354,8 +361,13 @@ impl Tasks {
     }
 }
 
-#[cfg(any(test, feature = "fuzzing"))]
+/// What the other parts can ask.
 impl Tasks {
+    /// Returns a task, if it has no answer.
+    pub(super) fn get(&self, number: u64) -> Option<&Task> {
+        self.open.get(&number)
+    }
+
     /// Returns the tasks that have no answer.
     pub(super) fn all_open(&self) -> impl Iterator<Item = &Task> {
         self.open.values()
@@ -366,22 +378,28 @@ impl Tasks {
         self.all_open().chain(self.ended.iter().chain(&self.checking).map(|(task, _)| task))
     }
 
-    /// Panics unless the tasks have exactly the running events of the flow.
-    pub(super) fn check_invariants<M>(&self, flow: &Flow<M>) {
+    /// Panics unless the tasks have exactly the running events of the flow, but for so many of inherited jobs.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(super) fn check_invariants<M>(&self, flow: &Flow<M>, inherited: usize) {
         let mut keys = HashSet::new();
         for Run { key, locations, .. } in self.all().flat_map(|task| &task.runs) {
             assert!(keys.insert(key), "lane {key} is in two tasks");
             let first_events = flow.events_of(key).take(locations.len()).map(|event| event.location);
             assert!(first_events.eq(locations.iter().copied()), "a task does not have the first events of lane {key}");
         }
-        assert_eq!(self.all().flat_map(Task::locations).count(), flow.running(), "the events in tasks");
+        assert_eq!(self.all().flat_map(Task::locations).count() + inherited, flow.running(), "the events in tasks");
     }
 }
 
 impl Task {
     /// Returns all its events.
-    fn locations(&self) -> impl Iterator<Item = EventLocation> {
+    pub(super) fn locations(&self) -> impl Iterator<Item = EventLocation> {
         self.runs.iter().flat_map(|run| &run.locations).copied()
+    }
+
+    /// Returns the key and the first event of each of its lanes.
+    pub(super) fn first_events(&self) -> impl Iterator<Item = (&str, EventLocation)> {
+        self.runs.iter().filter_map(|run| Some((&*run.key, *run.locations.first()?)))
     }
 
     /// Returns whether a further event of one of its aggregates waits for its verdict.
@@ -389,17 +407,21 @@ impl Task {
         self.runs.iter().any(|run| flow.has_events_behind(&run.key, run.locations.len()))
     }
 
-    /// Returns what stands for its answer, if it will get none.
-    fn overdue(&self, worker: &Worker, beat: Beat) -> Option<Answer> {
+    /// Returns the beat after which it has timed out.
+    fn last_beat(&self, worker: &Worker) -> Beat {
         let calls = if self.is_group { self.locations().count() as u32 } else { 1 };
         // The task may have spent a whole silence in its worker's socket.
-        let longest = (self.timeout * (calls + 1)).as_secs() + MARGIN + worker.extra_silence();
+        self.sent + (self.timeout * (calls + 1)).as_secs() + MARGIN + worker.extra_silence()
+    }
+
+    /// Returns what stands for its answer, if it will get none.
+    fn overdue(&self, worker: &Worker, beat: Beat) -> Option<Answer> {
         if worker.is_given_up(beat) {
             Some(Answer::Silence)
         } else if worker.last_request().saturating_sub(self.listed) > HEARTBEAT || worker.has_ended(beat) {
             // The task or its answer got lost, or it arrived after its worker had ended.
             Some(Answer::Lost)
-        } else if beat - self.sent > longest {
+        } else if beat > self.last_beat(worker) {
             Some(Answer::timed_out(self.timeout))
         } else {
             None

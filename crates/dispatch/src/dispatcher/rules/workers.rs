@@ -13,7 +13,7 @@ use waljet_engine::rules::Flow;
 
 pub(super) use self::pool::{Pool, PoolId, Vacancy};
 use self::pools::Pools;
-pub(super) use self::route::{Offer, Route};
+pub(super) use self::route::{Offer, Route, SLOW};
 pub(super) use self::worker::Worker;
 use super::blame::Suspicion;
 use super::clock::{Beat, Clock, HEARTBEAT};
@@ -255,6 +255,11 @@ impl Workers {
         self.all.values().flat_map(Worker::inherited_calls).copied()
     }
 
+    /// Returns whether a living worker still runs a task of a former owner that is no long job.
+    pub(super) fn have_inherited_tasks(&self) -> bool {
+        !self.heirs.is_empty()
+    }
+
     /// Returns whether a living worker still runs an event of this aggregate that a former owner has sent, alone or
     /// with other aggregates of its handler.
     pub(super) fn still_run(&self, key: &str, gate: GateId) -> bool {
@@ -364,7 +369,7 @@ mod tests {
         hear(&mut workers, "a", 1, 0);
         workers.note_demand();
         assert!(!workers.are_all_busy());
-        assert!(workers.note_listed(&"a".into(), 1, &[Listed { number: None, label: Some(7), topic: None }], at(0)));
+        assert!(workers.note_listed(&"a".into(), 1, &[Listed { label: Some(7), ..Listed::default() }], at(0)));
         workers.note_demand();
         assert!(workers.are_all_busy());
         assert_eq!(workers.inherited_calls().collect::<Vec<_>>(), [7]);

@@ -27,7 +27,7 @@ impl Scene {
         let (address, concurrency, handler) = self.workers[0].clone();
         let options = WorkerOptions { handlers: vec![handler].into(), ..WorkerOptions::default() };
         let answers = vec![Answered { task: task.task, answer, event: Some(event), stack: None }];
-        let request = Request { concurrency, options, working: Vec::new(), answers };
+        let request = Request { concurrency, options, answers, ..Request::default() };
         self.rules.hear(&mut self.flow, &address.into(), request, self.now);
     }
 

@@ -11,7 +11,7 @@ use super::super::handler::{GateId, Handler, RetryPolicy};
 use super::pool::{Pool, PoolId};
 
 /// An event that a worker may keep for longer is stored first. In the stream, it would hold back the position.
-const SLOW: Duration = Duration::from_secs(30);
+pub(crate) const SLOW: Duration = Duration::from_secs(30);
 
 /// Who processes a type.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,0 +1,92 @@
+//! Tasks that keep running when their owner stops, so that a deployment need not wait for them.
+//!
+//! A *long job* is a task with a long timeout. Its events are rows in the database, and its claim deletes them. So it
+//! cannot take effect twice or out of order, whoever the owner is. What this part gets wrong can only repeat a call.
+//!
+//! 1. An owner that stops records its long jobs in the database, where `waljet.claim` finds their tickets.
+//! 2. It releases the consumer when nothing else runs. It then only [reports](RunningJobs::take_reports) what their
+//!    workers say, because the next owner may use another NATS server.
+//! 3. The next owner holds their events as running, and counts them for `max_running`.
+//! 4. When it learns of a job's end, it revokes the ticket, and judges the job like a task of its own.
+
+mod running;
+
+use std::collections::BTreeSet;
+use std::mem::take;
+
+use waljet_engine::database::{JobChanges, JobTable, NewJob, TicketId};
+
+pub(crate) use self::running::RunningJobs;
+pub(super) use self::running::{EndedJob, JobTerms};
+use super::clock::Beat;
+
+/// Keeps the table of jobs up to date.
+#[derive(Debug, Default)]
+pub(super) struct JobWriter {
+    owner_lock: i64,
+    /// The open tasks of this owner that the table has, or gets with the next change.
+    recorded: BTreeSet<u64>,
+    changes: JobChanges,
+    /// Whether the next sync must not wait for a beat.
+    is_urgent: bool,
+    synced_at: Beat,
+    /// Whether the last sync has shown that a takeover would end no transaction.
+    is_takeover_harmless: bool,
+}
+
+impl JobWriter {
+    pub(super) fn new(owner_lock: i64) -> Self {
+        Self { owner_lock, ..Self::default() }
+    }
+
+    pub(super) fn ticket(&self, task: u64) -> TicketId {
+        TicketId { owner_lock: self.owner_lock, task }
+    }
+
+    pub(super) fn record(&mut self, task: u64, events: Vec<i64>, terms: &JobTerms) {
+        let job = NewJob { ticket: self.ticket(task), events, terms: serde_json::json!(terms).to_string() };
+        self.changes.added.push(job);
+        self.recorded.insert(task);
+        self.is_urgent = true;
+    }
+
+    pub(super) fn revoke(&mut self, ticket: TicketId) {
+        self.changes.added.retain(|job| job.ticket != ticket);
+        self.changes.revoked.push(ticket);
+        self.is_urgent = true;
+    }
+
+    /// A task of this owner has ended. Its transaction may have been the last one that a takeover would end.
+    pub(super) fn note_end(&mut self, task: u64) {
+        self.is_urgent |= !self.recorded.is_empty();
+        if self.recorded.remove(&task) {
+            self.revoke(self.ticket(task));
+        }
+    }
+
+    /// Returns the changes, if it is time for a sync.
+    pub(super) fn begin_sync(&mut self, beat: Beat, inherited: &RunningJobs) -> Option<JobChanges> {
+        let has_jobs = !self.recorded.is_empty() || !inherited.is_empty();
+        let is_due = self.is_urgent || (has_jobs && self.synced_at < beat);
+        if !is_due {
+            return None;
+        }
+        // A claim sees a change only after its commit, so a further sync has to look at the transactions.
+        self.is_urgent = !self.changes.added.is_empty() || !self.changes.revoked.is_empty();
+        self.is_takeover_harmless = false;
+        self.synced_at = beat;
+        Some(take(&mut self.changes))
+    }
+
+    pub(super) fn finish_sync(&mut self, table: Option<&JobTable>) {
+        match table {
+            Some(table) => self.is_takeover_harmless = !table.has_fenced_transaction,
+            None => *self = Self::new(self.owner_lock),
+        }
+    }
+
+    /// Returns whether the owner can release the consumer while so many tasks have no verdict.
+    pub(super) fn can_leave(&self, tasks: usize) -> bool {
+        !self.is_urgent && (tasks == 0 || (tasks == self.recorded.len() && self.is_takeover_harmless))
+    }
+}

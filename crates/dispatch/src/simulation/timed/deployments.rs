@@ -1,0 +1,182 @@
+//! Long jobs in a deployment, and workers that die together with their dispatcher.
+
+use waljet_engine::rules::Failure;
+
+use super::{Call, Service, handler, limited, ms, options, seconds};
+use crate::dispatcher::rules::{Handler, RetryPolicy, Stop, WorkerOptions};
+
+/// The built-in NATS server, and a shared one.
+const STOPS: [Stop; 2] = [Stop::WithWorkers, Stop::Alone];
+
+fn shop() -> WorkerOptions {
+    options(&[handler("order"), Handler { timeout: seconds(600), ..limited("export", None, Some(1), false) }])
+}
+
+/// Returns a service in which an export of aggregate 0 has begun. That takes a minute, and then ends in this way.
+fn exporting(options: &WorkerOptions, mut failure: Option<Failure>) -> Service {
+    let provider =
+        move |call: &Call| if call.message.kind == "export" { (seconds(60), failure.take()) } else { (ms(10), None) };
+    let mut service = Service::new(options, provider);
+    service.without_transaction = Some("export");
+    service.publish("export", None, [0]);
+    service.until_called(0);
+    service
+}
+
+impl Service {
+    /// Replaces the dispatcher. With the built-in NATS server, the next one has another server and another worker.
+    fn deploy(&mut self, stop: Stop, options: &WorkerOptions) {
+        self.until(|service| service.owner.is_some());
+        self.stop_dispatcher(stop);
+        if stop == Stop::WithWorkers {
+            self.workers.iter_mut().for_each(|worker| worker.concurrency = 0);
+        }
+        self.until(|service| service.owner.is_none());
+        if stop == Stop::WithWorkers {
+            self.server += 1;
+            self.start_worker(8, options);
+        } else {
+            self.former_owners.clear();
+        }
+    }
+
+    fn kill_workers(&mut self) {
+        while !self.workers.is_empty() {
+            self.kill_worker(0);
+        }
+    }
+
+    fn restart_container(&mut self, options: &WorkerOptions) {
+        self.kill_workers();
+        self.kill_dispatcher();
+        self.former_owners.clear();
+        self.start_worker(8, options);
+    }
+
+    fn exports(&self) -> Vec<&Call> {
+        self.calls.iter().filter(|call| call.message.kind == "export").collect()
+    }
+}
+
+#[test]
+fn a_long_job_outlives_several_dispatchers_and_delays_only_its_aggregate_and_its_limit() {
+    for stop in STOPS {
+        let mut service = exporting(&shop(), None);
+        service.publish("order", None, [0]);
+        service.publish("export", None, [1]);
+        for aggregate in 2..5 {
+            let began = service.now;
+            service.deploy(stop, &shop());
+            service.publish("order", None, [aggregate]);
+            service.until_called(aggregate);
+            assert!(service.now - began < seconds(3), "{stop:?}: {:?}", service.now - began);
+            service.pass(seconds(12));
+        }
+        service.finish();
+        assert_eq!(service.exports().iter().map(|call| call.running).collect::<Vec<_>>(), [1, 1], "{stop:?}");
+        assert!(service.exports()[1].at - service.exports()[0].at < seconds(62));
+    }
+}
+
+#[test]
+fn the_next_dispatcher_follows_the_answer_of_a_long_job() {
+    for stop in STOPS {
+        let mut service = exporting(&shop(), Some(Failure::RetryLater { after: seconds(30), pause: true }));
+        service.deploy(stop, &shop());
+        service.publish("export", None, [1]);
+        service.finish();
+        assert!(service.exports()[1].at - service.exports()[0].at >= seconds(90), "{stop:?}");
+
+        let mut service = exporting(&shop(), Some(Failure::Event));
+        service.deploy(stop, &shop());
+        service.finish();
+        assert_eq!(service.exports().iter().map(|call| call.attempt).collect::<Vec<_>>(), [1, 2], "{stop:?}");
+    }
+}
+
+#[test]
+fn a_dispatcher_waits_for_the_open_transaction_of_a_long_handler() {
+    let mut service = Service::new(&shop(), |_| (seconds(60), None));
+    service.publish("export", None, [0]);
+    service.until_called(0);
+    service.deploy(Stop::WithWorkers, &shop());
+    assert_eq!((service.calls.len(), service.database.effects.len()), (1, 1));
+}
+
+#[test]
+fn deployments_that_kill_a_healthy_job_are_not_held_against_it() {
+    let options = WorkerOptions { retry_policy: Some(RetryPolicy { retry_for: None, attempts: 1 }), ..shop() };
+    for has_own_dispatcher in [true, false] {
+        let mut service = exporting(&options, None);
+        // After this crash, the job is watched.
+        service.pass(seconds(1));
+        service.restart_container(&options);
+        for _ in 0..6 {
+            service.until_called(0);
+            service.workers[0].concurrency = 0;
+            if has_own_dispatcher {
+                service.stop_dispatcher(Stop::WithWorkers);
+                service.pass(seconds(3));
+                service.restart_container(&options);
+            } else {
+                service.pass(seconds(3));
+                service.kill_workers();
+                service.start_worker(8, &options);
+            }
+        }
+        service.finish();
+        assert!(service.calls.iter().all(|call| call.attempt == 1));
+    }
+}
+
+#[test]
+fn only_the_event_that_ends_each_container_becomes_a_dead_letter() {
+    let handlers = [handler("export"), Handler::new(vec!["export".to_owned()], seconds(600), 1)];
+    for (export, kills_after) in handlers.into_iter().zip([ms(10), seconds(20)]) {
+        for (sees_exit, orders, most_deaths) in [(true, 0, 3), (false, 0, 4), (true, 400, 5), (false, 400, 6)] {
+            let options = options(&[handler("order"), export.clone()]);
+            let takes = |call: &Call| (if call.message.kind == "export" { seconds(25) } else { ms(900) }, None);
+            let mut service = Service::new(&options, takes);
+            service.publish("export", None, [0]);
+            service.publish("order", None, 1..=orders);
+            for deaths in 0.. {
+                service
+                    .until(|service| service.exports().len() > deaths || !service.database.dead_letters().is_empty());
+                if service.exports().len() == deaths {
+                    break;
+                }
+                assert!(deaths < most_deaths, "{sees_exit}, {orders}, {kills_after:?}");
+                service.pass(kills_after);
+                if sees_exit {
+                    service.kill_workers();
+                    service.stop_dispatcher(Stop::AfterWorkerExit);
+                    service.pass(seconds(4));
+                }
+                service.restart_container(&options);
+            }
+            service.until(|service| service.database.effects.len() == orders);
+            assert_eq!(service.database.dead_letters().len(), 1);
+        }
+    }
+}
+
+#[test]
+fn tasks_wait_for_the_handover_only_just_after_a_crash_with_a_worker() {
+    let mut service = Service::new(&shop(), |_| (ms(900), None));
+    let is_watched = |service: &mut Service| {
+        service.publish("order", None, [0]);
+        service.until_called(0);
+        let mut tasks = service.workers.iter().flat_map(|worker| &worker.running);
+        let is_watched = tasks.any(|task| task.assignment.is_watched);
+        service.pass(seconds(12));
+        is_watched
+    };
+    assert!(!is_watched(&mut service));
+    service.kill_dispatcher();
+    assert!(!is_watched(&mut service));
+    service.deploy(Stop::WithWorkers, &shop());
+    assert!(!is_watched(&mut service));
+    service.restart_container(&shop());
+    assert!(is_watched(&mut service));
+    assert!(!is_watched(&mut service));
+}
