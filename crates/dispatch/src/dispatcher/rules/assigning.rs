@@ -130,6 +130,10 @@ impl<M> Dispatch<M> {
         if pass.is_trial && flow.first(&key).is_some_and(|first| first.tenant.is_some()) {
             self.tell_tenants_apart(flow);
         }
+        if worker.1.has_fixed_attempts() {
+            // A try that was brought forward is a call like any other.
+            flow.schedule().set_early(&key, false);
+        }
         let is_single = matches!(&runs[..], [run] if run.len() == 1);
         let mut terms = self.terms(flow, &key, &worker, pass, is_single);
         terms.is_watched = self.crashes.note_start(gate, terms.suspicion, self.clock.now);
@@ -148,6 +152,7 @@ impl<M> Dispatch<M> {
             let record = first.tries.record;
             // This is the case in which `Blame` gives the event to another worker first.
             let is_spared = record.attempts + 1 >= retries.attempts
+                && !offer.has_fixed_attempts()
                 && !self.blame.knows_failed_worker(key)
                 && self.workers.have_another_for(&first.kind, address);
             !is_spared && record.is_next_try_last(retries, self.gates.is_down(pass))

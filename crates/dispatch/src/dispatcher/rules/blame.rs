@@ -131,8 +131,8 @@ impl Blame {
     ///
     /// - It has become silent, and is the first such worker of this event, or has had another suspect.
     /// - The failure would be the last attempt, but no earlier failure is remembered, and another worker has a handler
-    ///   for the event. With a limit of one attempt, for example, a broken worker would otherwise make a dead letter of
-    ///   each event that it gets.
+    ///   for the event. A broken worker alone should make no dead letter. That does not apply if the worker's request
+    ///   has `attempts`.
     pub(super) fn assign(&mut self, answer: &Answer, suspects: Suspects<'_>) -> (Failure, String) {
         if let Answer::Failed(nobodys_fault @ (Failure::Conflict | Failure::RetryLater { .. }), reason) = answer {
             return (*nobodys_fault, reason.clone());

@@ -135,6 +135,20 @@ fn an_event_that_is_not_ready_does_not_take_its_batch_with_it() {
     assert_eq!((service.database.effects.len(), service.database.stored()), (49, 1));
 }
 
+#[test]
+fn neither_a_second_worker_nor_a_new_one_adds_a_call_to_the_attempts_that_the_user_has_set() {
+    for attempts in [1, 7] {
+        let retry_policy = Some(RetryPolicy { retry_for: None, attempts });
+        let options = options(&[Handler { retry_policy, ..handler("payment") }]);
+        let mut service = Service::new(&options, |_| (ms(10), Some(Failure::Event)));
+        service.publish("payment", None, [0]);
+        service.pass(seconds(2));
+        service.start_worker(8, &options);
+        service.until(|service| !service.database.dead_letters().is_empty());
+        assert_eq!(service.calls.len(), attempts as usize);
+    }
+}
+
 /// The aggregates below this number kill their workers.
 const KILLERS: usize = 2;
 /// A healthy event may wait for workers that a killer has ended, for a takeover, and for its own polling.

@@ -35,6 +35,13 @@ pub(crate) struct Offer {
     pub(crate) retry_policy: Option<RetryPolicy>,
 }
 
+impl Offer {
+    /// Returns whether the user has set `attempts`. Each call may move money then, so no failure is forgiven.
+    pub(crate) fn has_fixed_attempts(self) -> bool {
+        self.retry_policy.is_some_and(|policy| policy.attempts < u32::MAX)
+    }
+}
+
 impl Route {
     pub(crate) fn offers(&self) -> impl Iterator<Item = (PoolId, &Offer)> {
         self.pools.iter().copied().zip(&self.offers)
