@@ -153,6 +153,8 @@ impl<M> Dispatch<M> {
             stop: None,
         };
         rules.count_inherited_calls();
+        rules.gates.named_quotas = handover.named_quotas;
+        rules.gates.named_quotas.keep_declared(rules.declared.patterns());
         if handover.is_by_tenant {
             rules.declared.inherit_turns_by_tenant();
             flow.schedule().tell_tenants_apart();
@@ -199,6 +201,10 @@ impl<M> Dispatch<M> {
         self.follow_operator(flow, declaration.pauses);
         if self.declared.types() != declaration.types {
             self.scheduler.begin_again();
+            if self.gates.named_quotas.keep_declared(declaration.types.iter().map(|declared| &declared.pattern)) {
+                self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
+                self.handover.mark_outdated();
+            }
         }
         let late_types = self.declared.finish_reading(flow, declaration.types, declaration.attempts);
         self.declared.follow_skips(flow, declaration.skips);

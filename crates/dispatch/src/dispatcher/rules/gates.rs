@@ -22,6 +22,7 @@ mod contention;
 mod gate;
 mod limit;
 mod limits;
+mod named_quotas;
 mod outage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -37,6 +38,7 @@ pub(super) use self::gate::{Gate, Rank};
 use self::limit::{ALL_TENANTS, CounterId, Limit, Wait};
 pub(super) use self::limit::{LimitId, SETTLING};
 use self::limits::Limits;
+pub(super) use self::named_quotas::NamedQuotas;
 pub(super) use self::outage::{Outage, Trial};
 use super::handler::{GateId, Handler, Label};
 
@@ -50,6 +52,7 @@ pub(super) struct Gates {
     /// Those that are down, for all tenants or for some.
     down: BTreeSet<GateId>,
     limits: Limits,
+    pub(super) named_quotas: NamedQuotas,
     /// How many calls with each label run that are no open tasks of this owner.
     inherited_calls: HashMap<Label, usize>,
     /// The patterns of the types that operators have paused.
@@ -272,7 +275,8 @@ impl Gates {
             by_gate.entry(handler.gate).or_default().extend(&handler.types);
         }
         self.all.values_mut().for_each(Gate::lose_workers);
-        for (id, limit) in self.limits.assign(&handlers, now) {
+        self.named_quotas.follow(&handlers);
+        for (id, limit) in self.limits.assign(&handlers, &self.named_quotas, now) {
             let types = by_gate.remove(&id).into_iter().flatten().cloned().collect();
             self.all.entry(id).or_insert_with(|| Gate::new(id)).serve(types, limit);
         }

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use waljet_event::Rate;
 
 use super::patterns::PatternIndex;
@@ -92,7 +93,8 @@ pub(crate) struct RetryPolicy {
 }
 
 /// The limits of a handler. Its [gate](super::gates) enforces them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Quota {
     pub(crate) rate: Option<Rate>,
     /// How many calls may start at once after a quiet time. Without it, that is one.

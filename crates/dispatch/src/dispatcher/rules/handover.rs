@@ -12,7 +12,7 @@ use waljet_engine::rules::Time;
 use super::blame::Silences;
 use super::clock::{Beat, Clock};
 use super::crashes::InFlight;
-use super::gates::{Gates, SavedGate};
+use super::gates::{Gates, NamedQuotas, SavedGate};
 use super::handler::stable_hash;
 use super::workers::Workers;
 
@@ -34,6 +34,7 @@ pub(crate) struct Handover {
     /// Whether tenants take turns. The backlog is sorted into its queues before a worker can say so.
     pub(super) is_by_tenant: bool,
     pub(super) gates: Vec<SavedGate>,
+    pub(super) named_quotas: NamedQuotas,
     /// The events that may have ended workers, by the hashes of their keys.
     pub(super) suspects: Vec<(u64, Silences)>,
     /// The events that become suspects if their workers are gone.
@@ -101,6 +102,7 @@ impl HandoverWriter {
         self.not_before = clock.now + REST_FOR_EACH_PAUSE * pauses as u32;
         let own_workers = workers.addresses().map(|address| stable_hash(address));
         let workers = own_workers.chain(self.former_workers.iter().copied()).collect();
-        Handover { workers, resumes: gates.resumes(), gates: saved, ..Handover::default() }
+        let named_quotas = gates.named_quotas.clone();
+        Handover { workers, resumes: gates.resumes(), gates: saved, named_quotas, ..Handover::default() }
     }
 }

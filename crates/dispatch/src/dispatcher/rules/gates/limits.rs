@@ -13,6 +13,7 @@ use waljet_event::patterns_overlap;
 
 use super::super::handler::{GateId, Handler, Quota, stable_hash};
 use super::limit::{Limit, LimitId};
+use super::named_quotas::{NamedQuotas, mark_of};
 use super::{KEPT_WITHOUT_WORKER, SavedGate};
 
 #[derive(Debug, Default)]
@@ -51,7 +52,12 @@ impl Limits {
 
     /// Takes the handlers of all running workers, and returns the limit of each gate with its quota. Where handlers
     /// disagree about a quota, the strictest one counts.
-    pub(super) fn assign(&mut self, handlers: &[&Handler], now: Time) -> BTreeMap<GateId, (LimitId, Quota)> {
+    pub(super) fn assign(
+        &mut self,
+        handlers: &[&Handler],
+        named: &NamedQuotas,
+        now: Time,
+    ) -> BTreeMap<GateId, (LimitId, Quota)> {
         let related: Vec<_> = users_of(handlers).into_iter().map(|users| (self.related_to(&users), users)).collect();
         // A handler whose patterns have all changed keeps its waits, if it gets some of the same events.
         let orphans: Vec<_> = self.0.iter().filter(|(_, known)| !known.has_workers).map(|(id, _)| *id).collect();
@@ -68,7 +74,8 @@ impl Limits {
             }
             let others = ancestors.iter().filter(|other| **other != id);
             let waits: Vec<_> = others.flat_map(|other| self.0[other].limit.waits(now)).collect();
-            let Users { gates, marks, types, quotas } = users;
+            let Users { gates, marks, types, mut quotas } = users;
+            quotas.extend(named.of(&marks));
             let quota = Quota::strictest(&quotas);
             let mut limit = self.0.remove(&id).map_or_else(|| Limit::new(id), |known| known.limit);
             limit.add_waits(&waits, Duration::ZERO, now);
@@ -145,8 +152,7 @@ impl Limits {
 fn users_of(handlers: &[&Handler]) -> Vec<Users> {
     let mut all: Vec<Users> = Vec::new();
     for Handler { types, gate, quota, limit, .. } in handlers {
-        // No pattern has a line break, so no name of a limit is taken for one.
-        let name = limit.as_ref().map(|name| stable_hash(&format!("\n{name}")));
+        let name = limit.as_deref().map(mark_of);
         let marks: BTreeSet<_> = types.iter().map(|pattern| stable_hash(pattern)).chain([*gate]).chain(name).collect();
         let mut related = all.extract_if(.., |users| !users.marks.is_disjoint(&marks)).collect::<Vec<_>>();
         related.push(Users { gates: [*gate].into(), marks, types: types.clone(), quotas: vec![*quota] });
