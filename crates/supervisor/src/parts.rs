@@ -89,9 +89,14 @@ impl<'a> TurnParts<'a> {
         self.others.drain();
     }
 
-    /// Waits until they have, and until the dispatcher has only long jobs left.
+    /// Tells the dispatcher that the events of the user's worker may have killed it.
+    pub(crate) fn note_worker_exit(&self) {
+        self.monitor.note_worker_exit();
+    }
+
+    /// Waits until the parts have stopped, and until the dispatcher has only long jobs left.
     pub(crate) async fn hand_over(&self) {
-        tokio::join!(self.drained(), self.unless_aborted(self.dispatcher.ended()));
+        tokio::join!(self.drained(), self.unless_aborted(self.monitor.hand_over()));
         // The next process may need the address.
         self.admin.set(None);
     }

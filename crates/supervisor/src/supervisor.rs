@@ -22,11 +22,12 @@ use crate::state::{Event, Lifecycle, State};
 pub(crate) fn supervise(plan: Plan<'_>, signals: Shutdown) -> Job<'_, u8> {
     Box::pin(async move {
         let mut server = Server::new(&plan.nats);
-        let mut parts = async |phases| Supervisor::new(&plan, phases).run(&mut server).await;
+        let mut parts = async |phases| Supervisor::new(&plan, phases, &signals).run(&mut server).await;
         let ended = if let Some(command) = &plan.command {
-            command.run_with(parts, signals).await
+            command.run_with(parts, signals.clone()).await
         } else {
-            let phases = Phases { tables_exist: Trigger::new().0, stop: signals.clone(), command_ended: signals };
+            let phases =
+                Phases { tables_exist: Trigger::new().0, stop: signals.clone(), command_ended: signals.clone() };
             parts(phases).await.map(|()| 0)
         };
         server.stop().await;
@@ -37,19 +38,20 @@ pub(crate) fn supervise(plan: Plan<'_>, signals: Shutdown) -> Job<'_, u8> {
 struct Supervisor<'a> {
     plan: &'a Plan<'a>,
     phases: Phases,
+    signals: &'a Shutdown,
     life: watch::Sender<Lifecycle>,
     at_gap: Cell<AtGap>,
     has_started_command: Cell<bool>,
 }
 
 impl<'a> Supervisor<'a> {
-    fn new(plan: &'a Plan<'a>, mut phases: Phases) -> Self {
+    fn new(plan: &'a Plan<'a>, mut phases: Phases, signals: &'a Shutdown) -> Self {
         // Tests that are interrupted need all parts for their clean-up.
         if plan.command.as_ref().is_some_and(|command| command.beside == Command::Dev) {
             phases.stop = phases.command_ended.clone();
         }
         let (life, at_gap) = (watch::Sender::default(), Cell::new(plan.at_gap));
-        Self { plan, phases, life, at_gap, has_started_command: Cell::new(false) }
+        Self { plan, phases, signals, life, at_gap, has_started_command: Cell::new(false) }
     }
 
     async fn run(&self, server: &mut Server<'_>) -> Result<(), Failure> {
@@ -131,6 +133,11 @@ impl<'a> Supervisor<'a> {
     /// Each line does nothing unless the process comes through its state.
     async fn stop_in_order(&self, turn: &dyn Turn, parts: &TurnParts<'_>) {
         self.until(|state| state != State::Leading).await;
+        // Under `waljet dev`, the command is mostly a run of tests, which may end at any time.
+        let is_service = self.plan.command.as_ref().is_some_and(|command| command.beside == Command::Serve);
+        if is_service && self.phases.command_ended.has_begun() && !self.signals.has_begun() {
+            parts.note_worker_exit();
+        }
         parts.drain();
         let drain = async {
             // With a shared server, the other processes work already.
