@@ -300,7 +300,7 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
             "document.getElementById('lookup-id').value = '{BEHIND_IT}'; document.getElementById('lookup').requestSubmit()"
         );
         // The database does not answer at first, so the page has to ask again by itself.
-        let blocker = waljet_integration::connect(&shop.rig.postgres.url()).await?;
+        let blocker = waljet_testbed::connect(&shop.rig.postgres.url()).await?;
         blocker.batch_execute("BEGIN; LOCK waljet.consumer_discarded").await?;
         browser.run(&look_up).await?;
         shows(browser, "event", "not readable").await?;
