@@ -271,7 +271,8 @@ async fn a_table_without_transaction_ids_is_compared_with_the_whole_stream_or_no
     rig.compare().await?.check()?;
     rig.relay()?.terminate(LIMIT)?;
 
-    // A deleted message could have been any event.
+    // Without a journal, a deleted message could have been any event.
+    rig.set_raw("checkpoint.journal", "false")?;
     broker(&rig).await?.get_stream(STREAM).await?.delete_message(1).await?;
     sql_on(&rig, DROP_SLOT).await?;
     commit_singly(&connect(&rig.postgres.url()).await?, 1).await?;

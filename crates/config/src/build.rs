@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
 use waljet_pipeline::poll::PollOptions;
+use waljet_pipeline::recovery::InDoubt;
 use waljet_pipeline::{
     CloudEventMode, CloudEventOptions, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
     HeaderOptions, LabelOptions, OutboxOptions, OutboxTable, ReplayWindow, RetryOptions, Route, WindowOptions,
@@ -83,6 +84,11 @@ pub(super) fn build(values: &Effective) -> Config {
             journal: values.bool("checkpoint.journal"),
         },
         catches_up: values.is("postgres.on_gap", "catch-up"),
+        in_doubt: match values.text("postgres.in_doubt").as_str() {
+            "publish" => InDoubt::Publish,
+            "skip" => InDoubt::Skip,
+            _ => InDoubt::Halt,
+        },
         replay_window: ReplayWindow {
             age: values.duration("replay.window"),
             max_bytes: Some(values.number("replay.max_bytes")).filter(|bytes| *bytes > 0),

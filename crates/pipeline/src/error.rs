@@ -99,6 +99,8 @@ pub const REFILL_REFUSED: Code = Code::gap("refill-refused");
 pub const CATCH_UP: Code = Code::retry("catch-up-unfinished");
 /// A catch-up cannot find out which events are stored.
 pub const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
+/// Nothing shows whether some old rows were published.
+pub const ROWS_IN_DOUBT: Code = Code::gap("rows-in-doubt");
 /// The checkpoint does not show where polling can begin.
 pub const POLL_START: Code = Code::gap("poll-start");
 /// An LSN or a position does not name one place in the stream.
@@ -356,11 +358,19 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CATCH_UP_BLIND,
-        "A catch-up or a backfill has published nothing, because it cannot tell which events are missing. It compares \
+        "A catch-up or a backfill has published nothing, because it cannot tell which events are missing. It has no \
+         journal to ask, so it compares \
          the ids of the table's rows with the ids of the stream's messages. But the stream no longer has all messages \
          that it received, and the checkpoint does not show which rows were stored. So some events would be published \
          a second time. Compare the table with what your consumers have processed, and publish the missing events with \
          `waljet replay`. Then continue with `waljet run --accept-gap`.",
+    ),
+    (
+        ROWS_IN_DOUBT,
+        "A catch-up has published nothing, because it cannot tell whether some old rows were published. Their events \
+         may have expired. This happens after a dump if the table has no integer column that grows with each insert. \
+         The message counts the rows. Start once with `postgres.in_doubt` set to `publish` or `skip`. Both publish \
+         all rows that are certainly missing. If the relay was not behind at the time of the dump, choose `skip`.",
     ),
     (
         NOT_DRAINED,

@@ -1,5 +1,6 @@
 //! Event ids in little memory.
 
+use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use waljet_event::Lsn;
@@ -26,4 +27,13 @@ impl IdDigest {
     pub fn at(self, commit_lsn: Lsn) -> Self {
         Self(self.0 ^ commit_lsn.0, self.1)
     }
+}
+
+/// What a catch-up knows about the rows that it reads, by the ids of their events.
+#[derive(Debug, Default)]
+pub struct KnownRows {
+    /// These are left out, even if the stream lacks them.
+    pub(crate) settled: HashSet<IdDigest>,
+    /// These are open dead letters. Events before their rows are published, and not parked behind them.
+    pub(crate) dead_letters: HashSet<IdDigest>,
 }

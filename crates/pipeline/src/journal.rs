@@ -11,12 +11,15 @@
 //!   reached its sequence.
 //! - [`upkeep`] follows what the stream removes, and builds the pages that are missing from its messages.
 //! - [`trim`] follows the rows that the database removes.
+//! - [`Boundary`] tells a catch-up about the rows of the events that the journal has forgotten.
 //! - [`Refill`] stores lost messages again.
 //! - [`Reader`] gives the message at any kept sequence.
 //!
 //! The servers are accessed through [`Journal`], [`JournaledStream`] and [`Originals`], which decide nothing. See
 //! `docs/contributing/decisions/0023`.
 
+mod boundary;
+mod catch_up;
 mod comparison;
 mod completion;
 mod floor;
@@ -33,6 +36,7 @@ mod servers;
 mod trimming;
 pub mod upkeep;
 
+pub use self::boundary::{Boundary, InheritedSnapshot, Limit, Limits, Survey, Surveyor};
 pub use self::completion::complete;
 pub use self::id_rules::{IdRule, TableIds};
 pub use self::page::{Entry, Origin, Page, PageWriter, Source};

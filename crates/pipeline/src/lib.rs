@@ -80,7 +80,7 @@ pub use delivery::run::{Pipeline, PipelineParts, Stopped};
 pub use delivery::transaction::{Assembler, Operation, RefusedEvent, Step};
 pub use delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};
 pub use gap_text::pending_gap;
-pub use id_digest::IdDigest;
+pub use id_digest::{IdDigest, KnownRows};
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
 pub use message::compose::{MessageOptions, preview, samples};
 pub use message::event_id::EventIds;

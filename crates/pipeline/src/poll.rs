@@ -25,4 +25,4 @@ pub use servers::{
     Claim, LEASE, Lease, POLLED, Page, Range, Record, Round, Section, StreamState, Tables, Wanted, keep_lease,
 };
 pub use source::{PollCheckpoints, PollSource};
-pub use start::{Compare, compare_checkpoint, never_started, recovery_start};
+pub use start::{compare_checkpoint, never_started};

@@ -9,18 +9,20 @@
 //!
 //! Before a slot is dropped, created or moved, the stored checkpoint says that a recovery is not finished. It does not
 //! change until everything is stored. After a crash, the next start detects a gap and repeats the recovery; events that
-//! are already stored are found in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and
-//! [`Passes`]. These report facts and execute steps, but decide nothing, so that all rules run in the simulation.
+//! are already stored are found by their ids, in the journal or in the stream. The servers are accessed through
+//! [`Site`], [`Rows`] and [`Passes`]. These decide nothing, so that all rules run in the simulation.
 
 mod attempts;
 mod loss;
 mod operator;
 mod pass_store;
 mod plan;
+mod preparation;
 mod remains;
 mod rows;
+mod settled;
+mod terms;
 
-use std::collections::HashSet;
 use std::future::Future;
 
 use tracing::{info, warn};
@@ -28,19 +30,19 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
 pub use self::attempts::{CatchUps, NextStep, Policy};
-use self::loss::Loss;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::pass_store::PassStore;
 pub use self::plan::SlotPosition;
-use self::plan::{Past, Plan, StoredCheckpoint, plan};
 pub use self::remains::Remains;
 pub use self::rows::{KnownId, RowId, Rows};
+pub use self::settled::RowAge;
+pub use self::terms::{Compare, InDoubt, Terms};
 use crate::broker_view::Comparison;
-use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
+use crate::error::CATCH_UP;
+use crate::journal::Recorder;
 use crate::poll::POLLED;
 use crate::{
-    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, Identity, LastCommit, Replace, StreamMark,
-    Visible, gap, gap_text,
+    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, Identity, KnownRows, LastCommit, Replace, Visible,
 };
 
 /// What a recovery finds at its start.
@@ -118,6 +120,9 @@ pub trait Site: Rows {
     /// Returns the store of the checkpoint.
     fn store(&self) -> &Self::Store;
 
+    /// Returns a new recorder, if the settings allow a journal.
+    fn recorder(&self) -> Option<Recorder>;
+
     /// Reads the clock, for the stored checkpoint.
     fn now(&self) -> Timestamp;
 
@@ -150,24 +155,6 @@ pub trait Passes {
     fn advance(&mut self, to: Lsn) -> impl Future<Output = Result<(), Fault>>;
 }
 
-/// Returns what checkpoint and dead letters know about the stream, and compares the broker with it. If the broker does
-/// not answer, a lost slot is created again nevertheless, so that new events are safe.
-async fn compare_broker(
-    broker: &impl BrokerView,
-    stored: Option<&Checkpoint>,
-) -> Result<(Option<StreamMark>, Option<Comparison>), Fault> {
-    let published = broker.dead_letters().published().await;
-    let of_checkpoint = stored.and_then(|stored| stored.stream.as_ref());
-    let seen = StreamMark::latest(of_checkpoint, published.as_ref().ok().and_then(Option::as_ref));
-    match Comparison::of(broker, seen.as_ref()).await {
-        Ok(compared) => published.map(|_| (seen, Some(compared))),
-        Err(fault) => {
-            warn!(code = %fault.code, error = fault.summary(), "the stream could not be read");
-            Ok((seen, None))
-        }
-    }
-}
-
 /// A recovery whose snapshot was taken.
 #[derive(Debug)]
 pub struct Recovery {
@@ -177,128 +164,13 @@ pub struct Recovery {
     pending: Checkpoint,
     pass_store: PassStore,
     publication: Option<String>,
-    dead_letters_ahead: HashSet<IdDigest>,
+    rows: KnownRows,
 }
 
 impl Recovery {
-    /// Determines what is missing, stores that a recovery has begun, and takes a snapshot of the tables. `None` if the
-    /// relay can continue without a recovery.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the site, and a gap that the tables cannot close.
-    pub async fn prepare<S: Site>(site: &mut S, policy: Policy) -> Result<Option<Self>, Fault> {
-        // The slot comes first: a running relay stores a position before it moves the slot.
-        let found = site.read_server().await?;
-        let stored = site.store().load().await?;
-        let (seen, compared) = compare_broker(&site.broker(), stored.as_ref()).await?;
-        let stream = compared.as_ref().map(|compared| compared.now.clone());
-        // The events of lost dead letters are missing just as those that the stream lost.
-        let lost = compared.filter(|compared| compared.loss.is_some());
-        let (stream_lost, letters_lost) = (lost.is_some(), lost.as_ref().is_some_and(|lost| lost.letters_lost));
-        let of_store = stored.as_ref().map(|checkpoint| StoredCheckpoint {
-            checkpoint,
-            own_wal: site.store().own_wal(),
-            in_database: site.store().in_database(),
-            same_tables: site.same_tables(checkpoint.publication.as_deref(), found.server.publication.as_deref()),
-        });
-        let (held, kept, may_be_nothing, history) = match plan(&found, stream.as_ref(), stream_lost, of_store, policy)?
-        {
-            Plan::Nothing => return Ok(None),
-            Plan::Slot(checkpoint) => {
-                rows::check_ids_in_slot(site, &found.server, checkpoint.visible.as_ref()).await?;
-                let checkpoint = Checkpoint { at: site.now(), ..*checkpoint };
-                site.store().save(&checkpoint, Replace::Anything).await?;
-                info!(from = %checkpoint.confirmed.lsn, "the slot contains all missing events: continuing at its position");
-                return Ok(None);
-            }
-            Plan::Tables { held, kept, may_be_nothing, history } => (held, kept, may_be_nothing, history),
-        };
-        let may_be_of_another_history = history == Past::Unknown && !site.store().in_database();
-        let noted = |stored: &Checkpoint| stored.has_gap(STREAM_WENT_BACK);
-        let only_end_lost = (stream_lost || stored.as_ref().is_some_and(noted)) && history != Past::Lost;
-        let visible = stored.as_ref().and_then(|stored| stored.visible.as_ref());
-        let known = match held.as_deref().filter(|_| found.rows_have_xid) {
-            Some(_) if only_end_lost => remains::rows_that_count_as_published(site, visible, letters_lost).await?,
-            Some(held) => rows::certainly_stored(site, held, may_be_of_another_history).await?,
-            None => None,
-        };
-        rows::check_unique_ids(site, known.as_ref()).await?;
-        if let (Some(kept), Some(visible), Some(held)) = (&kept, &known, &held)
-            && may_be_nothing
-        {
-            let has_all = rows::nothing_is_missing(site, &found.server, kept, visible).await?;
-            // The steps before may have taken long.
-            site.check_alone().await?;
-            if site.store().load().await? != stored {
-                let what = "the checkpoint was changed while the relay determined which events are missing";
-                return Err(Fault::new(CATCH_UP, what));
-            }
-            if has_all {
-                let publication = found.server.publication;
-                let good = Checkpoint { publication, gap: None, at: site.now(), ..(**held).clone() };
-                site.store().save(&good, Replace::Anything).await?;
-                info!("the publication was changed, and no row is missing");
-                return Ok(None);
-            }
-        }
-        if kept.is_none() && policy == Policy::Publication {
-            return Err(gap::publication_changed(stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
-        }
-        let proven_to = held.as_ref().map_or(Lsn::ZERO, |held| held.confirmed.lsn);
-        let ids = rows::ReusedIds { server: &found.server, history, proven_to };
-        ids.check(site, known.as_ref()).await?;
-        rows::check_comparable(site, known.as_ref()).await?;
-        // Once the recovery is stored, nothing shows any more what the stream had.
-        if let (Some(seen), Some(Comparison { now, .. })) = (&seen, &lost) {
-            Loss { seen, visible, now }.report(site, &found, (kept.as_ref(), known.as_ref())).await;
-        }
-        // The next start repeats it for the same reason.
-        let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
-        let server = &found.server;
-        let stream = stream.or(seen);
-        let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, site.now());
-        // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the
-        // tables have no position in the WAL, so the last known transaction proves nothing about them.
-        let held = held.map_or_else(unread, |held| *held);
-        let pending = Checkpoint {
-            last_commit: None,
-            // The operator has decided about this loss. A repeated recovery must be able to tell it from another one.
-            stream: if stream_lost { stream.clone() } else { held.stream.clone() },
-            visible: known.clone(),
-            gap: Some(gap_text::unfinished_catch_up(history == Past::Lost, code)),
-            ..held
-        };
-        site.store().save(&pending, Replace::Anything).await?;
-        if letters_lost {
-            site.broker().dead_letters().accept_loss().await?;
-        }
-        if kept.is_none() {
-            site.drop_slot().await?;
-        }
-        let snapshot = site.snapshot(kept.is_some(), known.as_ref()).await?;
-        // Services have written more rows meanwhile.
-        rows::check_unique_ids(site, known.as_ref()).await?;
-        ids.check(site, known.as_ref()).await?;
-        let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
-        let pass_store =
-            PassStore::new(site.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
-        let dead_letters_ahead = site.open_dead_letters(known.as_ref()).await?;
-        Ok(Some(Self {
-            snapshot,
-            kept,
-            pending,
-            pass_store,
-            publication: found.server.publication,
-            dead_letters_ahead,
-        }))
-    }
-
-    /// Returns the ids of the open dead letters whose rows are read, for
-    /// [`Pipeline::with_dead_letters_ahead`](crate::Pipeline::with_dead_letters_ahead).
-    #[must_use]
-    pub fn dead_letters_ahead(&self) -> HashSet<IdDigest> {
-        self.dead_letters_ahead.clone()
+    /// Takes what the pass over the tables has to know about its rows.
+    pub fn take_rows(&mut self) -> KnownRows {
+        std::mem::take(&mut self.rows)
     }
 
     /// Returns the rows that are read from the tables.
@@ -348,6 +220,9 @@ impl Recovery {
         if loss.is_some() {
             let what = format!("stream {:?} lost messages during the catch-up", stream.stream);
             return Err(Fault::new(CATCH_UP, what).into());
+        }
+        if let Some(recorder) = site.recorder() {
+            Box::pin(recorder.finish_catch_up(stream.last_sequence)).await?;
         }
         // Dead letters that the stream had lost are at its end now. Until here, their old mark has shown the loss to
         // each new start, even if the checkpoint went back once more.

@@ -239,10 +239,13 @@ impl Visible {
     /// Returns whether a transaction had ended when the snapshot was taken.
     #[must_use]
     pub fn shows(&self, transaction: u64) -> bool {
-        let mut parts = self.snapshot.split(':').skip(1);
-        let next = parts.next().and_then(|next| next.parse::<u64>().ok());
-        let is_open = parts.flat_map(|open| open.split(',')).any(|open| open.parse() == Ok(transaction));
-        next.is_some_and(|next| transaction < next) && !is_open
+        let next = self.snapshot.split(':').nth(1).and_then(|next| next.parse::<u64>().ok());
+        next.is_some_and(|next| transaction < next) && !self.lists(transaction)
+    }
+
+    /// Returns whether it lists a transaction as open.
+    pub(crate) fn lists(&self, transaction: u64) -> bool {
+        self.snapshot.split([':', ',']).skip(2).any(|open| open.parse() == Ok(transaction))
     }
 
     /// Combines it with an earlier snapshot of the same history: rows that were visible then are visible now.

@@ -41,6 +41,7 @@ pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 pub use outbox::columns::{TableColumn, table_columns};
+pub use outbox::limits::{AgeColumns, survey_tables};
 pub use outbox::lookup::RowLookup;
 pub use outbox::readers::{SlowestReader, slowest_reader};
 pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, Deletes, OldPartitions, PartitionChanges};

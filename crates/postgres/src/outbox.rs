@@ -2,6 +2,7 @@
 
 pub(crate) mod columns;
 pub(crate) mod layout;
+pub(crate) mod limits;
 pub(crate) mod lookup;
 pub(crate) mod readers;
 pub(crate) mod retention;

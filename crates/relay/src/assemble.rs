@@ -13,7 +13,8 @@ use waljet_fault::{Code, Fault};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Holes, IdRule, Progress, Recorder};
+use waljet_pipeline::journal::{Holes, Progress, Recorder};
+use waljet_pipeline::status::CheckpointStatus;
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
     Pipeline, PipelineOptions, ReplayWindow, Republish, Source, Status,
@@ -139,10 +140,7 @@ fn assemble_with<S: Source>(
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).beside(parts.replays);
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     // A replay writes no journal. The relay notes its copies.
-    let recorder = journal::table(config, parts.shared).filter(|_| endless || by_id).map(|journal| {
-        let recorder = Recorder::new(journal, sink.stream_of_journal()).with_id_rule(IdRule::of(&config.outbox));
-        if config.has_own_broker { recorder.without_disk() } else { recorder }
-    });
+    let recorder = journal::recorder(config, parts.shared, &sink).filter(|_| endless || by_id);
     let views = Views {
         monitor: Arc::clone(&monitor),
         source: parts.watch,
@@ -404,6 +402,11 @@ impl Views {
     /// Whether this relay reads the source now.
     pub fn is_reading(&self) -> bool {
         self.monitor.status().source.state == ConnectionState::Open
+    }
+
+    /// Returns what the relay knows about its stored checkpoint.
+    pub(crate) fn checkpoint(&self) -> CheckpointStatus {
+        self.monitor.status().checkpoint
     }
 
     /// Whether this relay has seen that its database uses timers.

@@ -13,12 +13,11 @@ use std::sync::Arc;
 use tracing::info;
 use waljet_fault::Fault;
 use waljet_job::{Job, Progress, Shutdown, halt};
-use waljet_pipeline::poll::Compare;
 pub use waljet_pipeline::recovery::Policy;
-use waljet_pipeline::recovery::{Recovered, Recovery};
-use waljet_postgres::Failover;
+use waljet_pipeline::recovery::{Recovered, Recovery, Terms};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::copied_at;
+use waljet_postgres::{AgeColumns, Failover};
 
 use self::owner::Owner;
 use self::passes::Publisher;
@@ -48,7 +47,7 @@ pub struct Prepared {
 pub fn prepare<'a>(
     config: &'a RelayOptions,
     failover: Failover,
-    (policy, compare): (Policy, Compare),
+    terms: Terms,
     process: &'a ProcessState,
 ) -> Job<'a, Option<Prepared>, Fault> {
     Box::pin(async move {
@@ -63,30 +62,32 @@ pub fn prepare<'a>(
         }
         let config = config.fitted().await?;
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
+        let ages = AgeColumns::of(&config.source.connect, &Vec::from_iter(config.tables())).await?;
         // Everything is checked again: another relay may have published what was missing.
-        let owner = Arc::new(Box::pin(Owner::take(&config, compare)).await?);
+        let owner = Arc::new(Box::pin(Owner::take(&config)).await?);
+        let terms = Terms { compare: owner.compare(terms.compare).await?, ..terms };
         let polls = config.polls();
-        let mut servers = Servers::new(config, failover, Arc::clone(&owner), copied_at.as_deref());
+        let mut servers = Servers::new((config, ages), failover, Arc::clone(&owner), copied_at.as_deref());
         let recovery = tokio::select! {
             biased;
             fault = owner.lost(), if polls => return Err(fault),
-            recovery = Box::pin(Recovery::prepare(&mut servers, policy)) => recovery,
+            recovery = Box::pin(Recovery::prepare(&mut servers, terms)) => recovery,
         };
-        let Ok(Some(recovery)) = recovery else {
+        let Ok(Some(mut recovery)) = recovery else {
             owner.release().await;
             return recovery.map(|_| None);
         };
-        let tables = servers.tables(&recovery, process)?;
+        let tables = servers.tables(&mut recovery, process)?;
         Ok(Some(Prepared { recovery, servers, tables }))
     })
 }
 
 impl Servers {
     /// Makes a relay of the snapshot that was taken.
-    fn tables(&mut self, recovery: &Recovery, process: &ProcessState) -> Result<Relay<FiniteSource>, Fault> {
+    fn tables(&mut self, recovery: &mut Recovery, process: &ProcessState) -> Result<Relay<FiniteSource>, Fault> {
         let (source, store) = (FiniteSource::Table(Box::new(self.take_source()?)), Store::Pass(recovery.pass_store()));
         let mut relay = assemble_finite(&self.config, source, store, Run::UpToEnd, process)?;
-        relay.pipeline = relay.pipeline.with_dead_letters_ahead(recovery.dead_letters_ahead());
+        relay.pipeline = relay.pipeline.knowing(recovery.take_rows());
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);
         relay.views.catches_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });

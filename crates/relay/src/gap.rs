@@ -13,7 +13,7 @@ use crate::checkpoint::{self, Store};
 use crate::{Call, RelayOptions};
 
 /// Changes the fault of a lost slot, or of the lost checkpoint of a polling relay, into a gap if the stream holds an
-/// event of this relay.
+/// event of this relay. If all events have expired, the checkpoint shows that the slot was read.
 ///
 /// A slot that was never read from is merely missing, and `init` creates it.
 pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
@@ -41,6 +41,16 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         describe_loss(fault, &config.source.slot, &config.stream.stream, &last);
         if let Ok(Some(stored)) = checkpoint::load(config).await {
             gap::add_time(fault, &stored);
+        }
+    } else if !config.polls()
+        && let Ok(Some(stored)) = checkpoint::load(config).await
+        && (config.catches_up || stored.stream.as_ref().is_some_and(|stream| stream.last_sequence > 0))
+    {
+        fault.action = Action::Gap;
+        fault.message.push_str(&format!("; events that were committed after {} are in no slot", stored.confirmed.lsn));
+        gap::add_time(fault, &stored);
+        if fault.code == SLOT_MISSING {
+            fault.hint = Some(format!("{} publishes what is missing from the table", waljet_fault::Remedy::CatchUp));
         }
     }
 }

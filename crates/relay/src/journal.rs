@@ -7,8 +7,8 @@ mod rows;
 mod spare;
 
 use waljet_fault::{Action, Fault};
-use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
-use waljet_pipeline::journal::{Head, Holes, IdRule, Journal, find_holes, upkeep};
+use waljet_jetstream::{Inherited, JetStreamSink, RefillNote, StreamOfJournal};
+use waljet_pipeline::journal::{Head, Holes, IdRule, Journal, Recorder, find_holes, upkeep};
 use waljet_postgres::{JournalTable, SharedConnection};
 
 pub(crate) use self::checks::check_access;
@@ -22,6 +22,17 @@ use crate::{Call, RelayOptions, checkpoint};
 pub(crate) fn table(config: &RelayOptions, shared: Option<SharedConnection>) -> Option<JournalTable> {
     let (connect, slot) = (&config.source.connect, &config.source.slot);
     config.against_journal().is_none().then(|| JournalTable::new(connect.clone(), slot, shared))
+}
+
+/// Returns what writes the journal of the stream of a sink, unless the configuration allows none.
+pub(crate) fn recorder(
+    config: &RelayOptions,
+    shared: Option<SharedConnection>,
+    sink: &JetStreamSink,
+) -> Option<Recorder> {
+    let recorder =
+        Recorder::new(table(config, shared)?, sink.stream_of_journal()).with_id_rule(IdRule::of(&config.outbox));
+    Some(if config.has_own_broker { recorder.without_disk() } else { recorder })
 }
 
 /// Reads the head of the journal. `None` if there is none, or if this role cannot use it.

@@ -15,6 +15,7 @@ macro_rules! forward {
 }
 
 pub mod assemble;
+mod boundary;
 mod broker;
 pub mod catch_up;
 pub mod checkpoint;

@@ -9,6 +9,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_jetstream::{LaneOptions, ModeChoice, NatsOptions, StreamOptions};
 use waljet_pipeline::poll::PollOptions;
+use waljet_pipeline::recovery::InDoubt;
 use waljet_pipeline::{
     Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
     RetryOptions, Route, WindowOptions,
@@ -49,6 +50,8 @@ pub struct RelayOptions {
     pub checkpoint: CheckpointOptions,
     /// Whether missing events are published from the table after a slot was lost.
     pub catches_up: bool,
+    /// What a catch-up does with rows of which nothing shows whether they were published.
+    pub in_doubt: InDoubt,
     /// `[replay]`.
     pub replay_window: ReplayWindow,
     /// `[retention]`.

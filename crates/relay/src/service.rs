@@ -18,11 +18,11 @@ use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::recovery::{CatchUps, Policy};
 
 use self::refilling::Refilled;
-use crate::RelayOptions;
 use crate::assemble::{Gap, Views, assemble};
 use crate::drive::Ended;
 use crate::process_state::{self, ProcessState};
 use crate::spans::Traces;
+use crate::{CheckpointStore, RelayOptions};
 
 /// What the operator has asked for at the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -116,7 +116,7 @@ impl<'a> Service<'a> {
         let is_first_start = !self.has_started.swap(true, Ordering::Relaxed);
         let mut gap = if self.on_gap == OnGap::Accept && is_first_start { Gap::Accept } else { Gap::Refuse };
         let mut catch_ups = CatchUps::new(self.policy());
-        if self.on_gap == OnGap::CatchUp && self.config.polls() {
+        if self.accepts_move() {
             catch_ups = catch_ups.accepting_copy();
         }
         loop {
@@ -141,6 +141,12 @@ impl<'a> Service<'a> {
                 return Err(stopped_during("catch-up"));
             }
         }
+    }
+
+    /// Returns whether a catch-up follows the database to another cluster. Only a checkpoint that has moved with it shows
+    /// that it is the same database.
+    fn accepts_move(&self) -> bool {
+        self.on_gap == OnGap::CatchUp && self.config.checkpoint.store == CheckpointStore::Postgres
     }
 
     fn policy(&self) -> Policy {

@@ -97,6 +97,13 @@ pub(super) const KEYS: &[Key] = &[
          dispatcher and a deliverer that run with `--with`](../run/recovery.md#dispatcher-and-deliverer).",
     ),
     key(
+        "postgres.in_doubt",
+        Kind::Choice(&["halt", "publish", "skip"]),
+        "halt",
+        "What a catch-up does with old rows of which it cannot tell whether they were published. `halt`: it counts \
+         them, and publishes nothing. `publish`: their events may take effect twice. `skip`: they may be lost.",
+    ),
+    key(
         "poll.interval",
         Kind::Duration { min: "1ms", max: "5s" },
         "25ms",

@@ -1,7 +1,7 @@
 //! Publishes the rows that a table has before its slot exists.
 
 use waljet_job::{Exit, Job, Shutdown, halt};
-use waljet_pipeline::poll::Compare;
+use waljet_pipeline::recovery::{Compare, Terms};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{owner_below_superuser, slot};
 use waljet_relay::catch_up::{self, Policy};
@@ -34,7 +34,8 @@ pub fn backfill<'a>(
             return Err(halt(CATCH_UP, what).hint(hint).into());
         }
         let process = ProcessState::default();
-        let prepare = catch_up::prepare(relay, request.failover(), (Policy::Any, Compare::All), &process);
+        let terms = Terms { compare: Compare::All, accepts_move: relay.polls(), ..Policy::Any.into() };
+        let prepare = catch_up::prepare(relay, request.failover(), terms, &process);
         let Some(prepared) = prepare.await? else {
             reporter.remark("nothing is missing in the stream");
             return Ok(Exit::Done);

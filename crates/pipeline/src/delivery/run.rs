@@ -1,6 +1,5 @@
 //! The pipeline: its two halves, run together in one task.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
@@ -21,7 +20,7 @@ use crate::delivery::window::Budget;
 use crate::journal::Recorder;
 use crate::retry::Backoff;
 use crate::status::Monitor;
-use crate::{DeadLetters, FailureLog, IdDigest, Observer, PipelineOptions, Sink, Source, error};
+use crate::{DeadLetters, FailureLog, KnownRows, Observer, PipelineOptions, Sink, Source, error};
 
 /// How many batches can be between the halves. The window limits the events; this limits the marks between them.
 const BATCHES: usize = 64;
@@ -119,11 +118,10 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         self
     }
 
-    /// For a catch-up: names the open dead letters whose rows the source has. Events before these rows are published,
-    /// and not parked behind the dead letters.
+    /// For a catch-up: says what is known about the rows that the source has.
     #[must_use]
-    pub fn with_dead_letters_ahead(mut self, ids: HashSet<IdDigest>) -> Self {
-        self.lane.queue.dead_letters.rows_to_come = ids;
+    pub fn knowing(mut self, rows: KnownRows) -> Self {
+        self.lane.queue.dead_letters.rows_to_come = rows;
         self
     }
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{Entry, IdRule, Page, sequences};
+use super::{Boundary, Entry, IdRule, Page, sequences};
 use crate::OutboundMessage;
 
 /// A request to a server. None is made for a single event, so they are boxed, and their code is generated once.
@@ -75,8 +75,13 @@ pub enum Change {
     Begin(Box<Head>),
     /// Replaces the plan.
     Plan(Option<Page>),
-    /// Raises the floor, unless it is higher, and removes the pages below it. The time is [`Head::below_floor_at`].
+    /// Raises the floor, unless it is higher, and removes the pages below it that the boundary covers.
+    /// The time is [`Head::below_floor_at`].
     RaiseFloor(u64, Option<Timestamp>),
+    /// Says that the events of these sequences have no rows. If they follow the boundary, it covers them from now on.
+    RowsGone(RangeInclusive<u64>),
+    /// Replaces or removes the boundary, and removes the pages below the floor that it covers.
+    Boundary(Option<Boundary>),
     /// Adds to [`Head::deleted`].
     Deleted(Vec<RangeInclusive<u64>>),
     /// Adds to [`Head::copies`], and to [`Head::deleted`].
@@ -117,6 +122,9 @@ pub enum Change {
 pub trait Journal: Debug + Send + Sync {
     /// Reads the head. `None` if the relay has no journal yet.
     fn head(&self) -> Call<'_, Option<Head>>;
+
+    /// Reads the boundary, and the floor. `None` if there is no journal, or its tables are too old for a boundary.
+    fn boundary(&self) -> Call<'_, Option<(Boundary, u64)>>;
 
     /// Changes the journal, in one transaction.
     fn change(&self, change: Change) -> Call<'_, ()>;

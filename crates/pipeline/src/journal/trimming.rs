@@ -19,27 +19,44 @@ const WORTH_COMPACTING: usize = 1000;
 pub async fn trim(journal: &dyn Journal, rows: &mut dyn OutboxRows, keep: Duration, last: u64) -> Result<(), Fault> {
     let Some(last) = journal.end_of_pages_older_than(keep).await?.map(|end| end.min(last)) else { return Ok(()) };
     let Some(head) = journal.head().await? else { return Ok(()) };
+    if let Some((boundary, _)) = journal.boundary().await? {
+        // These events have left the stream before their rows were removed.
+        pass_rowless(journal, rows, boundary.settled_to + 1, last.min(head.floor - 1)).await?;
+    }
+    match pass_rowless(journal, rows, head.floor, last).await? {
+        // The entries of another relay have no rows here, and a refill has to know them.
+        Some(kept) if !head.is_shared => compact(journal, rows, kept, last).await,
+        _ => Ok(()),
+    }
+}
+
+/// Moves floor and boundary past the first events between two sequences whose rows are gone. Returns the first sequence
+/// whose row exists.
+async fn pass_rowless(
+    journal: &dyn Journal,
+    rows: &mut dyn OutboxRows,
+    mut from: u64,
+    last: u64,
+) -> Result<Option<u64>, Fault> {
     // Usually the first row exists, so one page is enough.
-    let (mut floor, mut bytes) = (head.floor, 0);
-    while floor <= last {
-        let pages = journal.pages(floor, std::mem::replace(&mut bytes, READ_BYTES)).await?;
-        let (mut entries, end) = consecutive_entries(&pages, floor);
+    let mut bytes = 0;
+    while from <= last {
+        let pages = journal.pages(from, std::mem::replace(&mut bytes, READ_BYTES)).await?;
+        let (mut entries, end) = consecutive_entries(&pages, from);
         entries.retain(|entry| entry.sequence <= last);
-        let kept = entries.iter().zip(rows.exist(&entries).await?).find(|(_, exists)| *exists);
-        let next = kept.map_or(end.min(last) + 1, |(entry, _)| entry.sequence);
-        if next > floor {
+        let exist = rows.exist(&entries).await?;
+        let kept = entries.iter().zip(exist).find_map(|(entry, exists)| exists.then_some(entry.sequence));
+        let next = kept.unwrap_or(end.min(last) + 1);
+        if next > from {
+            journal.change(Change::RowsGone(from..=next - 1)).await?;
             raise_floor(journal, next).await?;
         }
-        // The entries of another relay have no rows here, and a refill has to know them.
-        if kept.is_some() && !head.is_shared {
-            return compact(journal, rows, next, last).await;
+        if next == from || kept.is_some() {
+            return Ok(kept);
         }
-        if next == floor || kept.is_some() {
-            break;
-        }
-        floor = next;
+        from = next;
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Removes the entries whose rows are gone from the pages between two sequences. Otherwise, one forgotten row would

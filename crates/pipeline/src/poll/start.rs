@@ -5,7 +5,7 @@ use waljet_fault::{Action, Fault};
 
 use super::servers::{Claim, POLLED, Range, Round, Tables};
 use crate::error::{CHECKPOINT_MISSING, DATABASE_CHANGED, OTHER_CLUSTER, POLL_START};
-use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_back, gap_text, pending_gap};
+use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_back, pending_gap};
 
 /// The hint for a checkpoint whose snapshot does not show which rows are stored.
 const CATCH_UP: &str =
@@ -161,23 +161,4 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
         round.counts = counts;
     }
     Ok(())
-}
-
-/// Which rows a recovery compares with the stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compare {
-    /// Those that are not certainly stored.
-    Unconfirmed,
-    /// All, for a backfill.
-    All,
-}
-
-/// Returns the checkpoint that a [`Recovery`](crate::recovery::Recovery) begins with, on a server with this history.
-#[must_use]
-pub fn recovery_start(stored: Checkpoint, history: History, compare: Compare) -> Checkpoint {
-    if stored.confirmed.history.system_id != history.system_id {
-        let gap = Some(gap_text::of("the database was restored into another cluster", DATABASE_CHANGED));
-        return Checkpoint { confirmed: Confirmed { history, lsn: Lsn::ZERO }, visible: None, gap, ..stored };
-    }
-    Checkpoint { visible: stored.visible.filter(|_| compare == Compare::Unconfirmed), ..stored }
 }

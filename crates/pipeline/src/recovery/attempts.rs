@@ -80,7 +80,7 @@ impl CatchUps {
         Self { policy, accepts_copy: false, last: Vec::new() }
     }
 
-    /// Also catches up a polled database that was copied to another cluster. An operator must ask for that each time:
+    /// Also catches up a database that was copied to another cluster. An operator must ask for that each time:
     /// a copy for tests must not publish to the stream of the original by itself.
     #[must_use]
     pub fn accepting_copy(self) -> Self {
@@ -90,16 +90,19 @@ impl CatchUps {
     /// Returns whether a catch-up begins after a relay has ended with these faults. If the last one was for the same
     /// gap, it has not helped, and more would be an endless loop.
     pub fn begins(&mut self, faults: &[Fault]) -> bool {
-        let is_copy = self.accepts_copy && faults.iter().any(|fault| fault.code == OTHER_CLUSTER);
         let before = std::mem::replace(&mut self.last, faults.iter().map(Fault::summary).collect());
-        (is_copy || closes(faults, self.policy)) && before != self.last
+        self.may_close(faults) && before != self.last
+    }
+
+    fn may_close(&self, faults: &[Fault]) -> bool {
+        closes(faults, self.policy) || self.accepts_copy && faults.iter().any(|fault| fault.code == OTHER_CLUSTER)
     }
 
     /// Returns whether a relay with a journal tries a refill after it has ended with these faults. A catch-up needs one
     /// first, too: it must find all events in the stream that the journal can bring back.
     #[must_use]
     pub fn needs_refill(&self, faults: &[Fault]) -> bool {
-        is_loss_of_stream(faults) || closes(faults, self.policy)
+        is_loss_of_stream(faults) || self.may_close(faults)
     }
 
     /// Returns whether a finished refill has closed this gap, so that no catch-up is needed.

@@ -11,8 +11,9 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
 use super::plan::Past;
-use super::{KeptSlot, Remains};
+use super::{KeptSlot, Remains, RowAge};
 use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
+use crate::journal::Limits;
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
 
 /// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A
@@ -70,6 +71,17 @@ pub trait Rows {
     /// Reads the id of each row, with the transaction that wrote it.
     fn transactions_of_rows(&self, each: impl FnMut(IdDigest, u64)) -> impl Future<Output = Result<(), Fault>>;
 
+    /// Leaves the rows within these limits out of all later answers, and of the snapshot. That only saves work.
+    fn leave_out(&mut self, limits: &Limits);
+
+    /// Reads id and age of the rows, each with the key of its table in [`Limits`].
+    fn ages(
+        &self,
+        stored: Option<&Visible>,
+        snapshot: Option<&Visible>,
+        each: impl FnMut(&str, IdDigest, RowAge),
+    ) -> impl Future<Output = Result<(), Fault>>;
+
     /// Reads the ids of the rows whose events are open dead letters.
     fn open_dead_letters(&self, stored: Option<&Visible>) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
 
@@ -126,6 +138,19 @@ pub(super) async fn certainly_stored(
     Ok(Some(snapshot.clone()))
 }
 
+/// Returns the snapshot of a checkpoint, unless rows or transaction ids look like those of another cluster. Clusters
+/// from one disk image have the same system identifier, and only a slot that was kept rules that out.
+pub(super) async fn of_this_cluster(
+    site: &impl Rows,
+    checkpoint: &Checkpoint,
+    kept: Option<&KeptSlot>,
+) -> Result<Option<Visible>, Fault> {
+    let Some(snapshot) = &checkpoint.visible else { return Ok(None) };
+    let is_foreign =
+        kept.is_none() && site.may_reuse_xids(snapshot, checkpoint.at).await? || site.has_copied_rows(snapshot).await?;
+    Ok((!is_foreign).then(|| snapshot.clone()))
+}
+
 /// Returns whether each row is stored, or will be sent by the slot.
 pub(super) async fn nothing_is_missing(
     site: &impl Rows,
@@ -148,7 +173,6 @@ pub(super) async fn nothing_is_missing(
 
 /// Refuses to compare all rows with a stream that has removed messages, because their events would be sent again.
 pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-    site.check_order()?;
     if stored.is_some() || site.broker().is_whole().await? {
         return Ok(());
     }

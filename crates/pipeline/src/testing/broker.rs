@@ -83,6 +83,8 @@ struct State {
     restarts: u32,
     /// How often the stream was recreated.
     made: u32,
+    /// When the lost stream was created that this one says it continues.
+    continues: Option<String>,
     /// The events that are too large for the client to send.
     too_large: HashSet<String>,
     /// The events that only the broker refuses.
@@ -157,6 +159,7 @@ impl Broker {
             ended: 0,
             restarts: 0,
             made: 1,
+            continues: None,
             too_large: HashSet::new(),
             refused: HashSet::new(),
         })))
@@ -235,7 +238,16 @@ impl Broker {
     pub fn recreate(&self, others: usize) {
         let mut state = self.lock();
         state.made += 1;
+        state.continues = None;
         state.restart(0, others);
+    }
+
+    /// Like [`recreate`](Self::recreate), with the note that `waljet init` writes if there is a journal.
+    pub fn recreate_for_refill(&self) {
+        let created = self.mark().created;
+        let history = self.lock().continues.clone().unwrap_or(created);
+        self.recreate(0);
+        self.lock().continues = Some(history);
     }
 
     /// Restarts the broker, which loses nothing but reports another creation time for the stream.

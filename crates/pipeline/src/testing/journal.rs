@@ -10,7 +10,7 @@ use waljet_fault::{Code, Fault};
 
 use super::database::{OUTBOX, layout, row};
 use super::{Database, MemoryCheckpoints, options};
-use crate::journal::{Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page, sequences};
+use crate::journal::{Boundary, Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page, sequences};
 use crate::{Checkpoints, MessageOptions, OutboundMessage, Replace, Restorer};
 
 /// The time that a request and its answer each take, so that a crash can come before and after a write.
@@ -27,6 +27,7 @@ pub struct MemoryJournal {
 #[derive(Clone, Debug)]
 struct State {
     head: Option<Head>,
+    boundary: Boundary,
     /// In the order of their sequences.
     pages: Vec<Page>,
     /// When the page with this last sequence was added. The simulated commit times do not show an age.
@@ -42,6 +43,7 @@ impl MemoryJournal {
     pub fn new(checkpoints: &MemoryCheckpoints, failing: f64, seed: u64) -> Self {
         let state = State {
             head: None,
+            boundary: Boundary::default(),
             pages: Vec::new(),
             added: HashMap::new(),
             failing,
@@ -120,11 +122,20 @@ impl State {
 
     fn change(&mut self, change: Change) {
         match (change, &mut self.head) {
-            (Change::Begin(head), _) => (self.head, self.pages) = (Some(*head), Vec::new()),
+            (Change::Begin(head), _) => {
+                (self.head, self.pages, self.boundary) = (Some(*head), Vec::new(), Boundary::default());
+            }
+            (Change::RowsGone(range), _) if range.contains(&(self.boundary.settled_to + 1)) => {
+                self.boundary.settled_to = *range.end();
+            }
+            (Change::Boundary(new), _) => {
+                let before = self.boundary.settled_to;
+                self.boundary =
+                    new.map(|new| Boundary { settled_to: new.settled_to.max(before), ..new }).unwrap_or_default();
+            }
             (Change::Plan(plan), Some(head)) => head.plan = plan.filter(|_| self.keeps_plans),
             (Change::RaiseFloor(floor, below), Some(head)) if floor > head.floor => {
                 (head.floor, head.below_floor_at) = (floor, below);
-                self.pages.retain(|page| page.last() >= floor);
             }
             (Change::Deleted(ranges) | Change::GiveUp { sequences: ranges, .. }, Some(head)) => {
                 head.deleted = sequences::union(head.deleted.drain(..).chain(ranges));
@@ -141,6 +152,8 @@ impl State {
             }
             _ => {}
         }
+        let kept_from = self.head.as_ref().map_or(0, |head| head.floor.min(self.boundary.settled_to + 1));
+        self.pages.retain(|page| page.last() >= kept_from);
     }
 
     fn has(&self, sequence: u64) -> bool {
@@ -151,6 +164,10 @@ impl State {
 impl Journal for MemoryJournal {
     fn head(&self) -> Call<'_, Option<Head>> {
         self.request(|state| state.head())
+    }
+
+    fn boundary(&self) -> Call<'_, Option<(Boundary, u64)>> {
+        self.request(|state| Some((state.boundary.clone(), state.head.as_ref()?.floor)))
     }
 
     fn change(&self, change: Change) -> Call<'_, ()> {

@@ -1,24 +1,23 @@
 //! The simulated servers of a recovery: a slot, the rows of a table, and a stream.
 
 use std::cell::Cell;
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
 use super::database::{OUTBOX, frame, frames, layout, snapshot};
-use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Transaction, monitor, options};
+use super::{Broker, Database, ListSource, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Transaction};
 use crate::dead_letter::LossChecked;
-use crate::journal::Recorder;
+use crate::journal::{Limit, Limits, Recorder, Survey, Surveyor};
 use crate::recovery::{
-    KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowId, Rows, ServerState,
-    Site, SlotPosition, Snapshot,
+    KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowAge, RowId, Rows,
+    ServerState, Site, SlotPosition, Snapshot,
 };
 use crate::{
-    BrokerView, Confirmed, DeadLetterOptions, DeadLetterState, DeadLetters, Frame, IdDigest, Identity, Pipeline,
-    PipelineOptions, PipelineParts, Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
+    BrokerView, Checkpoint, Confirmed, DeadLetterState, DeadLetters, IdDigest, KnownRows, SourceChange, StreamMark,
+    Visible,
 };
 
 /// How long a step on a server takes, so that a crash can come between any two steps.
@@ -90,7 +89,7 @@ impl Repair {
 
     /// Publishes the missing events. May be dropped at any time, like in a crash.
     pub async fn run(&mut self, policy: Policy) -> Result<(), Fault> {
-        let Some(recovery) = Box::pin(Recovery::prepare(self, policy)).await? else { return Ok(()) };
+        let Some(mut recovery) = Box::pin(Recovery::prepare(self, policy.into())).await? else { return Ok(()) };
         let mut passes = Publisher {
             database: self.database.clone(),
             broker: self.broker.clone(),
@@ -98,7 +97,7 @@ impl Repair {
             dead_letters: self.dead_letters.clone(),
             count_copy: self.count_copy.clone(),
             journal: self.journal.clone(),
-            ahead: recovery.dead_letters_ahead(),
+            known: recovery.take_rows(),
             rows: std::mem::take(&mut self.rows),
             at: recovery.snapshot().at.lsn,
             seed: self.seed,
@@ -123,6 +122,10 @@ impl Site for Repair {
 
     fn store(&self) -> &MemoryCheckpoints {
         &self.checkpoints
+    }
+
+    fn recorder(&self) -> Option<Recorder> {
+        Some(Recorder::new(self.journal.clone()?, self.broker.clone()))
     }
 
     fn now(&self) -> Timestamp {
@@ -221,6 +224,22 @@ impl Rows for Repair {
         Ok(())
     }
 
+    fn leave_out(&mut self, _: &Limits) {}
+
+    async fn ages(
+        &self,
+        stored: Option<&Visible>,
+        _: Option<&Visible>,
+        mut each: impl FnMut(&str, IdDigest, RowAge),
+    ) -> Result<(), Fault> {
+        for (id, xid) in self.database.lock().rows().filter(|(_, xid)| stored.is_none_or(|stored| !stored.shows(*xid)))
+        {
+            let age = RowAge { sequence: Some(xid as i64), xid: Some(xid), ..RowAge::default() };
+            each(&self.table_names(), IdDigest::of(id), age);
+        }
+        Ok(())
+    }
+
     async fn open_dead_letters(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
         let open =
             self.dead_letters.in_state(&[DeadLetterState::Dead, DeadLetterState::Parked, DeadLetterState::Retry]);
@@ -262,6 +281,30 @@ impl Rows for Repair {
     }
 }
 
+/// The rows have the numbers of their transactions.
+impl Surveyor for Repair {
+    async fn checkpoint(&self) -> Result<Option<Checkpoint>, Fault> {
+        Ok(self.checkpoints.stored())
+    }
+
+    async fn checkpoint_changed(&self) {
+        tokio::time::sleep(10 * STEP).await;
+    }
+
+    async fn survey(&self) -> Result<Survey, Fault> {
+        let witness = self.database.wal_end().0;
+        let limit = Limit::Sequence { last: witness as i64, created_at: None };
+        Ok(Survey { limits: Limits::from([(self.table_names(), limit)]), witness: Some(witness) })
+    }
+
+    async fn dead_letters_in_broker(&self, checkpoint: &Checkpoint) -> Result<Vec<String>, Fault> {
+        let open =
+            self.dead_letters.in_state(&[DeadLetterState::Dead, DeadLetterState::Parked, DeadLetterState::Retry]);
+        crate::clean_up::check_broker(&self, "SIM", checkpoint).await?;
+        Ok(open.into_iter().map(|(_, id)| id).collect())
+    }
+}
+
 /// Publishes the events of the passes.
 struct Publisher {
     database: Database,
@@ -270,7 +313,7 @@ struct Publisher {
     dead_letters: MemoryDeadLetters,
     count_copy: MemoryCheckpoints,
     journal: Option<MemoryJournal>,
-    ahead: HashSet<IdDigest>,
+    known: KnownRows,
     rows: Vec<Option<String>>,
     at: Lsn,
     seed: u64,
@@ -296,94 +339,27 @@ impl Passes for Publisher {
         };
         // Rows have no commit time. They get the time of their catch-up.
         let at = if pass == Pass::Tables { self.database.now() } else { Timestamp(0) };
-        let mut source = ListSource::new(self.database.lock().identity(), &transactions, (to, at));
+        let layout = frame(to, SourceChange::Layout(Box::new(layout(OUTBOX))));
+        let changes = transactions.iter().filter(|(_, sent)| *sent).flat_map(|(tx, _)| frames(tx, at, &HashSet::new()));
+        let mut source =
+            ListSource::new(self.database.lock().identity(), [layout].into_iter().chain(changes).collect(), to);
         let mut sink = self.broker.sink_by_id();
         if self.flaw == Some(Flaw::ForgetsStream) && pass == Pass::Tables {
             (sink, source.identity.slot_confirmed) = (self.broker.sink(), Lsn(to.0 - 1));
         }
-        let mut done = source.done.subscribe();
-        let ends = PipelineParts {
-            source,
-            sink,
-            checkpoints: self.store.clone(),
-            dead_letters: LossChecked::new(
-                self.dead_letters.clone(),
-                self.count_copy.of_another_process(),
-                "OUTBOX",
-                || Timestamp(0),
-            ),
-        };
-        let ahead = if pass == Pass::Tables { std::mem::take(&mut self.ahead) } else { HashSet::new() };
-        let dead_letters = DeadLetterOptions { by_id: true, ..DeadLetterOptions::default() };
-        let options = PipelineOptions { endless: false, dead_letters, ..options() };
-        let (stop, stopped) = watch::channel(false);
-        let mut pipeline =
-            Pipeline::new(ends, options, monitor(WindowOptions::default()), self.seed).with_dead_letters_ahead(ahead);
-        if let Some(journal) = &self.journal {
-            pipeline = pipeline.with_journal(Recorder::new(journal.clone(), self.broker.clone()));
-        }
-        let running = pipeline.run(stopped);
-        let end = async {
-            let _ = done.wait_for(|done| *done).await;
-            stop.send_replace(true);
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            stopped = running => stopped.map(|_| Passed::All),
-            () = end => unreachable!("it has no end"),
-        }
+        let dead_letters =
+            LossChecked::new(self.dead_letters.clone(), self.count_copy.of_another_process(), "OUTBOX", || {
+                Timestamp(0)
+            });
+        let known = if pass == Pass::Tables { std::mem::take(&mut self.known) } else { KnownRows::default() };
+        let recorder = self.journal.clone().map(|journal| Recorder::new(journal, self.broker.clone()));
+        source.publish(sink, (self.store.clone(), dead_letters), (known, recorder), self.seed).await
     }
 
     async fn advance(&mut self, to: Lsn) -> Result<(), Fault> {
         tokio::time::sleep(STEP).await;
         let mut state = self.database.lock();
         state.slot_confirmed = state.slot_confirmed.max(to);
-        Ok(())
-    }
-}
-
-/// A source with a list of transactions.
-struct ListSource {
-    identity: Identity,
-    frames: VecDeque<Frame>,
-    to: Lsn,
-    done: watch::Sender<bool>,
-}
-
-impl ListSource {
-    fn new(identity: Identity, transactions: &[(Transaction, bool)], (to, at): (Lsn, Timestamp)) -> Self {
-        let sent = transactions.iter().filter(|(_, sent)| *sent);
-        let layout = frame(to, SourceChange::Layout(Box::new(layout(OUTBOX))));
-        let changes = sent.flat_map(|(tx, _)| frames(tx, at, &HashSet::new()));
-        let frames = std::iter::once(layout).chain(changes).chain([Frame::Keepalive { wal_end: to }]).collect();
-        Self {
-            identity: Identity { slot_confirmed: Lsn::ZERO, publication: None, ..identity },
-            frames,
-            to,
-            done: watch::Sender::new(false),
-        }
-    }
-}
-
-impl Source for ListSource {
-    async fn connect(&mut self, _: Option<Resume>) -> Result<Identity, Fault> {
-        Ok(self.identity.clone())
-    }
-
-    async fn next(&mut self) -> Result<Frame, Fault> {
-        match self.frames.pop_front() {
-            Some(frame) => Ok(frame),
-            None => std::future::pending().await,
-        }
-    }
-
-    fn report(&mut self, flushed: Lsn) {
-        if flushed >= self.to {
-            self.done.send_replace(true);
-        }
-    }
-
-    async fn close(&mut self, _: Option<Confirmed>) -> Result<(), Fault> {
         Ok(())
     }
 }

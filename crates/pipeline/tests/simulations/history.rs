@@ -15,7 +15,7 @@ use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
 use waljet_pipeline::error::CATCH_UP_BLIND;
 use waljet_pipeline::gap::{self, SlotView};
-use waljet_pipeline::journal::{Consent, Recorder, Refill, trim};
+use waljet_pipeline::journal::{Boundary, Consent, Recorder, Refill, trim};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Policy, after_lost_checkpoint};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Repair, SourceFaults,
@@ -87,8 +87,6 @@ struct World {
     removed: HashSet<String>,
     /// Events that the journal has given up although their rows exist.
     forgotten: HashSet<String>,
-    /// Whether a refill has found that the broker has lost dead letters, too.
-    has_lost_letters: bool,
     /// Whether a catch-up was refused, because the stream no longer has what is in question.
     is_blind: bool,
     catch_ups: CatchUps,
@@ -150,7 +148,6 @@ impl World {
             removed: HashSet::new(),
             forgotten: HashSet::new(),
             is_blind,
-            has_lost_letters: false,
             catch_ups: CatchUps::new(Policy::Any),
             random,
             log,
@@ -174,7 +171,7 @@ impl World {
         }
         let (stop, stopped) = watch::channel(false);
         let meanwhile = async {
-            sleep(life / 2).await;
+            tokio::join!(biased; sleep(life / 2), self.draw_boundary(life / 2));
             self.retry_some();
             self.clean_up(true).await;
             sleep(life / 2).await;
@@ -192,6 +189,13 @@ impl World {
         let Some(gap) = gap else { return false };
         self.catch_up(gap).await;
         true
+    }
+
+    /// The next relay tries again if the time is too short, or the broker has lost something.
+    async fn draw_boundary(&self, within: Duration) {
+        if let Some(journal) = &self.servers.journal {
+            let _ = timeout(within, Boundary::draw(journal, &self.servers)).await;
+        }
     }
 
     fn gap_at_slot(&self) -> Option<Fault> {
@@ -235,7 +239,6 @@ impl World {
         let mut refill = Refill { journal, stream: broker, sink: broker.sink(), originals: database.originals() };
         let result = refill.repair((&&self.servers, &checkpoint), (Consent::Given, Timestamp(0)), &mut |_| {}).await;
         self.log.push(format!("refill from {}: {result:?}", journal.floor()));
-        self.has_lost_letters |= matches!(result, Ok(Err(waljet_pipeline::journal::Obstacle::DeadLettersAreLost)));
         result.unwrap_or_else(|_| panic!("{}", self.log.join("\n"))).is_ok()
     }
 
@@ -354,7 +357,8 @@ impl World {
         }
         if has_letters {
             let published = dead_letters.in_state(&[Stored]).into_iter().map(|(_, id)| id);
-            let lost: HashSet<_> = published.filter(|id| self.reported.contains(id) && !broker.holds(id)).collect();
+            let has_no_row = |id: &String| self.reported.contains(id) || self.without_row.contains(id);
+            let lost: HashSet<_> = published.filter(|id| has_no_row(id) && !broker.holds(id)).collect();
             dead_letters.restore(&backup.dead_letters);
             self.revived.extend(&lost & &self.open_dead_letters());
         }
@@ -441,8 +445,7 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
         let world = run(seed, None);
         blind += u64::from(world.is_blind);
         let findings = world.findings();
-        // The last test of this file has the known fault of such runs.
-        if findings != Findings::default() && !world.has_lost_letters {
+        if findings != Findings::default() {
             let (log, stream) = (world.log.join("\n  "), world.servers.broker.stored().join(" "));
             failures.push(format!("WALJET_SIM_SEED={seed} repeats {findings:?}:\n  {log}\n  stream: {stream}"));
         }
@@ -478,11 +481,9 @@ fn the_simulation_detects_each_trust_that_loses_events() {
     }
 }
 
-/// A known fault, if dead letters are stored in NATS and lost with the stream. The refill leaves the sequences of deleted
-/// rows empty. The catch-up after it takes that for a stream with limits, and older rows for published, although they
-/// were open dead letters. It has to ask the journal instead. When that is fixed, remove `has_lost_letters`.
+/// The refill leaves the sequences of deleted rows empty. The catch-up after it must not take that for a stream with
+/// limits, and the older rows of lost dead letters for published.
 #[test]
-#[should_panic = "events are lost with their dead letters"]
 fn lost_dead_letters_come_back_from_their_rows_after_a_refill() {
     for seed in [55, 62, 104, 132, 230] {
         assert!(run(seed, None).findings().lost.is_empty(), "events are lost with their dead letters");

@@ -21,7 +21,7 @@ use crate::sql::{quote_ident, quote_literal};
 /// How often to check whether transactions have ended.
 const WRITERS_AGAIN: Duration = Duration::from_millis(100);
 /// How long a statement that reads a whole table may take until its next row.
-const NEXT_ROW: Duration = Duration::from_secs(3600);
+pub(super) const NEXT_ROW: Duration = Duration::from_secs(3600);
 
 /// The table to read, and its columns.
 #[derive(Clone, Debug)]
@@ -125,36 +125,38 @@ pub fn wait_for_writers<'a>(
     table: &'a TableName,
     limit: Duration,
 ) -> BoxFuture<'a, Result<(), Fault>> {
-    Box::pin(async move {
-        let control = Control::connect(connect).await?;
-        let name = quote_literal(&table.quoted());
-        // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
-        let writers = format!(
-            "SELECT DISTINCT virtualtransaction AS id, coalesce('pid ' || pid, 'a prepared transaction') AS who \
+    Box::pin(async move { until_writers_end(&Control::connect(connect).await?, table, limit).await })
+}
+
+/// Like [`wait_for_writers`], in a session that exists.
+pub(super) async fn until_writers_end(control: &Control, table: &TableName, limit: Duration) -> Result<(), Fault> {
+    let name = quote_literal(&table.quoted());
+    // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
+    let writers = format!(
+        "SELECT DISTINCT virtualtransaction AS id, coalesce('pid ' || pid, 'a prepared transaction') AS who \
              FROM pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
              AND relation IN (SELECT {name}::regclass::oid \
                UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
-        );
-        let deadline = Instant::now() + limit;
-        let mut left: Option<HashMap<String, String>> = None;
-        loop {
-            let mut now = HashMap::new();
-            for row in control.rows("find transactions that write to the table", &writers).await? {
-                now.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
-            }
-            if let Some(before) = &left {
-                now.retain(|id, _| before.contains_key(id));
-            }
-            let Some(who) = now.values().next().cloned() else { return Ok(()) };
-            if Instant::now() >= deadline {
-                let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
-                return Err(Fault::new(CATCH_UP, what).hint("end that transaction"));
-            }
-            left = Some(now);
-            sleep(WRITERS_AGAIN).await;
+    );
+    let deadline = Instant::now() + limit;
+    let mut left: Option<HashMap<String, String>> = None;
+    loop {
+        let mut now = HashMap::new();
+        for row in control.rows("find transactions that write to the table", &writers).await? {
+            now.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
         }
-    })
+        if let Some(before) = &left {
+            now.retain(|id, _| before.contains_key(id));
+        }
+        let Some(who) = now.values().next().cloned() else { return Ok(()) };
+        if Instant::now() >= deadline {
+            let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
+            return Err(Fault::new(CATCH_UP, what).hint("end that transaction"));
+        }
+        left = Some(now);
+        sleep(WRITERS_AGAIN).await;
+    }
 }
 
 /// Returns whether a table has rows that are stored according to their `xid8` column, but were written later by another
@@ -204,7 +206,7 @@ impl RowOptions {
     }
 
     /// Returns the table, with the `WHERE` clause for rows that meet a condition and are not certainly stored.
-    fn rows_not_stored(&self, condition: Option<&str>) -> String {
+    pub(super) fn rows_not_stored(&self, condition: Option<&str>) -> String {
         format!("{}{}", self.table.quoted(), not_stored(self.stored.as_ref(), condition))
     }
 
@@ -222,7 +224,7 @@ impl RowOptions {
     }
 
     /// Runs a query that may read the whole table.
-    async fn read(&self, sql: &str, mut each: impl FnMut(&SimpleQueryRow)) -> Result<(), Fault> {
+    pub(super) async fn read(&self, sql: &str, mut each: impl FnMut(&SimpleQueryRow)) -> Result<(), Fault> {
         let control = Control::connect(&self.connect).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         let context = format!("read the rows of {}", self.table);

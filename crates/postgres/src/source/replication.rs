@@ -138,7 +138,7 @@ impl ReplicationSource {
         };
         self.has_reported_skips = identity.skipped;
         // Check this before the first status is sent, because a status moves the slot, even on a wrong server.
-        verify_resume(&options.slot, resume, &identity)?;
+        verify_resume(&options.slot, resume, &identity, options.connect.fence.is_none())?;
         let binary = self.binary && has_binary_forms(&control, &options).await?;
         let values = Values { messages: options.messages == Messages::On, binary };
         let from = resume.map_or(Lsn::ZERO, |resume| resume.start());
@@ -321,7 +321,9 @@ fn unconfirmed(slot: &str, flushed: Lsn) -> Fault {
 }
 
 /// Checks the start position. The server accepts any position, even a wrong one.
-fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity) -> Result<(), Fault> {
+///
+/// `keeps_stream` is false for the built-in store of `waljet serve`, which has only what the promoted server knows.
+fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_stream: bool) -> Result<(), Fault> {
     let Some(Resume { confirmed: Confirmed { history, lsn }, own_wal, stored, .. }) = resume else { return Ok(()) };
     if history.system_id != server.history.system_id {
         return Err(error::other_cluster(history.system_id, server.history.system_id));
@@ -336,7 +338,11 @@ fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity) -> Resul
     // A standby copies the slot independently of the WAL. So it may have been promoted before it received the last
     // checkpoint. In this case, only this relay can have confirmed the slot's position, because that is before the
     // promotion.
-    if stored && server.includes(Confirmed { history, lsn: slot }) && history.timeline != server.history.timeline {
+    if stored
+        && keeps_stream
+        && server.includes(Confirmed { history, lsn: slot })
+        && history.timeline != server.history.timeline
+    {
         tracing::warn!(
             slot = name, confirmed = %slot, checkpoint = %lsn,
             "the promoted server did not receive the last checkpoint; continuing from the position of its slot"
@@ -371,7 +377,7 @@ mod tests {
                 let confirmed = Confirmed { history: history(id, timeline), lsn: Lsn(lsn) };
                 Resume { confirmed, last_commit: None, own_wal: 0, from_slot: false, stored }
             });
-            verify_resume("w", resume, &server).err().map(|fault| (fault.code, fault.action))
+            verify_resume("w", resume, &server, true).err().map(|fault| (fault.code, fault.action))
         };
         let why = |resume, server| verify(resume, false, server);
         assert_eq!(why(None, server(1, 50, false)), None);
@@ -393,5 +399,9 @@ mod tests {
         assert_eq!(verify(Some((1, 1, 50)), true, server(1, 60, false)), moved);
         assert_eq!(verify(Some((1, 1, 50)), true, server(1, 60, true)), moved);
         assert_eq!(why(Some((1, 1, 50)), server(2, 60, false)), moved);
+        // A store that was filled anew lacks the events in between.
+        let confirmed = Confirmed { history: server(1, 50, false).history, lsn: Lsn(50) };
+        let resume = Resume { confirmed, last_commit: None, own_wal: 0, from_slot: false, stored: true };
+        assert_eq!(verify_resume("w", Some(resume), &server(2, 60, false), false).unwrap_err().code, SLOT_MOVED);
     }
 }

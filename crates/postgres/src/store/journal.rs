@@ -15,7 +15,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::JOURNAL;
-use waljet_pipeline::journal::{Call, Change, Copies, Head, Journal, Page};
+use waljet_pipeline::journal::{Boundary, Call, Change, Copies, Head, Journal, Page};
 
 use crate::PolledDatabase;
 use crate::accepted_gaps::add_given_up;
@@ -240,6 +240,20 @@ impl Journal for JournalTable {
                 refilled_to text, plan text, last text, below_floor_at text, is_shared boolean, servers text, \
                 holes text, copies text, stream_settings text, id_rules text";
             self.read_row(&sql, columns).await?.as_ref().map(head).transpose()
+        })
+    }
+
+    fn boundary(&self) -> Call<'_, Option<(Boundary, u64)>> {
+        Box::pin(async move {
+            self.check_access().await?;
+            let sql = format!(
+                "SELECT floor, whole ->> 'settled_to' AS settled_to, whole ->> 'boundary' AS boundary \
+                 FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {} AND whole ? 'boundary'",
+                self.slot
+            );
+            let Some(row) = self.rows("read the journal", &sql).await?.pop() else { return Ok(None) };
+            let boundary = Boundary::from_json(optional(&row, "boundary").as_deref(), parsed(&row, "settled_to")?);
+            Ok(Some((boundary, parsed(&row, "floor")?)))
         })
     }
 

@@ -1,7 +1,8 @@
 //! What lets only one relay at a time run a catch-up or a refill, and how that relay stores its checkpoint.
 
 use waljet_fault::Fault;
-use waljet_pipeline::poll::{Claim, Compare, Lease, Tables, keep_lease, recovery_start};
+use waljet_pipeline::poll::{Claim, Lease, Tables, keep_lease};
+use waljet_pipeline::recovery::Compare;
 use waljet_pipeline::{Checkpoint, Checkpoints, Identity, Replace};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControl};
@@ -22,12 +23,11 @@ pub(crate) struct Leased {
     pub(super) database: PolledDatabase,
     server: Identity,
     claim: Claim,
-    compare: Compare,
 }
 
 impl Owner {
     /// Fails with [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is the owner.
-    pub(crate) async fn take(config: &RelayOptions, compare: Compare) -> Result<Self, Fault> {
+    pub(crate) async fn take(config: &RelayOptions) -> Result<Self, Fault> {
         if !config.polls() {
             let lock = CatchUpLock::take(&config.source).await?;
             return Ok(Self::Slot(Box::new(lock), Box::new(Store::new(config, SharedControl::default()))));
@@ -36,8 +36,13 @@ impl Owner {
         database.open().await?;
         database.prepare_backfill().await?;
         let claim = database.claim().await?;
-        let compare = if database.is_covered_by(&claim.checkpoint).await? { compare } else { Compare::All };
-        Ok(Self::Poll(Box::new(Leased { database, server: claim.identity(), claim, compare })))
+        Ok(Self::Poll(Box::new(Leased { database, server: claim.identity(), claim })))
+    }
+
+    /// Returns which rows a catch-up has to compare, if these are `wanted`.
+    pub(super) async fn compare(&self, wanted: Compare) -> Result<Compare, Fault> {
+        let (Self::Poll(leased), Compare::Unconfirmed) = (self, wanted) else { return Ok(wanted) };
+        Ok(if leased.database.is_covered_by(&leased.claim.checkpoint).await? { wanted } else { Compare::Uncovered })
     }
 
     /// Returns the identity of the server.
@@ -107,11 +112,7 @@ impl Checkpoints for Owner {
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         match self {
             Self::Slot(_, store) => store.load().await,
-            Self::Poll(leased) => Ok(leased
-                .database
-                .load()
-                .await?
-                .map(|stored| recovery_start(stored, leased.server.history, leased.compare))),
+            Self::Poll(leased) => leased.database.load().await,
         }
     }
 

@@ -20,7 +20,8 @@ use waljet_fault::{Fault, Finding};
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
-use waljet_pipeline::recovery::{KeptSlot, KnownId, Remains, RowId, Rows};
+use waljet_pipeline::journal::Limits;
+use waljet_pipeline::recovery::{KeptSlot, KnownId, Remains, RowAge, RowId, Rows};
 use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, Selection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{
@@ -128,6 +129,27 @@ impl Rows for Servers {
             let Some(xid_column) = xid_column else { continue };
             let each_row = |row_id: &str, transaction| each(IdDigest::of(&event_ids.event_id(row_id)), transaction);
             rows.writers(xid_column, each_row).await?;
+        }
+        Ok(())
+    }
+
+    fn leave_out(&mut self, limits: &Limits) {
+        for (filter, columns) in self.filters.iter_mut().zip(&self.ages) {
+            let conditions = filter.take().into_iter().chain(columns.is_beyond(limits));
+            *filter = conditions.reduce(|one, other| format!("({one}) AND {other}"));
+        }
+    }
+
+    async fn ages(
+        &self,
+        stored: Option<&Visible>,
+        snapshot: Option<&Visible>,
+        mut each: impl FnMut(&str, IdDigest, RowAge),
+    ) -> Result<(), Fault> {
+        for (Table { rows, event_ids, filter, .. }, columns) in self.outbox_tables(stored).into_iter().zip(&self.ages) {
+            let key = columns.key();
+            let each_row = |row_id: &str, age| each(&key, IdDigest::of(&event_ids.event_id(row_id)), age);
+            columns.ages((&rows, filter), snapshot, each_row).await?;
         }
         Ok(())
     }

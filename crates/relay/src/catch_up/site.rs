@@ -6,18 +6,20 @@ use std::time::Duration;
 use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
+use waljet_jetstream::JetStreamSink;
 use waljet_job::now;
+use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::recovery::{KeptSlot, ServerState, Site, SlotPosition, Snapshot};
 use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::{
-    Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
+    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
 };
 
 use super::owner::Owner;
-use crate::RelayOptions;
+use crate::{RelayOptions, journal};
 
 /// How long transactions that are older than the snapshot are waited for.
 pub(super) const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
@@ -27,8 +29,10 @@ pub(super) struct Servers {
     pub(super) config: RelayOptions,
     failover: Failover,
     pub(super) owner: Arc<Owner>,
-    /// For each table, the condition that a row is an event.
+    /// For each table, the condition that a row is an event that may be missing.
     pub(super) filters: Vec<Option<String>>,
+    /// For each table, the columns that show the age of a row.
+    pub(super) ages: Vec<AgeColumns>,
     /// The relay's slot as it was found.
     slot: Option<SlotState>,
     /// The rows of the snapshot, once it is taken.
@@ -37,14 +41,19 @@ pub(super) struct Servers {
 
 impl Servers {
     /// In a copy of a database, the rows from before `copied_at` are the original's, and must not be published.
-    pub(super) fn new(config: RelayOptions, failover: Failover, owner: Arc<Owner>, copied_at: Option<&str>) -> Self {
+    pub(super) fn new(
+        (config, ages): (RelayOptions, Vec<AgeColumns>),
+        failover: Failover,
+        owner: Arc<Owner>,
+        copied_at: Option<&str>,
+    ) -> Self {
         let filter = |(table, published): (&OutboxTable, &Option<String>)| {
             let written = table.columns.created_at.as_deref().zip(copied_at);
             let is_new = written.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
             published.clone().into_iter().chain(is_new).reduce(|one, other| format!("({one}) AND {other}"))
         };
         let filters = config.outbox.tables.iter().zip(owner.filters()).map(filter).collect();
-        Self { config, failover, owner, filters, slot: None, source: None }
+        Self { config, failover, owner, filters, ages, slot: None, source: None }
     }
 
     /// Takes the rows of the snapshot.
@@ -68,6 +77,11 @@ impl Site for Servers {
 
     fn store(&self) -> &Owner {
         &self.owner
+    }
+
+    fn recorder(&self) -> Option<Recorder> {
+        let RelayOptions { nats, stream, lane, .. } = &self.config;
+        journal::recorder(&self.config, None, &JetStreamSink::new(nats.clone(), stream.clone(), *lane))
     }
 
     fn now(&self) -> Timestamp {

@@ -6,7 +6,6 @@ use waljet_jetstream::JetStreamSink;
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
 use waljet_pipeline::journal::{Consent, JournaledStream, Obstacle, Progress, Refill};
-use waljet_pipeline::poll::Compare;
 
 use super::originals::Outbox;
 use super::{table, usable_head};
@@ -27,7 +26,7 @@ pub(crate) async fn refill(
 ) -> Result<Result<(), Obstacle>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Err(Obstacle::NoJournal)) };
     let Some(head) = usable_head(&journal).await? else { return Ok(Err(Obstacle::NoJournal)) };
-    let owner = Box::pin(Owner::take(config, Compare::Unconfirmed)).await?;
+    let owner = Box::pin(Owner::take(config)).await?;
     let repair = async {
         let Some(stored) = checkpoint::load(config).await? else { return Ok(Err(Obstacle::NoJournal)) };
         // The lock of a slot does not keep a relay from publishing. Only a stored gap does.

@@ -6,10 +6,10 @@ use tracing::warn;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
 use waljet_pipeline::Part;
-use waljet_pipeline::poll::Compare;
-use waljet_pipeline::recovery::{CatchUps, NextStep};
+use waljet_pipeline::recovery::{CatchUps, NextStep, Terms};
 use waljet_postgres::Failover;
 
+use super::refilling::Refilled;
 use super::{Service, staying_alive};
 use crate::assemble::{CatchingUp, Gap, assemble};
 use crate::catch_up;
@@ -64,6 +64,12 @@ impl Service<'_> {
                 () = shutdown.draining() => return Ok(Ended::Stopped),
                 () = tokio::time::sleep(CATCH_UP_AGAIN) => {}
             }
+            // The catch-up would give new sequences to the messages that the stream has lost meanwhile.
+            if self.config.against_journal().is_none()
+                && matches!(Box::pin(self.refill(shutdown, reporter)).await?, Refilled::Stopped)
+            {
+                return Ok(Ended::Stopped);
+            }
         }
     }
 
@@ -71,8 +77,13 @@ impl Service<'_> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         views.catches_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
         self.handle.show(&views);
-        let prepare =
-            catch_up::prepare(self.config, Failover::Off, (self.policy(), Compare::Unconfirmed), &self.process);
+        let terms = Terms {
+            in_doubt: self.config.in_doubt,
+            accepts_move: self.accepts_move(),
+            has_own_broker: self.config.has_own_broker,
+            ..self.policy().into()
+        };
+        let prepare = catch_up::prepare(self.config, Failover::Off, terms, &self.process);
         let prepared = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Ended::Stopped),

@@ -21,7 +21,7 @@ use crate::gap::hint_at_catch_up;
 use crate::preflight::Preflight;
 use crate::source::RelaySource;
 use crate::spans::Traces;
-use crate::{RelayOptions, journal, retention, timers};
+use crate::{RelayOptions, boundary, journal, retention, timers};
 
 impl Service<'_> {
     /// Checks both servers, and publishes events.
@@ -58,10 +58,12 @@ impl Service<'_> {
             warn!(code = %fault.code, error = fault.summary(), "the journal has no note of what was accepted");
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
+        let boundary = Box::pin(boundary::keep(config, relay.pipeline.source().shared_connection(), &relay.views, gap));
         let replays = relay.pipeline.source().replays().clone();
         let answers = replays.answer(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
         tokio::select! {
             stopped = Box::pin(pipeline(relay.pipeline, timers, shutdown)) => confirmed(stopped?, &relay.views),
+            never = boundary => match never {},
             never = Box::pin(answers) => match never {},
             never = relay.views.count_lost_sinks() => match never {},
             never = Box::pin(retention::keep(config, &relay.views)) => match never {},

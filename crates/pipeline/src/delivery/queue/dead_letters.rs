@@ -15,8 +15,8 @@ use crate::error::{DEAD_LETTERS_FULL, PARKED};
 use crate::message::compose::Composer;
 use crate::retry::Backoff;
 use crate::{
-    DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterState, FailureLog, IdDigest, KnownDeadLetters, Outcome,
-    PipelineOptions, PublisherMode, StreamMark,
+    DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterState, FailureLog, IdDigest, KnownDeadLetters, KnownRows,
+    Outcome, PipelineOptions, PublisherMode, StreamMark,
 };
 
 /// How often to read the decisions of operators while there are dead letters. If reading takes longer, the pause is as
@@ -39,9 +39,9 @@ pub(crate) struct DeadLetterTracker {
     pub(super) composer: Composer,
     pub(super) open: OpenLetters,
     pub(super) known: KnownDeadLetters,
-    /// In a catch-up: the ids of the open dead letters whose rows it reads.
-    pub(crate) rows_to_come: HashSet<IdDigest>,
-    /// The ordering keys of these dead letters.
+    /// In a catch-up: what is known about the rows that it reads.
+    pub(crate) rows_to_come: KnownRows,
+    /// The ordering keys of the dead letters among them.
     pub(super) keys_ahead: HashMap<IdDigest, OrderingKey>,
     /// How often another relay had the slot.
     pub(super) handovers: u64,
@@ -117,7 +117,7 @@ impl DeadLetterTracker {
             options: options.dead_letters,
             composer: Composer::new(&options.outbox, options.route.clone(), options.headers.clone()),
             known: KnownDeadLetters::default(),
-            rows_to_come: HashSet::new(),
+            rows_to_come: KnownRows::default(),
             keys_ahead: HashMap::new(),
             handovers: 0,
             in_transit: InTransit::default(),
@@ -159,9 +159,11 @@ impl DeadLetterTracker {
     /// Returns whether an event has already become a dead letter, in this process or in another.
     pub(crate) fn has(&self, entry: &Entry) -> bool {
         let Position { commit_lsn, ordinal, .. } = entry.position;
+        let is_in = |ids: &HashSet<IdDigest>| !ids.is_empty() && entry.id_digest().is_some_and(|id| ids.contains(&id));
         entry.dead_letter.is_none()
             && (self.known.places.contains(&(commit_lsn, ordinal, entry.commit_time))
-                || !self.known.ids.is_empty() && entry.id_digest().is_some_and(|id| self.known.ids.contains(&id)))
+                || is_in(&self.known.ids)
+                || is_in(&self.rows_to_come.settled))
     }
 
     /// Returns whether an event waits for the store.

@@ -110,7 +110,7 @@ impl Queue {
             // is.
             let id = id.filter(|_| letter.state == DeadLetterState::Parked || letter.reason != SAME_ID.name());
             in_transit.to_compare.add(letter.number, *place, id);
-            keys_ahead.extend(id.filter(|id| rows_to_come.contains(id)).zip(letter.key));
+            keys_ahead.extend(id.filter(|id| rows_to_come.dead_letters.contains(id)).zip(letter.key));
         }
         open.load(letters);
         keys_ahead.values().for_each(|key| open.lie_ahead(*key));

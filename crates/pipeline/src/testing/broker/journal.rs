@@ -70,7 +70,7 @@ impl JournaledStream for Broker {
             let mark = state.mark();
             Ok(StreamState {
                 name: mark.stream,
-                history: mark.created.clone(),
+                history: state.continues.clone().unwrap_or_else(|| mark.created.clone()),
                 created: mark.created,
                 first: state.first(),
                 last: mark.last_sequence,

@@ -35,7 +35,7 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
                 "floor = {floor}, below_floor_at = {}, deleted = deleted * {above}, missing = missing * {above}",
                 time(*below)
             );
-            vec![format!("{} AND floor < {floor}", set(columns)), format!("{remove_pages} AND last_sequence < {floor}")]
+            vec![format!("{} AND floor < {floor}", set(columns)), remove_settled(slot)]
         }
         Change::Deleted(ranges) => vec![add_deleted(ranges)],
         Change::Copies(copies) => copies.values().map(|ranges| add_deleted(ranges)).collect(),
@@ -62,7 +62,9 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
             quote_literal(created),
             quote_literal(closed_gap.as_deref().unwrap_or_default())
         )],
-        Change::Holes(..) | Change::Settings(_) | Change::IdRules(_) => Vec::new(),
+        Change::Holes(..) | Change::Settings(_) | Change::IdRules(_) | Change::RowsGone(_) | Change::Boundary(_) => {
+            Vec::new()
+        }
     }
 }
 
@@ -77,6 +79,17 @@ pub(super) fn of_later_columns(slot: &str, change: &Change) -> Vec<String> {
         Change::GiveUp { .. } => set("holes = holes - deleted".to_owned()),
         Change::Settings(settings) => set(format!("stream_settings = {}", quote_literal(&json!(settings).to_string()))),
         Change::IdRules(rules) => set(format!("id_rules = {}", quote_literal(&json!(rules).to_string()))),
+        Change::RowsGone(range) => {
+            let (first, last) = (range.start(), range.end());
+            let moved = update(slot, &format!("settled_to = {last}"));
+            vec![format!("{moved} AND settled_to + 1 BETWEEN {first} AND {last}")]
+        }
+        Change::Boundary(Some(boundary)) => {
+            let (json, last) = (quote_literal(&boundary.to_json()), boundary.settled_to);
+            let columns = format!("boundary = {json}, settled_to = greatest(settled_to, {last})");
+            vec![update(slot, &columns), remove_settled(slot)]
+        }
+        Change::Boundary(None) => set("boundary = NULL, settled_to = 0".to_owned()),
         // A reader that is just before the copies below the floor has missed no event.
         Change::RaiseFloor(..) => {
             let all = "SELECT range_agg(one) FROM jsonb_each_text(copies), unnest(value::int8multirange) one";
@@ -86,6 +99,14 @@ pub(super) fn of_later_columns(slot: &str, change: &Change) -> Vec<String> {
         Change::CutAfter(last, _) => vec![keep_copies(slot, &format!("int8range(NULL, {last}, '(]')"))],
         _ => Vec::new(),
     }
+}
+
+/// The table of an older release has no boundary to wait for.
+fn remove_settled(slot: &str) -> String {
+    format!(
+        "DELETE FROM waljet.journal_page WHERE slot = {slot} AND last_sequence <= \
+         (SELECT least(floor - 1, (to_jsonb(j) ->> 'settled_to')::bigint) FROM waljet.journal j WHERE slot = {slot})"
+    )
 }
 
 fn add_copies(slot: &str, replay: &str, ranges: &[RangeInclusive<u64>]) -> String {

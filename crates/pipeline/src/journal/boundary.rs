@@ -1,0 +1,143 @@
+//! The boundary: which rows need no catch-up although the journal has forgotten their events.
+//!
+//! The snapshot of the checkpoint shows that, too, but its transaction ids mean nothing after a dump. The boundary has
+//! only values of the rows themselves.
+//!
+//! ```text
+//!  sequences:  1 ············ settled_to ─────────────── floor ─────────────── end
+//!              the rows are gone,        pages that only       pages that a refill
+//!              or within the limits      a catch-up reads      stores again
+//! ```
+//!
+//! A page stays until the boundary covers it. So the two together know every published row, however late the boundary
+//! is drawn. Drawing it may read whole tables, but is due only when the floor has passed the last one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use waljet_fault::Fault;
+
+use super::{Change, Journal};
+use crate::Checkpoint;
+
+/// What a journal knows about the rows of events for which it has no page. Its JSON is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Boundary {
+    /// The rows of the events up to this sequence are gone, or were there when the limits were read.
+    #[serde(skip)]
+    pub settled_to: u64,
+    /// `None` until the boundary is first drawn.
+    pub limits: Option<Limits>,
+    /// The ids of events within the limits that were open dead letters in the broker, which can lose them.
+    pub except: BTreeSet<String>,
+    /// What a catch-up has taken from the checkpoint before it replaced that.
+    pub inherited: Option<InheritedSnapshot>,
+}
+
+/// The limit of each table that allows one. A key names the table and the columns, so it fits no other settings.
+pub type Limits = BTreeMap<String, Limit>;
+
+/// The highest values in a table. Times are in microseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Limit {
+    /// The table had no rows.
+    Empty,
+    /// Its rows are numbered in the order of their inserts.
+    Sequence {
+        /// The highest number.
+        last: i64,
+        /// The latest time, if all rows have one. It tells new rows from old ones if the numbers begin again.
+        created_at: Option<i64>,
+    },
+    /// Its rows have only times. An earlier time proves nothing, since it may be that of a later commit.
+    Time(i64),
+}
+
+/// The snapshot of a checkpoint that may come from another cluster. Release 0.4.0 leaves nothing else in a dump.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct InheritedSnapshot {
+    /// The system identifier of its cluster.
+    pub system_id: u64,
+    /// The snapshot, as `pg_current_snapshot` writes it.
+    pub snapshot: String,
+    /// When the checkpoint was stored, in microseconds since 1970. The snapshot says nothing about later rows.
+    pub at: i64,
+}
+
+/// The limits of the tables at one time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Survey {
+    /// The limits.
+    pub limits: Limits,
+    /// A transaction that began when all writers of rows within the limits had ended. `None` if there are no rows.
+    pub witness: Option<u64>,
+}
+
+/// The servers, as the drawing of a boundary sees them.
+pub trait Surveyor {
+    /// Reads the stored checkpoint.
+    fn checkpoint(&self) -> impl Future<Output = Result<Option<Checkpoint>, Fault>>;
+
+    /// Waits until the checkpoint may have changed since it was last read.
+    fn checkpoint_changed(&self) -> impl Future<Output = ()>;
+
+    /// Reads the limits. They include the row of every event that was published before.
+    fn survey(&self) -> impl Future<Output = Result<Survey, Fault>>;
+
+    /// Reads the ids for [`Boundary::except`], or fails if the broker has lost dead letters since this checkpoint.
+    fn dead_letters_in_broker(&self, checkpoint: &Checkpoint) -> impl Future<Output = Result<Vec<String>, Fault>>;
+}
+
+impl Boundary {
+    /// Reads the stored form. One that this release does not understand covers nothing, and is drawn again.
+    #[must_use]
+    pub fn from_json(json: Option<&str>, settled_to: u64) -> Self {
+        serde_json::from_str(json.unwrap_or("{}")).map(|read| Self { settled_to, ..read }).unwrap_or_default()
+    }
+
+    /// Returns the stored form, which lacks [`settled_to`](Self::settled_to).
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        serde_json::json!(self).to_string()
+    }
+
+    /// Returns whether a journal has no boundary yet, keeps pages only for lack of a newer one, or needs one that
+    /// includes the rows of an accepted gap.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the database.
+    pub async fn is_due(journal: &dyn Journal, has_skipped_rows: bool) -> Result<bool, Fault> {
+        let Some((boundary, floor)) = journal.boundary().await? else { return Ok(false) };
+        Ok(has_skipped_rows || boundary.limits.is_none() || floor > boundary.settled_to + 1)
+    }
+
+    /// Reads the limits of the tables, and stores them once the checkpoint shows all rows within them. Returns `false`
+    /// if the checkpoint has a gap, or another history meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a server. The call can then be repeated.
+    pub async fn draw(journal: &dyn Journal, servers: &impl Surveyor) -> Result<bool, Fault> {
+        let Some(Checkpoint { confirmed, stream: Some(before), gap: None, .. }) = servers.checkpoint().await? else {
+            return Ok(false);
+        };
+        let Survey { limits, witness } = servers.survey().await?;
+        let continues = |later: &Checkpoint| {
+            later.gap.is_none()
+                && later.confirmed.history == confirmed.history
+                && later.stream.as_ref().is_some_and(|stream| stream.created == before.created)
+        };
+        loop {
+            let Some(later) = servers.checkpoint().await?.filter(continues) else { return Ok(false) };
+            if witness.is_none_or(|witness| later.visible.as_ref().is_some_and(|visible| visible.shows(witness))) {
+                let except = servers.dead_letters_in_broker(&later).await?.into_iter().collect();
+                let drawn = Self { settled_to: before.last_sequence, limits: Some(limits), except, inherited: None };
+                return journal.change(Change::Boundary(Some(drawn))).await.map(|()| true);
+            }
+            servers.checkpoint_changed().await;
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! What a catch-up asks of the journal, before and after it publishes.
+
+use waljet_event::Timestamp;
+use waljet_fault::{Action, Fault};
+
+use super::comparison::{Relation, compare};
+use super::{Change, Head, Journal, Mismatch, Recorder};
+
+impl Recorder {
+    /// Returns the journal with its head, if the stream has got all its events, and all up to the `confirmed` sequence.
+    /// The journal then reaches the stream's end.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a server, or a hole after the journal's end, whose events would get second sequences.
+    pub(crate) async fn continued(
+        &self,
+        confirmed: u64,
+        now: Timestamp,
+    ) -> Result<Option<(&dyn Journal, Head)>, Fault> {
+        let Some(head) = unless_unavailable(self.journal.head().await)? else { return Ok(None) };
+        let state = self.stream.state().await?;
+        // Between the journal's end and the stream's beginning, neither would know the events.
+        let knows_all = head.end >= confirmed || state.first <= head.end + 1;
+        let has_all = state.unsuitable.is_none() && state.last >= head.end.max(confirmed);
+        if !knows_all || !has_all || compare(&*self.journal, &head, &*self.stream, &state).await? != Relation::Same {
+            return Ok(None);
+        }
+        self.attach(Mismatch::IsAccepted).await?;
+        self.check_holes(Some(head.end), now).await?;
+        self.write_up_to(state.last).await?;
+        Ok(self.journal.head().await?.map(|head| (&*self.journal, head)))
+    }
+
+    /// Keeps the boundary from hiding the rows of a catch-up that cannot use the journal, if that has to be repeated.
+    pub(crate) async fn remove_boundary(&self) -> Result<(), Fault> {
+        match unless_unavailable(self.journal.boundary().await)? {
+            Some(_) => self.journal.change(Change::Boundary(None)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Writes what the passes have left out, since no checkpoint may be ahead of the journal.
+    pub(crate) async fn finish_catch_up(&self, last: u64) -> Result<(), Fault> {
+        self.attach(Mismatch::IsAccepted).await?;
+        self.write_up_to(last).await
+    }
+}
+
+/// Takes a journal whose tables or privileges are missing for none.
+fn unless_unavailable<T>(read: Result<Option<T>, Fault>) -> Result<Option<T>, Fault> {
+    read.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
+}

@@ -1,0 +1,275 @@
+//! The first half of a recovery: it finds out what is missing, and takes the snapshot of the tables.
+
+use std::collections::HashSet;
+
+use tracing::{info, warn};
+use waljet_event::{Lsn, Timestamp};
+use waljet_fault::Fault;
+
+use super::loss::Loss;
+use super::plan::{Past, Plan, StoredCheckpoint, plan};
+use super::settled::Ledger;
+use super::{Compare, KeptSlot, PassStore, Policy, Recovery, ServerState, Site, Terms, remains, rows};
+use crate::broker_view::Comparison;
+use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
+use crate::journal::Recorder;
+use crate::{
+    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, KnownRows, Replace, StreamMark, Visible,
+    gap, gap_text,
+};
+
+/// Both servers at the start of a recovery.
+struct Situation {
+    terms: Terms,
+    found: ServerState,
+    /// The checkpoint as it is in its store.
+    stored: Option<Checkpoint>,
+    /// The part of it that counts on this server.
+    start: Option<Checkpoint>,
+    /// What checkpoint and dead letters know about the stream.
+    seen: Option<StreamMark>,
+    /// `None` if the broker does not answer. A lost slot is created again nevertheless, so that new events are safe.
+    compared: Option<Comparison>,
+}
+
+/// What a [plan](Plan::Tables) leaves to the tables.
+struct Task {
+    held: Option<Box<Checkpoint>>,
+    kept: Option<KeptSlot>,
+    history: Past,
+}
+
+impl Recovery {
+    /// Determines what is missing, stores that a recovery has begun, and takes a snapshot of the tables. `None` if the
+    /// relay can continue without a recovery.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the site, and a gap that the tables cannot close.
+    pub async fn prepare<S: Site>(site: &mut S, terms: Terms) -> Result<Option<Self>, Fault> {
+        let situation = Situation::read(site, terms).await?;
+        let (task, may_be_nothing) = match situation.plan(site)? {
+            Plan::Nothing => return Ok(None),
+            Plan::Slot(checkpoint) => {
+                rows::check_ids_in_slot(site, &situation.found.server, checkpoint.visible.as_ref()).await?;
+                let checkpoint = Checkpoint { at: site.now(), ..*checkpoint };
+                site.store().save(&checkpoint, Replace::Anything).await?;
+                info!(from = %checkpoint.confirmed.lsn, "the slot contains all missing events: continuing at its position");
+                return Ok(None);
+            }
+            Plan::Tables { held, kept, may_be_nothing, history } => (Task { held, kept, history }, may_be_nothing),
+        };
+        let recorder = site.recorder();
+        let ledger = Box::pin(situation.ledger(recorder.as_ref(), site.now())).await?;
+        let known = situation.known(site, &task, ledger.as_ref()).await?;
+        rows::check_unique_ids(site, known.as_ref()).await?;
+        if may_be_nothing && situation.close_if_complete(site, &task, known.as_ref()).await? {
+            return Ok(None);
+        }
+        if task.kept.is_none() && terms.policy == Policy::Publication {
+            return Err(gap::publication_changed(situation.stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
+        }
+        situation.reused_ids(&task).check(site, known.as_ref()).await?;
+        site.check_order()?;
+        let settled = if let Some(ledger) = ledger {
+            Box::pin(situation.settled(site, ledger, known.as_ref())).await?
+        } else {
+            rows::check_comparable(site, known.as_ref()).await?;
+            situation.report_loss(site, &task, known.as_ref()).await;
+            if let Some(recorder) = &recorder {
+                recorder.remove_boundary().await?;
+            }
+            HashSet::new()
+        };
+        Box::pin(situation.begin(site, &task, known.as_ref(), settled)).await.map(Some)
+    }
+}
+
+impl Situation {
+    async fn read(site: &mut impl Site, terms: Terms) -> Result<Self, Fault> {
+        // The slot comes first: a running relay stores a position before it moves the slot.
+        let mut found = site.read_server().await?;
+        let stored = site.store().load().await?;
+        let start = stored.clone().map(|stored| terms.start(stored, &found.server));
+        // A promoted standby may have a newer slot than checkpoint. Only a broker that has survived has the events
+        // in between.
+        if let (Some(slot), Some(start), true) = (&mut found.slot, &start, terms.has_own_broker) {
+            slot.usable &= slot.confirmed.bytes_since(start.confirmed.lsn) <= site.store().own_wal();
+        }
+        let broker = site.broker();
+        let published = broker.dead_letters().published().await;
+        let of_checkpoint = stored.as_ref().and_then(|stored| stored.stream.as_ref());
+        let seen = StreamMark::latest(of_checkpoint, published.as_ref().ok().and_then(Option::as_ref));
+        let compared = match Comparison::of(&broker, seen.as_ref()).await {
+            Ok(compared) => published.map(|_| Some(compared))?,
+            Err(fault) => {
+                warn!(code = %fault.code, error = fault.summary(), "the stream could not be read");
+                None
+            }
+        };
+        Ok(Self { terms, found, stored, start, seen, compared })
+    }
+
+    /// Returns the broker if it has lost something. The events of lost dead letters are missing like lost messages.
+    fn loss(&self) -> Option<&Comparison> {
+        self.compared.as_ref().filter(|compared| compared.loss.is_some())
+    }
+
+    fn has_lost_letters(&self) -> bool {
+        self.loss().is_some_and(|lost| lost.letters_lost)
+    }
+
+    /// Returns whether the broker has lost something, now or according to an earlier run.
+    fn went_back(&self) -> bool {
+        self.loss().is_some() || self.stored.as_ref().is_some_and(|stored| stored.has_gap(STREAM_WENT_BACK))
+    }
+
+    fn has_moved(&self) -> bool {
+        self.stored.as_ref().is_some_and(|stored| self.terms.is_move(stored, self.found.server.history))
+    }
+
+    fn plan(&self, site: &impl Site) -> Result<Plan, Fault> {
+        let server = &self.found.server;
+        let of_store = self.start.as_ref().map(|checkpoint| StoredCheckpoint {
+            checkpoint,
+            own_wal: site.store().own_wal(),
+            in_database: site.store().in_database(),
+            same_tables: site.same_tables(checkpoint.publication.as_deref(), server.publication.as_deref()),
+        });
+        let mut stream = self.compared.as_ref().map(|compared| compared.now.clone());
+        // An event from before a move does not make the stream that of another database.
+        if let (Some(StreamMark { created, event, .. }), Some(seen)) = (&mut stream, &self.seen) {
+            let has_followed = self.terms.has_own_broker || self.has_moved() && seen.created == *created;
+            event.take_if(|last| {
+                last.position.history.system_id != server.history.system_id
+                    && (has_followed || seen.includes(created, *last))
+            });
+        }
+        plan(&self.found, stream.as_ref(), self.loss().is_some(), of_store, self.terms.policy)
+    }
+
+    /// Returns the journal if its events need not be published again: the stream has them, or had them until they were
+    /// removed. A backfill asks only the stream.
+    async fn ledger<'a>(&self, recorder: Option<&'a Recorder>, now: Timestamp) -> Result<Option<Ledger<'a>>, Fault> {
+        // A refill has come first. It leaves the gap open only if it has failed, or if dead letters are lost, too.
+        let may_ask = self.terms.compare != Compare::All && (!self.went_back() || self.has_lost_letters());
+        let Some(recorder) = recorder.filter(|_| may_ask) else { return Ok(None) };
+        match recorder.continued(self.seen.as_ref().map_or(0, |seen| seen.last_sequence), now).await? {
+            Some((journal, head)) => Ledger::read(journal, head).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns a snapshot whose rows all count as published.
+    async fn known(
+        &self,
+        site: &impl Site,
+        task: &Task,
+        ledger: Option<&Ledger<'_>>,
+    ) -> Result<Option<Visible>, Fault> {
+        let Some(held) = task.held.as_deref().filter(|_| self.found.rows_have_xid) else { return Ok(None) };
+        if ledger.is_some() {
+            rows::of_this_cluster(site, held, task.kept.as_ref()).await
+        } else if self.went_back() && task.history != Past::Lost {
+            remains::rows_that_count_as_published(site, self.visible(), self.has_lost_letters()).await
+        } else {
+            rows::certainly_stored(site, held, task.history == Past::Unknown && !site.store().in_database()).await
+        }
+    }
+
+    fn visible(&self) -> Option<&Visible> {
+        self.start.as_ref()?.visible.as_ref()
+    }
+
+    /// Closes the gap of a changed publication if no row is missing, and returns whether that is so.
+    async fn close_if_complete(&self, site: &impl Site, task: &Task, known: Option<&Visible>) -> Result<bool, Fault> {
+        let (Some(kept), Some(held), Some(known)) = (&task.kept, &task.held, known) else { return Ok(false) };
+        let has_all = rows::nothing_is_missing(site, &self.found.server, kept, known).await?;
+        // The steps before may have taken long.
+        site.check_alone().await?;
+        if site.store().load().await? != self.stored {
+            let what = "the checkpoint was changed while the relay determined which events are missing";
+            return Err(Fault::new(CATCH_UP, what));
+        }
+        if has_all {
+            let publication = self.found.server.publication.clone();
+            let good = Checkpoint { publication, gap: None, at: site.now(), ..(**held).clone() };
+            site.store().save(&good, Replace::Anything).await?;
+            info!("the publication was changed, and no row is missing");
+        }
+        Ok(has_all)
+    }
+
+    fn reused_ids(&self, task: &Task) -> rows::ReusedIds<'_> {
+        let proven_to = task.held.as_ref().map_or(Lsn::ZERO, |held| held.confirmed.lsn);
+        let history = if self.terms.has_own_broker { Past::Whole } else { task.history };
+        rows::ReusedIds { server: &self.found.server, history, proven_to }
+    }
+
+    async fn settled(
+        &self,
+        site: &mut impl Site,
+        mut ledger: Ledger<'_>,
+        known: Option<&Visible>,
+    ) -> Result<HashSet<IdDigest>, Fault> {
+        // A dump gives the tables other OIDs, so after a move they always seem to be uncovered.
+        let covering = if self.has_moved() { &self.stored } else { &self.start };
+        if self.has_lost_letters() {
+            // Each snapshot shows the rows of dead letters, too.
+            ledger.disinherit().await?;
+        } else if let (Some(stored), None) = (covering, known) {
+            ledger.inherit(stored).await?;
+        }
+        ledger.settled(site, known, (self.found.server.history, self.terms.in_doubt)).await
+    }
+
+    /// Logs what the stream has lost. Once the recovery is stored, nothing shows any more what it had.
+    async fn report_loss(&self, site: &impl Site, task: &Task, known: Option<&Visible>) {
+        if let (Some(seen), Some(Comparison { now, .. })) = (&self.seen, self.loss()) {
+            Loss { seen, visible: self.visible(), now }.report(site, &self.found, (task.kept.as_ref(), known)).await;
+        }
+    }
+
+    /// Stores that a recovery has begun, and takes its snapshot.
+    async fn begin(
+        &self,
+        site: &mut impl Site,
+        task: &Task,
+        known: Option<&Visible>,
+        settled: HashSet<IdDigest>,
+    ) -> Result<Recovery, Fault> {
+        let (server, kept) = (&self.found.server, task.kept);
+        // The next start repeats it for the same reason.
+        let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
+        let stream = self.compared.as_ref().map(|compared| &compared.now).or(self.seen.as_ref()).cloned();
+        let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, site.now());
+        // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the
+        // tables have no position in the WAL, so the last known transaction proves nothing about them.
+        let held = task.held.as_deref().map_or_else(unread, Checkpoint::clone);
+        // The operator has decided about this stream. A repeated recovery must be able to tell it from another one.
+        let is_accepted = self.loss().is_some() || self.has_moved();
+        let pending = Checkpoint {
+            last_commit: None,
+            stream: if is_accepted { stream.clone() } else { held.stream.clone() },
+            visible: known.cloned(),
+            gap: Some(gap_text::unfinished_catch_up(task.history == Past::Lost, code)),
+            ..held
+        };
+        site.store().save(&pending, Replace::Anything).await?;
+        if self.has_lost_letters() {
+            site.broker().dead_letters().accept_loss().await?;
+        }
+        if kept.is_none() {
+            site.drop_slot().await?;
+        }
+        let snapshot = site.snapshot(kept.is_some(), known).await?;
+        // Services have written more rows meanwhile.
+        rows::check_unique_ids(site, known).await?;
+        self.reused_ids(task).check(site, known).await?;
+        let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
+        let pass_store =
+            PassStore::new(site.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
+        let rows = KnownRows { settled, dead_letters: site.open_dead_letters(known).await? };
+        Ok(Recovery { snapshot, kept, pending, pass_store, publication: server.publication.clone(), rows })
+    }
+}

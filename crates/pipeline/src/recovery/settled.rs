@@ -1,0 +1,259 @@
+//! Asks the journal which rows are *settled*: their events were published once, or were never meant to be.
+//!
+//! The stream cannot say that about a message that has expired. The journal can: it has the id of the event, or the row
+//! is within its [boundary](Boundary). Weaker evidence is needed only for a table without numbered rows, and for pages
+//! that an older release has removed.
+
+use std::collections::{HashMap, HashSet};
+
+use tracing::warn;
+use waljet_event::{History, Lsn, Position, Timestamp, headers};
+use waljet_fault::{Fault, Remedy};
+
+use super::{InDoubt, Rows};
+use crate::error::ROWS_IN_DOUBT;
+use crate::journal::{Boundary, Change, Head, InheritedSnapshot, Journal, Limit};
+use crate::{Checkpoint, IdDigest, Visible};
+
+/// How many bytes of pages are read at once.
+const READ_BYTES: usize = 512 * 1024;
+
+/// What a row shows about its age. A value is `None` if the table has no such column.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowAge {
+    /// Its number in the order of the inserts.
+    pub sequence: Option<i64>,
+    /// When it was inserted, in microseconds since 1970.
+    pub created_at: Option<i64>,
+    /// The transaction that inserted it, in whichever cluster.
+    pub xid: Option<u64>,
+    /// Whether this cluster wrote it before the snapshot that was asked for.
+    pub is_before_snapshot: bool,
+}
+
+/// A journal that the stream continues.
+pub(super) struct Ledger<'a> {
+    journal: &'a dyn Journal,
+    head: Head,
+    boundary: Boundary,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Settled,
+    Missing,
+    InDoubt,
+}
+
+/// What is known about rows whose ids are in no page.
+#[derive(Clone, Debug, Default)]
+struct Evidence {
+    /// Whether the pages have each event after the boundary.
+    reaches_boundary: bool,
+    /// Whether they have each event whose row exists.
+    has_all: bool,
+    /// No event below the floor was stored after this time.
+    below_floor_at: Option<i64>,
+    /// The inherited snapshot, with its time.
+    snapshot: Option<(Visible, i64)>,
+    is_of_this_cluster: bool,
+}
+
+impl<'a> Ledger<'a> {
+    pub(super) async fn read(journal: &'a dyn Journal, head: Head) -> Result<Self, Fault> {
+        Ok(Self { journal, head, boundary: journal.boundary().await?.unwrap_or_default().0 })
+    }
+
+    /// Keeps the snapshot of a checkpoint that is about to be replaced, so that a repeated catch-up has it, too. An
+    /// earlier one stays: no page was removed since then.
+    pub(super) async fn inherit(&mut self, stored: &Checkpoint) -> Result<(), Fault> {
+        let boundary = &mut self.boundary;
+        let (Some(visible), None) = (&stored.visible, &boundary.inherited) else { return Ok(()) };
+        let (system_id, at) = (stored.confirmed.history.system_id, stored.at.unix_micros());
+        boundary.inherited = Some(InheritedSnapshot { system_id, snapshot: visible.snapshot.clone(), at });
+        self.journal.change(Change::Boundary(Some(boundary.clone()))).await
+    }
+
+    /// Gives up an inherited snapshot.
+    pub(super) async fn disinherit(&mut self) -> Result<(), Fault> {
+        match self.boundary.inherited.take() {
+            Some(_) => self.journal.change(Change::Boundary(Some(self.boundary.clone()))).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Finds the settled rows among those that `known` does not show.
+    ///
+    /// # Errors
+    ///
+    /// [`ROWS_IN_DOUBT`] unless the operator has decided about such rows, or any fault of a server.
+    pub(super) async fn settled(
+        self,
+        site: &mut impl Rows,
+        known: Option<&Visible>,
+        (history, in_doubt): (History, InDoubt),
+    ) -> Result<HashSet<IdDigest>, Fault> {
+        let Boundary { settled_to, limits, except, inherited } = self.boundary.clone();
+        if let Some(limits) = limits.as_ref().filter(|_| known.is_none() && except.is_empty()) {
+            site.leave_out(limits);
+        }
+        let is_of_this_cluster = inherited.as_ref().is_some_and(|old| old.system_id == history.system_id);
+        let snapshot = inherited.map(|old| (Visible { snapshot: old.snapshot, after: Lsn::ZERO }, old.at));
+        let local = snapshot.as_ref().map(|(visible, _)| visible).filter(|_| is_of_this_cluster);
+        let mut rows = HashMap::new();
+        let add = |table: &str, id, age| _ = rows.insert(id, (limits.as_ref().and_then(|all| all.get(table)), age));
+        site.ages(known, local, add).await?;
+        let mut settled = HashSet::new();
+        if rows.is_empty() {
+            return Ok(settled);
+        }
+        // A snapshot of the checkpoint is newer than the boundary, and the rows that it does not show are new.
+        let from = if known.is_some() { settled_to + 1 } else { 1 };
+        let forgotten_to = self.read_ids(from, |id| settled.extend(rows.remove(&id).map(|_| id))).await?;
+        if known.is_some() {
+            return Ok(settled);
+        }
+        let reaches_boundary = forgotten_to <= settled_to;
+        let has_all = forgotten_to == 0 || reaches_boundary && limits.is_none();
+        let below_floor_at = self.head.below_floor_at.map(Timestamp::unix_micros);
+        let evidence = Evidence { reaches_boundary, has_all, below_floor_at, snapshot, is_of_this_cluster };
+        except.iter().for_each(|id| _ = rows.remove(&IdDigest::of(id)));
+        rows.retain(|id, (limit, age)| {
+            let verdict = evidence.judge(*limit, age);
+            settled.extend((verdict == Verdict::Settled).then_some(*id));
+            verdict == Verdict::InDoubt
+        });
+        if !rows.is_empty() {
+            let stored = site.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?;
+            rows.retain(|id, _| !stored.contains(id));
+        }
+        let newest = rows.values().filter_map(|(_, age)| age.created_at).max();
+        if !rows.is_empty() && !publishes(in_doubt, doubt(&site.table_names(), rows.len(), newest))? {
+            settled.extend(rows.into_keys());
+        }
+        Ok(settled)
+    }
+
+    /// Reads the ids of the pages from a sequence on. Returns the last sequence below the floor that has no page. Above
+    /// the floor, the stream has the messages of missing pages.
+    async fn read_ids(&self, from: u64, mut each: impl FnMut(IdDigest)) -> Result<u64, Fault> {
+        let (mut next, mut forgotten_to, below_floor) = (from, 0, self.head.floor.saturating_sub(1));
+        loop {
+            let pages = self.journal.pages(next, READ_BYTES).await?;
+            if pages.is_empty() {
+                return Ok(if next <= below_floor { below_floor } else { forgotten_to });
+            }
+            for page in pages {
+                let entries = page.entries();
+                let known_from = if entries.is_some() { page.first() } else { page.last() + 1 };
+                if next < known_from && next <= below_floor {
+                    forgotten_to = below_floor.min(known_from - 1);
+                }
+                entries.iter().flatten().for_each(|entry| each(IdDigest::of(&entry.id)));
+                next = page.last() + 1;
+            }
+        }
+    }
+}
+
+impl Evidence {
+    fn judge(&self, limit: Option<&Limit>, row: &RowAge) -> Verdict {
+        let is_after = |time: Option<i64>| row.created_at.zip(time).map(|(row, time)| row > time);
+        let is_beyond = match limit.copied() {
+            Some(Limit::Sequence { last, created_at }) => {
+                let is_old = created_at.is_none() || is_after(created_at) == Some(false);
+                if is_old && row.sequence.is_some_and(|sequence| sequence <= last) {
+                    return Verdict::Settled;
+                }
+                true
+            }
+            Some(Limit::Time(time)) => is_after(Some(time)) == Some(true),
+            Some(Limit::Empty) => true,
+            None => false,
+        };
+        if is_beyond && self.reaches_boundary {
+            return Verdict::Missing;
+        }
+        let is_above_floor = is_after(self.below_floor_at);
+        match self.snapshot.as_ref().zip(row.xid) {
+            Some(((visible, at), xid)) if visible.shows(xid) => match is_after(Some(*at)) {
+                Some(false) => Verdict::Settled,
+                Some(true) => Verdict::Missing,
+                None if self.has_all => Verdict::Missing,
+                None if self.is_of_this_cluster => Verdict::Settled,
+                None => Verdict::InDoubt,
+            },
+            _ if self.has_all => Verdict::Missing,
+            // An old row with an id that the cluster had not reached may come from a cluster before that one.
+            Some(((visible, _), xid)) if is_above_floor == Some(false) && !visible.lists(xid) => Verdict::InDoubt,
+            Some(_) => Verdict::Missing,
+            None if is_above_floor == Some(true) && limit.is_none_or(|_| is_beyond) => Verdict::Missing,
+            None if row.is_before_snapshot => Verdict::Settled,
+            None => Verdict::InDoubt,
+        }
+    }
+}
+
+fn doubt(tables: &str, rows: usize, newest: Option<i64>) -> Fault {
+    let newest = newest.and_then(|time| headers::commit_time(Timestamp::from_unix_micros(time)));
+    let newest = newest.map(|time| format!("; the newest is from {time}")).unwrap_or_default();
+    let what = format!(
+        "{rows} rows of {tables} are in doubt: their events have expired, or were never published, and no column \
+         shows which{newest}"
+    );
+    Fault::new(ROWS_IN_DOUBT, what).hint(format!(
+        "to publish them, so that up to {rows} events take effect twice: WALJET_POSTGRES__IN_DOUBT=publish {catch_up}; \
+         to publish only the other missing events: WALJET_POSTGRES__IN_DOUBT=skip {catch_up}",
+        catch_up = Remedy::CatchUp
+    ))
+}
+
+/// Returns whether the operator wants the rows of a doubt published.
+fn publishes(in_doubt: InDoubt, doubt: Fault) -> Result<bool, Fault> {
+    let what = match in_doubt {
+        InDoubt::Halt => return Err(doubt),
+        InDoubt::Publish => "published",
+        InDoubt::Skip => "skipped",
+    };
+    warn!(code = %doubt.code, error = doubt.summary(), "the rows in doubt are {what}, as postgres.in_doubt says");
+    Ok(in_doubt == InDoubt::Publish)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{InDoubt, Missing, Settled};
+    use super::*;
+
+    fn row(sequence: i64, created_at: i64, xid: u64) -> RowAge {
+        RowAge { sequence: Some(sequence), created_at: Some(created_at), xid: Some(xid), is_before_snapshot: false }
+    }
+
+    #[test]
+    fn a_limit_decides_even_if_the_numbers_begin_again_or_a_row_is_backdated() {
+        let evidence = Evidence { reaches_boundary: true, ..Evidence::default() };
+        let judge = |row| evidence.judge(Some(&Limit::Sequence { last: 10, created_at: Some(100) }), &row);
+        assert_eq!([row(10, 100, 5), row(11, 50, 5), row(1, 101, 5)].map(judge), [Settled, Missing, Missing]);
+    }
+
+    #[test]
+    fn a_time_alone_leaves_old_rows_in_doubt_unless_this_cluster_wrote_them() {
+        let evidence = Evidence { reaches_boundary: true, ..Evidence::default() };
+        let judge = |(time, is_before_snapshot)| {
+            let row = RowAge { created_at: Some(time), is_before_snapshot, ..RowAge::default() };
+            evidence.judge(Some(&Limit::Time(100)), &row)
+        };
+        assert_eq!([(101, false), (100, false), (100, true)].map(judge), [Missing, InDoubt, Settled]);
+    }
+
+    #[test]
+    fn the_snapshot_in_a_dump_of_an_older_release_counts_for_the_rows_of_its_cluster() {
+        let snapshot = Some((Visible { snapshot: "7:20:7".to_owned(), after: Lsn::ZERO }, 100));
+        let evidence = Evidence { snapshot, below_floor_at: Some(50), ..Evidence::default() };
+        let judge = |row| evidence.judge(None, &row);
+        assert_eq!(judge(row(1, 10, 6)), Settled);
+        assert_eq!(judge(row(2, 10, 7)), Missing, "its transaction was long");
+        assert_eq!(judge(row(3, 99, 20)), Missing);
+        assert_eq!(judge(row(4, 200, 6)), Missing, "the new cluster has used the id again");
+        assert_eq!(judge(row(0, 5, 9000)), InDoubt);
+    }
+}

@@ -1,0 +1,158 @@
+//! Reads the values by which a boundary tells the old rows of an outbox table from the new ones.
+
+use futures_util::future::BoxFuture;
+use tokio_postgres::SimpleQueryRow;
+use waljet_fault::Fault;
+use waljet_pipeline::journal::{Limit, Limits, Survey};
+use waljet_pipeline::recovery::RowAge;
+use waljet_pipeline::{OutboxTable, Visible};
+
+use super::row::{NEXT_ROW, RowOptions, micros, until_writers_end};
+use super::writer::{Snapshot, shows_unfinished};
+use crate::connect::control::{Control, flag, optional, parsed, text};
+use crate::connect::options::ConnectOptions;
+use crate::options::{SourceOptions, TableName};
+use crate::sql::{quote_ident, quote_literal};
+
+/// The columns of a table that show the age of a row. Those of another type than the usual one do not count.
+#[derive(Clone, Debug)]
+pub struct AgeColumns {
+    table: TableName,
+    sequence: Option<String>,
+    created_at: Option<String>,
+    xid: Option<String>,
+    is_readable: bool,
+}
+
+impl AgeColumns {
+    /// Looks up the configured columns of each table.
+    pub fn of<'a>(
+        connect: &'a ConnectOptions,
+        tables: &'a [(&'a OutboxTable, &'a TableName)],
+    ) -> BoxFuture<'a, Result<Vec<Self>, Fault>> {
+        Box::pin(async move { Self::read(&Control::connect(connect).await?, tables).await })
+    }
+
+    async fn read(control: &Control, tables: &[(&OutboxTable, &TableName)]) -> Result<Vec<Self>, Fault> {
+        let mut all = Vec::new();
+        for (table, name) in tables {
+            let find = |column: &Option<String>, types: &str| {
+                format!(
+                    "(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attname = {} \
+                     AND atttypid = ANY ('{{{types}}}'::regtype[]))",
+                    quote_literal(column.as_deref().unwrap_or_default())
+                )
+            };
+            let sql = format!(
+                "SELECT {} AS sequence, {} AS created_at, {} AS xid, has_table_privilege(c.oid, 'SELECT') \
+                 AND has_schema_privilege(relnamespace, 'USAGE') AND NOT row_security_active(c.oid) AS is_readable \
+                 FROM (SELECT) one LEFT JOIN pg_class c ON c.oid = {}",
+                find(&table.columns.sequence, "int2,int4,int8"),
+                find(&table.columns.created_at, "timestamptz,timestamp"),
+                find(&table.columns.xid, "xid8"),
+                name.oid()
+            );
+            let row = control.row(&format!("read the columns of {name}"), &sql).await?;
+            let [sequence, created_at, xid] = ["sequence", "created_at", "xid"].map(|column| optional(&row, column));
+            let (table, is_readable) = ((*name).clone(), flag(&row, "is_readable"));
+            all.push(Self { table, sequence, created_at, xid, is_readable });
+        }
+        Ok(all)
+    }
+
+    /// Returns the key of the table in [`Limits`].
+    #[must_use]
+    pub fn key(&self) -> String {
+        format!("{} ({}, {})", self.table.quoted(), value(self.sequence.as_deref()), value(self.created_at.as_deref()))
+    }
+
+    /// Returns the condition that a row is not within the table's limit, unless no row is known to be.
+    #[must_use]
+    pub fn is_beyond(&self, limits: &Limits) -> Option<String> {
+        let Limit::Sequence { last, created_at } = limits.get(&self.key())? else { return None };
+        let is_old = created_at.map(|time| format!(" AND {} <= {time}", micros(self.created_at.as_deref())));
+        Some(format!("({} <= {last}{}) IS NOT TRUE", value(self.sequence.as_deref()), is_old.unwrap_or_default()))
+    }
+
+    /// Reads id and age of the rows that pass a filter, and are not certainly stored.
+    pub async fn ages(
+        &self,
+        (rows, filter): (&RowOptions, Option<&str>),
+        snapshot: Option<&Visible>,
+        mut each: impl FnMut(&str, RowAge),
+    ) -> Result<(), Fault> {
+        let is_before = |visible: &Visible| {
+            let written_since = Snapshot::new(&visible.snapshot).written_since();
+            format!("NOT ({written_since} OR (SELECT {}))", shows_unfinished(visible))
+        };
+        let sql = format!(
+            "SELECT {}::text AS id, {} AS sequence, {} AS created_at, {} AS xid, {} AS is_before FROM {}",
+            quote_ident(&rows.id),
+            value(self.sequence.as_deref()),
+            micros(self.created_at.as_deref()),
+            value(self.xid.as_deref()),
+            snapshot.map_or_else(|| "false".to_owned(), is_before),
+            rows.rows_not_stored(filter)
+        );
+        let age = |row: &SimpleQueryRow| RowAge {
+            sequence: text(row, "sequence").parse().ok(),
+            created_at: text(row, "created_at").parse().ok(),
+            xid: text(row, "xid").parse().ok(),
+            is_before_snapshot: flag(row, "is_before"),
+        };
+        rows.read(&sql, |row| each(text(row, "id"), age(row))).await
+    }
+
+    /// Reads the whole table. A column gives no limit if a row has no value in it.
+    async fn limit(&self, control: &Control) -> Result<Option<Limit>, Fault> {
+        let sql = format!(
+            "SET LOCAL statement_timeout = 0; \
+             SELECT count(*) = 0 AS is_empty, CASE WHEN count(sequence) = count(*) THEN max(sequence) END AS sequence, \
+             CASE WHEN count(created_at) = count(*) THEN max(created_at) END AS created_at \
+             FROM (SELECT {}::bigint AS sequence, {} AS created_at FROM {} OFFSET 0) ages",
+            value(self.sequence.as_deref()),
+            micros(self.created_at.as_deref()),
+            self.table.quoted()
+        );
+        let rows = control.rows_within(&format!("find the newest row of {}", self.table), &sql, NEXT_ROW).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        Ok(match ["sequence", "created_at"].map(|column| text(row, column).parse().ok()) {
+            _ if flag(row, "is_empty") => Some(Limit::Empty),
+            [Some(last), created_at] => Some(Limit::Sequence { last, created_at }),
+            [None, created_at] => created_at.map(Limit::Time),
+        })
+    }
+}
+
+/// Reads the limits of the tables that the role may read.
+pub fn survey_tables<'a>(
+    source: &'a SourceOptions,
+    tables: &'a [(&'a OutboxTable, &'a TableName)],
+) -> BoxFuture<'a, Result<Survey, Fault>> {
+    Box::pin(async move {
+        let (control, mut limits) = (Control::connect(&source.connect).await?, Limits::new());
+        for columns in AgeColumns::read(&control, tables).await? {
+            if !columns.is_readable {
+                continue;
+            }
+            // A slot sends a transaction before it is visible, for example while it waits for a standby.
+            until_writers_end(&control, &columns.table, NEXT_ROW).await?;
+            limits.extend(columns.limit(&control).await?.map(|limit| (columns.key(), limit)));
+            // An open transaction may have drawn a lower number.
+            until_writers_end(&control, &columns.table, NEXT_ROW).await?;
+        }
+        if limits.values().filter(|limit| **limit == Limit::Empty).count() == tables.len() {
+            return Ok(Survey { limits, witness: None });
+        }
+        // The update writes enough WAL for an idle relay to store another checkpoint.
+        let sql = format!(
+            "UPDATE waljet.journal SET floor = floor WHERE slot = {}; SELECT pg_current_xact_id() AS witness",
+            quote_literal(&source.slot)
+        );
+        Ok(Survey { limits, witness: Some(parsed(&control.row("write the journal", &sql).await?, "witness")?) })
+    })
+}
+
+fn value(column: Option<&str>) -> String {
+    column.map_or_else(|| "NULL".to_owned(), quote_ident)
+}

@@ -1,0 +1,88 @@
+//! Draws the [boundary](Boundary) of the journal whenever that is due.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::debug;
+use waljet_fault::Fault;
+use waljet_pipeline::journal::{Boundary, Survey, Surveyor};
+use waljet_pipeline::{Checkpoint, next_beat};
+use waljet_postgres::{SharedConnection, survey_tables};
+
+use crate::assemble::{Gap, Views};
+use crate::retention::{check_broker, dead_letter_ids};
+use crate::{DeadLetterStore, RelayOptions, checkpoint, journal};
+
+/// How often the relay's own count of its checkpoints is read.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The pause after a boundary, as a multiple of the time that it took to read the tables.
+const REST: u32 = 100;
+
+/// The longest such pause. That time includes the wait for open transactions.
+const LONGEST_REST: Duration = Duration::from_secs(3600);
+
+/// Looks after the boundary while the relay runs.
+pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views: &Views, gap: Gap) -> Infallible {
+    let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
+    let servers = Servers { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
+    // A later catch-up must not publish the rows that the operator has given up.
+    let mut has_skipped_rows = gap == Gap::Accept;
+    servers.checkpoint_changed().await;
+    loop {
+        let draw = async {
+            let is_due = views.is_reading() && Boundary::is_due(&journal, has_skipped_rows).await?;
+            Ok::<_, Fault>(is_due && Boundary::draw(&journal, &servers).await?)
+        };
+        match draw.await {
+            Ok(is_drawn) => has_skipped_rows &= !is_drawn,
+            // The journal keeps its pages meanwhile, and the relay reports a server that is away.
+            Err(fault) => debug!(code = %fault.code, error = fault.summary(), "the boundary is not drawn"),
+        }
+        let rest = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * REST;
+        sleep(rest.min(LONGEST_REST).max(config.retention.interval)).await;
+    }
+}
+
+struct Servers<'a> {
+    config: &'a RelayOptions,
+    views: &'a Views,
+    /// How many checkpoints the relay had stored at the end of the last wait.
+    writes: AtomicU64,
+    /// How long the last survey took.
+    survey_millis: AtomicU64,
+}
+
+impl Surveyor for Servers<'_> {
+    async fn checkpoint(&self) -> Result<Option<Checkpoint>, Fault> {
+        checkpoint::load(self.config).await
+    }
+
+    async fn checkpoint_changed(&self) {
+        loop {
+            sleep_until(next_beat(LOOK)).await;
+            let stored = self.views.checkpoint();
+            if stored.stream_sequence.is_some() && self.writes.swap(stored.writes, Ordering::Relaxed) != stored.writes {
+                return;
+            }
+        }
+    }
+
+    async fn survey(&self) -> Result<Survey, Fault> {
+        let (began, tables) = (Instant::now(), Vec::from_iter(self.config.tables()));
+        let survey = survey_tables(&self.config.source, &tables).await;
+        self.survey_millis.store(began.elapsed().as_millis() as u64, Ordering::Relaxed);
+        survey
+    }
+
+    async fn dead_letters_in_broker(&self, checkpoint: &Checkpoint) -> Result<Vec<String>, Fault> {
+        if self.config.dead_letter_store != DeadLetterStore::Nats {
+            return Ok(Vec::new());
+        }
+        let open = dead_letter_ids(self.config).await?;
+        check_broker(self.config, checkpoint).await.map(|()| open)
+    }
+}
