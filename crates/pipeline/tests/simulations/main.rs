@@ -8,6 +8,7 @@ mod dead_letter_history;
 mod dead_letters;
 mod effort;
 mod history;
+mod installation;
 mod observer;
 mod pause;
 mod polling;

@@ -3,11 +3,11 @@
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
-mod client;
+pub(crate) mod client;
 mod recipes;
 mod refill;
-mod server;
-mod writers;
+pub(crate) mod server;
+pub(crate) mod writers;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -36,7 +36,7 @@ const TIME_WITH_FAULTS: Duration = Duration::from_secs(25);
 
 /// What a poller did wrong in one run.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Totals {
+pub(crate) struct Totals {
     lost: usize,
     duplicated: usize,
     reordered: usize,
@@ -45,7 +45,7 @@ struct Totals {
 }
 
 impl Totals {
-    fn of(committed: &[Row], published: &[String]) -> Self {
+    pub(crate) fn of(committed: &[Row], published: &[String]) -> Self {
         let places: HashMap<_, _> = committed.iter().zip(0..).map(|(row, place)| (&row.id, (row.key, place))).collect();
         let (mut totals, mut seen, mut last) = (Self::default(), HashSet::new(), HashMap::new());
         for id in published {
@@ -60,13 +60,13 @@ impl Totals {
 }
 
 #[derive(Clone)]
-struct World {
-    server: Shared,
-    own: Arc<Mutex<Own>>,
-    broker: Broker,
-    dead_letters: MemoryDeadLetters,
-    journal: Option<MemoryJournal>,
-    until: Instant,
+pub(crate) struct World {
+    pub(crate) server: Shared,
+    pub(crate) own: Arc<Mutex<Own>>,
+    pub(crate) broker: Broker,
+    pub(crate) dead_letters: MemoryDeadLetters,
+    pub(crate) journal: Option<MemoryJournal>,
+    pub(crate) until: Instant,
 }
 
 impl World {

@@ -18,14 +18,13 @@ use waljet_pipeline::{Checkpoint, ColumnLayout, Confirmed, Moves, StreamMark, Ta
 
 use super::server::{Row, Server, Shared, Snapshot};
 
-const HISTORY: History = History { system_id: 1, timeline: 1 };
 const OUTBOX: Oid = Oid(1);
 
 /// The relay's own tables. Each write to them is flushed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Own {
     pub(crate) checkpoint: Checkpoint,
-    rounds: Vec<Round>,
+    pub(crate) rounds: Vec<Round>,
     /// The owner, and when it renewed its lease.
     pub(crate) owner: Option<(u64, Instant)>,
     pub(crate) epoch: u64,
@@ -40,13 +39,13 @@ impl Own {
         server.write();
         let lsn = Lsn(server.wal);
         let checkpoint = Checkpoint {
-            confirmed: Confirmed { history: HISTORY, lsn },
+            confirmed: Confirmed { history: server.history(), lsn },
             last_commit: None,
             stream: None,
             visible: Some(Visible { snapshot: server.snapshot().to_string(), after: lsn }),
             publication: Some(POLLED.to_owned()),
             gap: None,
-            at: Timestamp(0),
+            at: server.now(),
         };
         Self { checkpoint, rounds: Vec::new(), owner: None, epoch: 0, failing, random }
     }
@@ -106,7 +105,7 @@ impl Lease for Client {
             let (wal_end, snapshot) = (Lsn(server.wal), server.snapshot().to_string());
             server.write();
             let (epoch, checkpoint, rounds) = (own.epoch, own.checkpoint.clone(), own.rounds.clone());
-            Ok(Claim { history: HISTORY, wal_end, snapshot, epoch, checkpoint, rounds, shares_stream: false })
+            Ok(Claim { history: server.history(), wal_end, snapshot, epoch, checkpoint, rounds, shares_stream: false })
         })
         .await
     }
@@ -124,11 +123,12 @@ impl Lease for Client {
     }
 
     async fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> Result<(), Fault> {
+        let now = self.server.lock().unwrap().now();
         let confirmed = self.write(|own| {
             let Some(round) = own.rounds.iter().find(|round| round.end == end && own.checkpoint.gap.is_none()) else {
                 return;
             };
-            own.checkpoint.confirmed.lsn = end;
+            (own.checkpoint.confirmed.lsn, own.checkpoint.at) = (end, now);
             own.checkpoint.visible = Some(Visible { snapshot: round.snapshot.clone(), after: end });
             own.checkpoint.stream = stream.cloned().or(own.checkpoint.stream.take());
             own.rounds.retain(|round| round.end > end);
@@ -137,7 +137,7 @@ impl Lease for Client {
     }
 
     async fn note_gap(&self, gap: &str) -> Result<(), Fault> {
-        self.write(|own| own.checkpoint.gap = Some(gap.to_owned())).await.map(drop)
+        self.write(|own| _ = own.checkpoint.gap.get_or_insert_with(|| gap.to_owned())).await.map(drop)
     }
 
     async fn replace(&self, checkpoint: &Checkpoint, rounds: &[Round]) -> Result<(), Fault> {
@@ -148,7 +148,8 @@ impl Lease for Client {
 
 fn rows<'a>(server: &'a Server, range: Range<'_>) -> Vec<&'a Row> {
     let mut rows = server.between(&Snapshot::parse(range.after), &Snapshot::parse(range.up_to));
-    rows.retain(|row| !row.deleted);
+    // A row from a dump may have an id that this cluster only reaches later.
+    rows.retain(|row| !row.deleted && row.xid <= row.xmin);
     rows
 }
 

@@ -4,6 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use waljet_event::{History, Lsn, Timestamp};
+
+/// The WAL that the end of a transaction writes.
+pub(crate) const COMMIT_RECORD: u64 = 40;
+
 pub(crate) type Shared = Arc<Mutex<Server>>;
 
 /// As `pg_snapshot`.
@@ -41,7 +46,12 @@ pub(crate) struct Row {
     pub(crate) id: String,
     pub(crate) key: u8,
     pub(crate) xid: u64,
+    /// The transaction that wrote it in this cluster.
+    pub(crate) xmin: u64,
     pub(crate) seq: i64,
+    pub(crate) created_at: i64,
+    /// Where its commit ends in the WAL of this cluster.
+    pub(crate) commit_end: u64,
     /// Whether the clean-up has deleted it.
     pub(crate) deleted: bool,
 }
@@ -54,8 +64,15 @@ struct Flushed {
     committed: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Server {
+    system_id: u64,
+    /// Where its earlier timelines ended.
+    pub(crate) switch_points: Vec<(u32, Lsn)>,
+    /// The position of the slot, if there is one.
+    pub(crate) slot: Option<u64>,
+    /// It ticks with each insert, and does not go back with the database.
+    pub(crate) clock: i64,
     /// How often it has crashed.
     pub(crate) life: u64,
     pub(crate) wal: u64,
@@ -64,7 +81,7 @@ pub(crate) struct Server {
     next_xid: u64,
     xmax: u64,
     sequence: i64,
-    running: BTreeSet<u64>,
+    pub(crate) running: BTreeSet<u64>,
     /// Running transactions that survive a crash.
     prepared: BTreeSet<u64>,
     locks: BTreeMap<u8, u64>,
@@ -72,6 +89,14 @@ pub(crate) struct Server {
 }
 
 impl Server {
+    pub(crate) fn history(&self) -> History {
+        History { system_id: self.system_id, timeline: self.switch_points.len() as u32 + 1 }
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp::from_unix_micros(self.clock)
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         Snapshot { xmax: self.xmax, running: self.running.range(..self.xmax).copied().collect() }
     }
@@ -103,7 +128,9 @@ impl Server {
     pub(crate) fn insert(&mut self, key: u8, xid: u64) -> Row {
         self.sequence += 1;
         self.wal += 64;
-        Row { id: format!("event-{}", self.sequence), key, xid, seq: self.sequence, deleted: false }
+        self.clock += 1;
+        let id = format!("event-{}", self.clock);
+        Row { id, key, xid, xmin: xid, seq: self.sequence, created_at: self.clock, commit_end: 0, deleted: false }
     }
 
     /// Makes a transaction durable before it is visible: PREPARE TRANSACTION, or a commit that waits for a standby.
@@ -114,9 +141,9 @@ impl Server {
 
     /// Ends a transaction or a savepoint, and makes these rows visible. Nothing is flushed.
     pub(crate) fn end(&mut self, xid: u64, rows: Vec<Row>) {
-        self.wal += 40;
+        self.wal += COMMIT_RECORD;
         self.xmax = self.xmax.max(xid + 1);
-        self.committed.extend(rows);
+        self.committed.extend(rows.into_iter().map(|row| Row { commit_end: self.wal, ..row }));
         self.running.remove(&xid);
         self.prepared.remove(&xid);
         self.locks.retain(|_, holder| *holder != xid);
@@ -131,6 +158,27 @@ impl Server {
         let xid = self.begin();
         self.end(xid, Vec::new());
         self.flush();
+    }
+
+    /// Rolls back all open transactions.
+    pub(crate) fn end_sessions(&mut self) {
+        self.running.clone().into_iter().for_each(|xid| self.end(xid, Vec::new()));
+    }
+
+    pub(crate) fn promote(&mut self) {
+        self.switch_points.push((self.history().timeline, Lsn(self.wal)));
+    }
+
+    /// Becomes another cluster with the same transaction ids, as after `pg_upgrade`.
+    pub(crate) fn upgrade(&mut self, system_id: u64) {
+        (self.system_id, self.switch_points) = (system_id, Vec::new());
+    }
+
+    /// Becomes another cluster, in which the transaction `xid` loads all rows.
+    pub(crate) fn load_as_dump(&mut self, system_id: u64, xid: u64) {
+        self.upgrade(system_id);
+        (self.wal, self.next_xid, self.xmax) = (xid * COMMIT_RECORD, xid + 1, xid + 1);
+        self.committed.iter_mut().for_each(|row| (row.xmin, row.commit_end) = (xid, 0));
     }
 
     /// Loses what is not on disk. Its transaction ids and positions are used again.

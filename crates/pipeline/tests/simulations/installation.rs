@@ -1,0 +1,164 @@
+//! Seeded lives of a whole installation: writers, relay, journal, clean-up and a consumer, with a slot or with polling.
+//!
+//! With the built-in broker, the database goes back to any earlier moment, also in another cluster. With a shared one,
+//! it moves, and the stream loses any range of messages. The process is killed before each such incident.
+//!
+//! - In the end, each event of the database has one effect in it, in the order of its key, and nothing else has one.
+//! - The journal gives up only what the clean-up has removed, and the stream has all the rest.
+//!
+//! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
+
+mod catch_up;
+mod consumer;
+mod incidents;
+mod process;
+mod slot;
+
+use std::cell::{Cell, RefCell};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use fastrand::Rng;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use waljet_pipeline::testing::{Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal};
+
+use self::consumer::Consumer;
+use self::incidents::Backup;
+use self::slot::PUBLICATION;
+use crate::polling::client::Own;
+use crate::polling::server::Server;
+use crate::polling::{Totals, World, writers};
+use crate::seeds::{seeds, with_paused_clock};
+
+const SEEDS: u64 = 40;
+const INCIDENTS: usize = 10;
+
+/// The outbox has so many rows before the installation. They are no events, and stay.
+const OLD_ROWS: usize = 3;
+
+/// A mistake that is made on purpose, to show that the simulation finds it. Release 0.4.0 has the first two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mistake {
+    CatchUpAsksOnlyTheStream,
+    PositionPassesTheJournal,
+    BoundaryIgnoresWriters,
+    HolesAreIgnored,
+}
+
+struct Installation {
+    world: World,
+    journal: MemoryJournal,
+    consumer: RefCell<Consumer>,
+    /// The last sequence that the clean-up may have given up.
+    expired_to: Cell<u64>,
+    polls: bool,
+    has_own_broker: bool,
+    /// Otherwise only the messages expire.
+    deletes_rows: bool,
+    mistake: Option<Mistake>,
+    log: RefCell<Vec<String>>,
+}
+
+impl Installation {
+    fn new(seed: u64, mistake: Option<Mistake>) -> Self {
+        let [polls, has_own_broker, deletes_rows] = [1, 2, 4].map(|bit| seed & bit != 0);
+        let mut server = Server::default();
+        let xid = server.begin();
+        let rows = (0..OLD_ROWS).map(|_| server.insert(0, xid)).collect();
+        server.end(xid, rows);
+        let mut own = Own::new(&mut server, 0.0, Rng::with_seed(seed));
+        if !polls {
+            (server.slot, own.checkpoint.publication) = (Some(server.wal), Some(PUBLICATION.to_owned()));
+        }
+        let world = World {
+            server: Arc::new(Mutex::new(server)),
+            own: Arc::new(Mutex::new(own)),
+            // The broker's memory of ids must not hide a repeated event.
+            broker: Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::ZERO, seed),
+            dead_letters: MemoryDeadLetters::new(0.0, Duration::ZERO, seed),
+            journal: None,
+            until: Instant::now(),
+        };
+        Self {
+            world,
+            journal: MemoryJournal::new(&MemoryCheckpoints::new(0.0, seed), 0.0, seed),
+            consumer: RefCell::default(),
+            expired_to: Cell::new(0),
+            polls,
+            has_own_broker,
+            deletes_rows,
+            mistake,
+            log: RefCell::new(vec![format!("polls: {polls}, own broker: {has_own_broker}, deletes: {deletes_rows}")]),
+        }
+    }
+
+    fn note(&self, what: String) {
+        self.log.borrow_mut().push(what);
+    }
+
+    async fn live(&self, random: &mut Rng) -> Result<(), String> {
+        let mut backups: Vec<Backup> = Vec::new();
+        self.run_until(sleep(Duration::from_millis(300)), random.fork()).await?;
+        for _ in 0..INCIDENTS {
+            // A short life ends during the repair. In a quiet one, all events expire.
+            let life = if random.u8(..3) == 0 { random.u64(1..400) } else { random.u64(400..8_000) };
+            let (mut writers, until) = (JoinSet::new(), Instant::now() + Duration::from_secs(60));
+            for _ in 0..if random.u8(..5) == 0 { 0 } else { 4 } {
+                writers.spawn(writers::write(Arc::clone(&self.world.server), until, random.fork()));
+            }
+            // Services write before waljet starts.
+            sleep(Duration::from_millis(random.u64(0..1_500))).await;
+            let backup_at = random.u64(0..=life);
+            let meanwhile = async {
+                sleep(Duration::from_millis(backup_at)).await;
+                backups.push(self.back_up());
+                sleep(Duration::from_millis(life - backup_at)).await;
+            };
+            self.run_until(meanwhile, random.fork()).await?;
+            writers.shutdown().await;
+            self.suffer(&mut backups, random);
+        }
+        self.run_until(sleep(Duration::from_secs(15)), random.fork()).await?;
+        let totals =
+            Totals::of(&self.world.server.lock().unwrap().committed[OLD_ROWS..], &self.consumer.borrow().effects);
+        if totals != Totals::default() {
+            return Err(format!("{totals:?}"));
+        }
+        let stream = self.world.broker.by_sequence();
+        let hole =
+            (self.journal.floor()..=stream.len() as u64).find(|sequence| stream[*sequence as usize - 1].is_none());
+        hole.map_or(Ok(()), |sequence| Err(format!("the stream lacks {sequence}")))
+    }
+}
+
+fn simulate(seed: u64, mistake: Option<Mistake>) -> Result<(), String> {
+    with_paused_clock(async || {
+        let installation = Installation::new(seed, mistake);
+        let lived = Box::pin(installation.live(&mut Rng::with_seed(seed))).await;
+        lived.map_err(|what| format!("WALJET_SIM_SEED={seed}: {what}\n  {}", installation.log.borrow().join("\n  ")))
+    })
+}
+
+#[test]
+fn each_event_of_the_database_takes_effect_once_whatever_is_restored_or_lost() {
+    let mut failures: Vec<String> = seeds(SEEDS).filter_map(|seed| simulate(seed, None).err()).collect();
+    failures.sort_by_key(String::len);
+    assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures[..failures.len().min(4)].join("\n"));
+}
+
+#[test]
+fn the_simulation_detects_each_mistake() {
+    use Mistake::{BoundaryIgnoresWriters, CatchUpAsksOnlyTheStream, HolesAreIgnored, PositionPassesTheJournal};
+    // Each search begins at a seed that is known to show the mistake, which saves time.
+    for (mistake, first) in [
+        (CatchUpAsksOnlyTheStream, 0),
+        (PositionPassesTheJournal, 0),
+        (BoundaryIgnoresWriters, 0),
+        (HolesAreIgnored, 0),
+    ] {
+        let shows = |seed| simulate(seed, Some(mistake)).err().filter(|_| simulate(seed, None).is_ok());
+        let found = (first..first + 300).find_map(shows).unwrap_or_else(|| panic!("{mistake:?} does no harm"));
+        println!("{mistake:?}: {}", found.lines().next().unwrap());
+    }
+}

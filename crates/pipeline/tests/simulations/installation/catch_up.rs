@@ -1,0 +1,205 @@
+//! The model, as a catch-up sees it. Its ids are never used again, and its publication never changes.
+
+use std::collections::HashSet;
+
+use tokio::time::sleep;
+use waljet_event::{Lsn, Position, Timestamp};
+use waljet_fault::Fault;
+use waljet_pipeline::journal::{Limits, Recorder};
+use waljet_pipeline::poll::Lease;
+use waljet_pipeline::recovery::{
+    KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovery, Remains, RowAge, RowId, Rows, ServerState,
+    Site, SlotPosition, Snapshot, Terms,
+};
+use waljet_pipeline::testing::ListSource;
+use waljet_pipeline::{BrokerView, Confirmed, IdDigest, KnownRows, Visible};
+
+use super::slot::{STEP, identity, transaction, visible, wal};
+use super::{Installation, Mistake};
+use crate::polling::World;
+use crate::polling::server::{self, Row};
+
+pub(super) const TABLE: &str = "public.outbox";
+
+impl Installation {
+    pub(super) async fn catch_up(&self) -> Result<(), Fault> {
+        let mut servers = Servers { of: self, snapshot: Vec::new() };
+        let terms = Terms { accepts_move: true, has_own_broker: self.has_own_broker, ..Policy::Any.into() };
+        let Some(mut recovery) = Recovery::prepare(&mut servers, terms).await? else { return Ok(()) };
+        let (known, store, end) = (recovery.take_rows(), recovery.pass_store(), recovery.snapshot().at.lsn);
+        recovery.run(&servers, &mut Publisher { servers: &servers, known, store, end }).await.map(drop)
+    }
+}
+
+struct Servers<'a> {
+    of: &'a Installation,
+    snapshot: Vec<Row>,
+}
+
+impl Servers<'_> {
+    /// Returns the rows that are not certainly stored, by their sequence.
+    fn rows(&self, stored: Option<&Visible>) -> Vec<Row> {
+        let stored = stored.map(|stored| server::Snapshot::parse(&stored.snapshot)).unwrap_or_default();
+        let mut rows = self.of.world.server.lock().unwrap().committed.clone();
+        rows.retain(|row| !row.deleted && !stored.shows(row.xid) && row.xmin >= stored.xmin());
+        rows.sort_by_key(|row| row.seq);
+        rows
+    }
+}
+
+impl Site for Servers<'_> {
+    type Store = World;
+
+    fn store(&self) -> &World {
+        &self.of.world
+    }
+
+    fn recorder(&self) -> Option<Recorder> {
+        (self.of.mistake != Some(Mistake::CatchUpAsksOnlyTheStream)).then(|| self.of.recorder())
+    }
+
+    fn now(&self) -> Timestamp {
+        self.of.world.server.lock().unwrap().now()
+    }
+
+    fn same_tables(&self, _: Option<&str>, _: Option<&str>) -> bool {
+        true
+    }
+
+    async fn read_server(&mut self) -> Result<ServerState, Fault> {
+        let claimed = if self.of.polls { Some(self.of.client().claim().await?.identity()) } else { None };
+        let server = self.of.world.server.lock().unwrap();
+        let slot = server.slot.map(|lsn| SlotPosition { confirmed: Lsn(lsn), usable: true });
+        Ok(ServerState {
+            server: claimed.unwrap_or_else(|| identity(&server)),
+            slot,
+            standby: false,
+            rows_have_xid: true,
+        })
+    }
+
+    async fn check_alone(&self) -> Result<(), Fault> {
+        Ok(())
+    }
+
+    async fn drop_slot(&mut self) -> Result<(), Fault> {
+        sleep(STEP).await;
+        self.of.world.server.lock().unwrap().slot = None;
+        Ok(())
+    }
+
+    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
+        sleep(STEP).await;
+        self.snapshot = self.rows(stored);
+        let mut server = self.of.world.server.lock().unwrap();
+        server.write();
+        if !kept && !self.of.polls {
+            server.slot = Some(server.wal);
+        }
+        let at = Confirmed { history: server.history(), lsn: Lsn(server.wal) };
+        Ok(Snapshot { at, visible: visible(&server), rows: self.snapshot.len() as u64 })
+    }
+}
+
+impl Rows for Servers<'_> {
+    fn stream_name(&self) -> &str {
+        "SIM"
+    }
+
+    fn table_names(&self) -> String {
+        TABLE.to_owned()
+    }
+
+    fn check_order(&self) -> Result<(), Fault> {
+        Ok(())
+    }
+
+    fn broker(&self) -> impl BrokerView {
+        self.of.world.clone()
+    }
+
+    async fn remains(&self) -> Result<Remains, Fault> {
+        unreachable!("a refill brings back all that the stream loses")
+    }
+
+    async fn transactions_of_rows(&self, _: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
+        unreachable!("a refill brings back all that the stream loses")
+    }
+
+    fn leave_out(&mut self, _: &Limits) {}
+
+    async fn ages(
+        &self,
+        stored: Option<&Visible>,
+        _: Option<&Visible>,
+        mut each: impl FnMut(&str, IdDigest, RowAge),
+    ) -> Result<(), Fault> {
+        for Row { id, seq, created_at, xid, .. } in self.rows(stored) {
+            let age = RowAge { sequence: Some(seq), created_at: Some(created_at), xid: Some(xid), ..RowAge::default() };
+            each(TABLE, IdDigest::of(&id), age);
+        }
+        Ok(())
+    }
+
+    async fn open_dead_letters(&self, _: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
+        Ok(HashSet::new())
+    }
+
+    async fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> Result<bool, Fault> {
+        Ok(self.rows(None).iter().any(|row| snapshot.shows(row.xid) && row.created_at > at.unix_micros()))
+    }
+
+    async fn has_copied_rows(&self, snapshot: &Visible) -> Result<bool, Fault> {
+        Ok(self.rows(None).iter().any(|row| snapshot.shows(row.xid) && !snapshot.shows(row.xmin)))
+    }
+
+    async fn ids_in_tables(&self, _: &Visible) -> Result<HashSet<IdDigest>, Fault> {
+        unreachable!("the publication never changes")
+    }
+
+    async fn ids_stored(&self, _: &Position) -> Result<HashSet<IdDigest>, Fault> {
+        Ok(self.of.world.broker.by_sequence().iter().flatten().map(|id| IdDigest::of(id)).collect())
+    }
+
+    async fn ids_in_slot(&self, _: &KeptSlot, _: impl FnMut(IdDigest)) -> Result<(), Fault> {
+        unreachable!("the publication never changes")
+    }
+
+    async fn repeated_id(&self, _: Option<&Visible>) -> Result<Option<RowId>, Fault> {
+        Ok(None)
+    }
+
+    async fn rows_with_ids_in_stream(&self, _: Option<&Visible>, _: impl FnMut(KnownId)) -> Result<(), Fault> {
+        Ok(())
+    }
+}
+
+struct Publisher<'a> {
+    servers: &'a Servers<'a>,
+    known: KnownRows,
+    store: PassStore,
+    end: Lsn,
+}
+
+impl Passes for Publisher<'_> {
+    type Error = Fault;
+
+    async fn publish(&mut self, pass: Pass) -> Result<Passed, Fault> {
+        let Servers { of, snapshot } = self.servers;
+        let source = {
+            let server = of.world.server.lock().unwrap();
+            let frames = match pass {
+                Pass::Tables => transaction(snapshot, Lsn(self.end.0 - 1), self.end).collect(),
+                Pass::Slot(slot, to) | Pass::FormerTables(slot, to) => wal(&server, slot.from.0, to.0),
+            };
+            ListSource::new(identity(&server), frames, self.end)
+        };
+        let (stores, known) = ((self.store.clone(), of.world.dead_letters.clone()), std::mem::take(&mut self.known));
+        Box::pin(source.publish(of.world.broker.sink_by_id(), stores, (known, Some(of.recorder())), 0)).await
+    }
+
+    async fn advance(&mut self, to: Lsn) -> Result<(), Fault> {
+        self.servers.of.world.server.lock().unwrap().slot = Some(to.0);
+        Ok(())
+    }
+}
