@@ -279,6 +279,27 @@ def test_deployments_on_empty_disks_lose_and_repeat_nothing(either: Installation
 
 
 @pytest.mark.slow
+def test_a_first_start_that_loses_a_connection_still_cleans_up() -> None:
+    with installed(has_slot=False) as shop:
+        with psycopg.connect(shop.postgres.url(database="shop"), autocommit=True) as connection:
+            connection.execute(
+                """CREATE SEQUENCE tries;
+                CREATE FUNCTION cut() RETURNS event_trigger SECURITY DEFINER LANGUAGE plpgsql AS $$ BEGIN
+                    IF to_regclass('waljet.consumer') IS NOT NULL AND nextval('public.tries') = 1 THEN
+                        PERFORM pg_terminate_backend(pg_backend_pid());
+                    END IF;
+                END $$;
+                CREATE EVENT TRIGGER cut ON ddl_command_end EXECUTE FUNCTION cut()"""
+            )
+        serve = shop.serve((), WALJET_RETENTION__KEEP="1s", WALJET_RETENTION__INTERVAL="200ms")
+        serve.wait_until("to lead", serve.leads)
+        assert "waiting until this is fixed" in serve.log.read_text()
+        assert shop.count("waljet.installation WHERE created_at IS NOT NULL") == 1
+        shop.place(10)
+        wait_for("the clean-up", lambda: shop.count("outbox") == 0)
+
+
+@pytest.mark.slow
 def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothing(either: Installation) -> None:
     shop = either
     shop.variables |= {"WALJET_RETENTION__KEEP": "1s", "WALJET_RETENTION__INTERVAL": "200ms"}
@@ -432,8 +453,7 @@ def test_a_database_that_may_be_a_copy_waits_for_an_answer(
     if slot:
         shop.variables["WALJET_POSTGRES__SLOT"] = slot
 
-    # Only a polling relay can continue in another cluster without a gap.
-    serve = shop.serve(**({"WALJET_POSTGRES__SOURCE": "poll"} if (kind, answer[0]) == ("dump", "serve") else {}))
+    serve = shop.serve()
     serve.wait_until("to ask", lambda: serve.status().get("code") == "may-be-copy")
     assert not serve.is_ready()
     assert f"waljet {' '.join(answer)}" in serve.status()["hint"]

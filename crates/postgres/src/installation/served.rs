@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
@@ -44,6 +45,8 @@ pub enum Source {
         /// Whether the table is polled.
         polls: bool,
     },
+    /// The installation has lost its slot, and this server allows none, for this reason.
+    NoSlotHere(String),
     /// The installation is new, and can have a slot.
     Slot,
     /// The installation is new, and has to poll for this reason.
@@ -145,15 +148,31 @@ impl Served {
         self.rows("store where the installation runs", &sql).await.map(drop)
     }
 
+    /// Makes the relay catch up from the tables if the database comes from a dump. In the same cluster, nothing else shows
+    /// that, and a slot that has stayed would send the events that were committed after the dump.
+    pub async fn note_dump(&self) -> Result<(), Fault> {
+        let sql = format!(
+            "UPDATE waljet.checkpoint c SET gap = format('the database was restored from a dump [%s]',
+                CASE publication WHEN '{POLLED}' THEN '{POLL_START}' ELSE '{SLOT_MOVED}' END)
+            FROM waljet.installation i WHERE i.slot = {} AND c.slot = i.slot AND object_ids <> {OBJECT_IDS}",
+            self.slot
+        );
+        self.rows("store that the database comes from a dump", &sql).await.map(drop)
+    }
+
     /// Returns the source of an earlier start, or else the best one that the server and the role allow. `with_slot` has
     /// the settings for a slot.
     pub async fn source(&self, with_slot: &SourceOptions) -> Result<Source, Fault> {
         const CONTEXT: &str = "find out how the outbox is read";
         let slot = &self.slot;
+        let mut had_slot = false;
         if self.has("checkpoint").await? {
             let sql = format!("SELECT publication = '{POLLED}' AS polls FROM waljet.checkpoint WHERE slot = {slot}");
             if let Some(checkpoint) = self.rows(CONTEXT, &sql).await?.first() {
-                return Ok(Source::Kept { polls: flag(checkpoint, "polls") });
+                if flag(checkpoint, "polls") {
+                    return Ok(Source::Kept { polls: true });
+                }
+                had_slot = true;
             }
         }
         let sql =
@@ -161,8 +180,18 @@ impl Served {
         if !self.rows(CONTEXT, &sql).await?.is_empty() {
             return Ok(Source::Kept { polls: false });
         }
+        let reason = self.why_no_slot(with_slot).await?;
+        Ok(match had_slot {
+            true => reason.map_or(Source::Kept { polls: false }, Source::NoSlotHere),
+            false => reason.map_or(Source::Slot, Source::Polling),
+        })
+    }
+
+    async fn why_no_slot(&self, with_slot: &SourceOptions) -> Result<Option<String>, Fault> {
+        const CONTEXT: &str = "find out whether a slot can be read";
+        let slot = &self.slot;
         if let Some(reason) = check(with_slot, &SharedControl::default()).await.iter().find_map(why_no_slot) {
-            return Ok(Source::Polling(reason.to_owned()));
+            return Ok(Some(reason.to_owned()));
         }
         for table in &with_slot.tables {
             let sql = format!(
@@ -172,15 +201,14 @@ impl Served {
                 quote_literal(&with_slot.publication)
             );
             if !self.rows(CONTEXT, &sql).await?.is_empty() {
-                return Ok(Source::Polling(format!("only the owner of table {} may publish it", table.name)));
+                return Ok(Some(format!("only the owner of table {} may publish it", table.name)));
             }
         }
         // The name of a slot is unique in the whole server.
         let sql = format!("SELECT database FROM pg_replication_slots WHERE slot_name = {slot}");
-        let taken = |row: &SimpleQueryRow| {
-            Source::Polling(format!("database {:?} has the slot {:?}", text(row, "database"), with_slot.slot))
-        };
-        Ok(self.rows(CONTEXT, &sql).await?.first().map_or(Source::Slot, taken))
+        let taken =
+            |row: &SimpleQueryRow| format!("database {:?} has the slot {:?}", text(row, "database"), with_slot.slot);
+        Ok(self.rows(CONTEXT, &sql).await?.first().map(taken))
     }
 
     /// Returns whether the only relay that has used the database is the one with this other checkpoint.

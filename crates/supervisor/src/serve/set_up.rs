@@ -39,8 +39,12 @@ impl SetUp<'_> {
         }
         Box::pin(after_dev::take_over(base, database)).await?;
         let source = database.source(&base.complete(Installed::default())?.config.relay.source).await?;
-        let polls = matches!(source, Source::Kept { polls: true } | Source::Polling(_));
-        let is_new = !matches!(source, Source::Kept { .. });
+        // Only the built-in store guarantees that each event has a row, which polling needs.
+        let gives_up_slot = matches!(source, Source::NoSlotHere(_)) && base.own_nats.is_some();
+        let polls = gives_up_slot || matches!(source, Source::Kept { polls: true } | Source::Polling(_));
+        let is_new = matches!(source, Source::Slot | Source::Polling(_));
+        // After a lost connection, the next attempt finds the checkpoint. Without the record, nothing is ever cleaned up.
+        base.is_creating.set(is_new || base.is_creating.get());
         let config = base.complete(Installed { polls, ..Installed::default() })?.config;
         if base.own_nats.is_some() && !is_new {
             Box::pin(check_journal(&config.relay)).await?;
@@ -53,11 +57,12 @@ impl SetUp<'_> {
         for other in config.dispatch.options.databases.iter().filter(|_| !with.dispatch) {
             init::consumer(other, &Roles::default(), &Changes(*host)).await?;
         }
-        database.store_place(&base.place(), is_new).await.map_err(|fault| match fault.action {
+        database.store_place(&base.place(), base.is_creating.get()).await.map_err(|fault| match fault.action {
             Action::Retry => fault,
             _ => fault.hint("let the owner of the tables upgrade them: waljet init"),
         })?;
-        if is_new && !base.is_given("postgres.source") {
+        base.is_creating.set(false);
+        if (is_new || gives_up_slot) && !base.is_given("postgres.source") {
             report(&source);
         }
         let created_at = database.record().await?.and_then(|record| record.created_at);
@@ -92,6 +97,9 @@ pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<S
         let fault = halt(SERVE, format!("waljet serve has never run with {address}"));
         return Err(fault.hint("check DATABASE_URL; a new installation needs no flag: waljet serve").into());
     }
+    if base.own_nats.is_some() {
+        database.note_dump().await?;
+    }
     database.store_place(&place, false).await?;
     Ok(format!("{address} is the original of {place:?}; a waiting waljet serve continues by itself"))
 }
@@ -118,7 +126,7 @@ fn has_own_outbox(relay: &RelayOptions) -> bool {
 
 fn report(source: &Source) {
     match source {
-        Source::Polling(reason) => info!(
+        Source::Polling(reason) | Source::NoSlotHere(reason) => info!(
             reason,
             "the outbox is polled, because no slot can be read: its rows must stay until the clean-up removes them; \
              later starts keep this source (docs/advanced/polling.md)"

@@ -37,6 +37,8 @@ pub(super) struct Base {
     pub(super) process: String,
     /// Keeps the port of the admin endpoint from another process that starts at the same moment.
     pub(super) admin_port: Cell<Option<TcpListener>>,
+    /// Whether this process has begun to create the installation, and has not recorded that yet.
+    pub(super) is_creating: Cell<bool>,
     given: Effective,
     inputs: Inputs,
     settings: Settings,
@@ -100,7 +102,16 @@ impl Base {
             refuse_what_a_refill_lacks(&config.relay)?;
         }
         let process = format!("{} {}", waljet_fault::process_name(), hex(&random[18..]));
-        Ok(Self { config, own_nats, process, admin_port: Cell::new(admin_port), given, inputs, settings })
+        Ok(Self {
+            config,
+            own_nats,
+            process,
+            admin_port: Cell::new(admin_port),
+            is_creating: Cell::new(false),
+            given,
+            inputs,
+            settings,
+        })
     }
 
     pub(super) fn nats_url(&self) -> &str {

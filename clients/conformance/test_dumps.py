@@ -1,0 +1,123 @@
+"""A database moves by a dump when its first events have expired, and the relay is behind."""
+
+import re
+import shlex
+import subprocess
+
+import psycopg
+import pytest
+from rig.process import Process, free_port
+from rig.serve import Installation, installed
+from rig.servers import Nats, Postgres, program
+
+pytestmark = pytest.mark.slow
+
+USE_IDS = "DO $$ BEGIN FOR n IN 1..2000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
+SHORT_RETENTION = {"WALJET_RETENTION__KEEP": "1s", "WALJET_RETENTION__INTERVAL": "200ms"}
+
+
+def dump(shop: Installation) -> bytes:
+    tool = shop.postgres.binaries / "pg_dump"
+    if not tool.exists():
+        pytest.skip("this PostgreSQL has no pg_dump")
+    return subprocess.check_output([tool, "--format=custom", shop.variables["DATABASE_URL"]])
+
+
+def load(shop: Installation, archive: bytes, *options: str) -> None:
+    url = shop.variables["DATABASE_URL"]
+    subprocess.run([shop.postgres.binaries / "pg_restore", *options, f"--dbname={url}"], input=archive, check=True)
+
+
+def move(shop: Installation, *, allows_slot: bool) -> None:
+    archive, folder = dump(shop), shop.folder / f"after-{shop.postgres.port}"
+    shop.postgres.crash()
+    folder.mkdir(0o755)
+    shop.postgres = Postgres(folder, shop.postgres.binaries)
+    with psycopg.connect(shop.postgres.url(), autocommit=True) as connection:
+        connection.execute(f"CREATE ROLE shop LOGIN {'REPLICATION' if allows_slot else ''}")
+        connection.execute("CREATE DATABASE shop OWNER shop")
+    shop.variables["DATABASE_URL"] = shop.postgres.url("shop", "shop")
+    load(shop, archive)
+
+
+def wait_until_forgotten(shop: Installation, events: int) -> None:
+    shop.wait_for_rows(f"waljet.journal WHERE floor > {events} AND NOT EXISTS (TABLE waljet.journal_page)", 1)
+
+
+def test_serve_follows_its_database_to_a_server_with_a_slot_and_to_two_without() -> None:
+    with installed(has_slot=True) as shop:
+        # The rows stay, so only the boundary keeps them from being published again.
+        shop.variables |= SHORT_RETENTION | {"WALJET_RETENTION__MODE": "off"}
+        shop.sql(USE_IDS)
+        serve = shop.lead()
+        shop.place(10)
+        wait_until_forgotten(shop, 10)
+        for allows_slot in True, False, False:
+            assert serve.stop() == 0
+            shop.place(10)
+            move(shop, allows_slot=allows_slot)
+            # The new server gives these rows a transaction id that the old checkpoint shows as published.
+            shop.place(5)
+            shop.waljet("serve", "--is-original")
+            serve = shop.lead()
+            shop.place(5)
+            shop.check_effects()
+            assert shop.count("pg_replication_slots") == allows_slot
+
+
+def test_a_dump_that_is_loaded_in_place_gets_no_later_event_from_the_slot() -> None:
+    with installed(has_slot=True) as shop:
+        serve = shop.lead()
+        shop.place(10)
+        shop.check_effects()
+        assert serve.stop() == 0
+        shop.place(10)
+        archive = dump(shop)
+        shop.place(10)
+        load(shop, archive, "--clean")
+        shop.waljet("serve", "--is-original")
+        serve = shop.lead()
+        shop.place(5)
+        shop.check_effects()
+        assert serve.stored() == 25
+
+
+@pytest.mark.parametrize(("order", "choice"), [("seq", None), ("created_at", "skip"), ("created_at", "publish")])
+def test_run_is_exact_with_numbered_rows_and_otherwise_offers_those_in_doubt(order: str, choice: str | None) -> None:
+    with installed(has_slot=True) as shop:
+        nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+        shop.variables = SHORT_RETENTION | {
+            "DATABASE_URL": shop.variables["DATABASE_URL"],
+            "NATS_URL": nats.url,
+            "WALJET_ADMIN__LISTEN": f"127.0.0.1:{free_port()}",
+            "WALJET_NATS__DUPLICATE_WINDOW": "1s",
+            "WALJET_RETENTION__STREAM": "true",
+            "WALJET_OUTBOX__COLUMNS__SEQUENCE": order,
+        }
+
+        def start(command: str) -> Process:
+            words = [program("WALJET_PROGRAM") if word == "waljet" else word for word in shlex.split(command)]
+            return Process(shop.folder / "relay", ["env", *words], variables=shop.variables)
+
+        shop.waljet("init")
+        shop.sql("ALTER TABLE outbox DROP xid")
+        relay = start("waljet run")
+        try:
+            shop.place(10)
+            wait_until_forgotten(shop, 10)
+            assert relay.stop() == 0
+            shop.place(7)
+            move(shop, allows_slot=True)
+            command = "waljet run --catch-up"
+            assert command in shop.waljet("run", code=4)
+            if choice:
+                refusal = shop.waljet("run", "--catch-up", code=4)
+                assert "10 rows of public.outbox are in doubt" in refusal
+                command = re.findall(rf"WALJET_POSTGRES__IN_DOUBT={choice} [^;\n]*", refusal)[-1]
+            relay = start(command)
+            is_done = "waljet.checkpoint WHERE gap IS NULL AND stream_sequence > 10"
+            relay.wait_until("to catch up", lambda: shop.count(is_done))
+            assert shop.sql("SELECT stream_sequence FROM waljet.checkpoint") == [(27 if choice == "publish" else 17,)]
+        finally:
+            relay.kill()
+            nats.kill()
