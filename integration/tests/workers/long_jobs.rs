@@ -73,7 +73,7 @@ async fn the_transaction_of_a_job_whose_worker_has_frozen_is_ended() -> Result<(
 async fn the_ticket_of_a_job_outlives_nothing_but_takeovers() -> Result<()> {
     const TAKEOVER: &str = "UPDATE waljet.consumer SET epoch = epoch + 1, owner = 'next'";
     const REWIND: &str = "UPDATE waljet.consumer SET epoch = epoch + 1";
-    let (mut shop, _worker, job) = handed_over().await?;
+    let (shop, _worker, job) = handed_over().await?;
     let url = shop.rig.postgres.url();
     let adoption = format!("SET LOCAL waljet.adopts_jobs = on; {TAKEOVER}");
     let older = |age| format!("UPDATE waljet.consumer_job SET reported_at = now() - interval '{age}'; {TAKEOVER}");
