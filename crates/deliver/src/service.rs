@@ -157,11 +157,6 @@ impl Deliverer {
         match (self.company, fault.action) {
             (Company::Alone, Action::Gap) => Err(fault),
             (Company::Alone, action) if action != Action::Retry && !memory.has_started => Err(fault),
-            (_, Action::Gap) => {
-                let hint = fault.hint.as_deref().unwrap_or_default();
-                let hint = format!("{hint}, or start this process again with --accept-gap");
-                Ok(State::hindered_by(&fault.hint(hint)))
-            }
             _ => Ok(State::hindered_by(&fault)),
         }
     }

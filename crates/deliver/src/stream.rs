@@ -8,7 +8,8 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, unfold};
 use tokio::time::Instant;
-use waljet_fault::{Action, Fault};
+use waljet_fault::Remedy::AcceptWebhookGap;
+use waljet_fault::{Action, Fault, command};
 use waljet_stream::reader::{Gap, Page, Pages, Position, Requests, Stream};
 
 use crate::error::{EXPIRED, GAP, STREAM};
@@ -110,7 +111,7 @@ impl Source {
             Gap::Expired { from, to } => format!("has lost messages {from} to {to} before the deliverer has read them"),
         };
         Fault::new(GAP, format!("stream {:?} {what}: targets may miss events", self.stream))
-            .hint("to continue with what the stream has: waljet deliver --accept-gap")
+            .hint(format!("to continue with what the stream has: {AcceptWebhookGap}"))
     }
 }
 
@@ -130,7 +131,7 @@ pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'stati
 async fn next(pages: &mut Pages) -> Result<Page, Gap> {
     let page = pages.next().await?;
     if let Some((from, to)) = page.removed {
-        let hint = "to send them: add a name to deliver.replays, and run waljet replay with that name";
+        let hint = format!("to send them: add a name to deliver.replays, and run {} with that name", command("replay"));
         tracing::error!(code = %EXPIRED, from, to, hint, "messages were removed from the stream that may have been for a target");
     }
     Ok(page)

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, shell_option};
+use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, command, shell_option};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{ConnectOptions, PinnedSession, ServerError};
 use waljet_schema::{CONSUMER_LEASE, LOCK};
@@ -236,8 +236,8 @@ fn with_hint(fault: Fault, role: &str) -> Fault {
 /// Says how a role gets the privileges for all commands about consumers.
 fn with_grant(fault: Fault, role: &str) -> Fault {
     fault.hint(format!(
-        "connect with the role of the dispatcher, or with the one that owns table waljet.consumer; or let that owner \
-         give role {role:?} the dispatcher's privileges: waljet init --consumer {}",
-        shell_option("--dispatcher", role)
+        "connect with the role of the dispatcher, or with the one that owns table waljet.consumer; or let that \
+         owner give role {role:?} the dispatcher's privileges: {}",
+        command(format!("init --consumer {}", shell_option("--dispatcher", role)))
     ))
 }

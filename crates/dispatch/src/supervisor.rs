@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, error_span, info, warn};
 use waljet_engine::error::{BROKER, DATABASE, REMOVED, STREAM};
 use waljet_engine::renewal::Owners;
-use waljet_fault::{Fault, shell_option};
+use waljet_fault::{Fault, command, shell_option};
 use waljet_jetstream::error::SILENCE_HINT;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
@@ -267,5 +267,8 @@ fn with_hint(fault: Fault, database: &ConnectOptions) -> Fault {
         return fault;
     }
     let role = shell_option("--dispatcher", database.user());
-    fault.hint(format!("if a privilege is missing, as the owner of schema waljet: waljet init --consumer {role}"))
+    fault.hint(format!(
+        "if a privilege is missing, as the owner of schema waljet: {}",
+        command(format!("init --consumer {role}"))
+    ))
 }

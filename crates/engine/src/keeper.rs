@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, shell_option};
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, command, shell_option};
 use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
@@ -271,7 +271,7 @@ impl Job {
             _ => return,
         };
         for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
-            let hint = format!("waljet dead-letters list {}", shell_option("--consumer", consumer));
+            let hint = command(format!("dead-letters list {}", shell_option("--consumer", consumer)));
             let code = "consumer-handler";
             tracing::error!(
                 target: LOG,

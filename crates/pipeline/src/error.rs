@@ -1,6 +1,7 @@
 //! The codes of the faults that the pipeline detects itself.
 
 use waljet_fault::Code;
+use waljet_fault::Remedy::AcceptGap;
 
 /// A replication message is not what the protocol describes.
 pub const UNDECODABLE: Code = Code::retry("undecodable-message");
@@ -48,9 +49,6 @@ pub const OUTBOX_RENAMED: Code = Code::retry("outbox-renamed");
 pub const READ_BACK: Code = Code::retry("read-back-stuck");
 /// The stream does not show whether events are stored.
 pub const READ_BACK_INCOMPLETE: Code = Code::retry("read-back-incomplete");
-/// The hint if the stream contains events of another database.
-pub const OTHER_DATABASES_STREAM: &str =
-    "use another stream for this database, or continue with this one: waljet run --accept-gap";
 /// The stream has another event of the same id.
 pub const SAME_ID: Code = Code::dead_letter("same-id");
 
@@ -380,3 +378,9 @@ pub const CODES: &[(Code, &str)] = &[
          contains them.",
     ),
 ];
+
+/// Returns the hint for a stream that contains events of another database.
+#[must_use]
+pub fn other_databases_stream() -> String {
+    format!("use another stream for this database, or continue with this one: {AcceptGap}")
+}

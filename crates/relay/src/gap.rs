@@ -1,8 +1,9 @@
 //! Finds gaps without running a relay. A lost slot leaves one if the stream shows that a relay has read from the slot.
 
 use waljet_event::{Lsn, Position};
-use waljet_fault::{Action, Check, Fault, Finding};
-use waljet_pipeline::error::{CHECKPOINT_MISSING, OTHER_DATABASES_STREAM, PUBLICATION_CHANGED, STREAM_AHEAD};
+use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::{Action, Check, Fault, Finding, command};
+use waljet_pipeline::error::{CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream};
 use waljet_pipeline::gap::{self, SlotView};
 use waljet_pipeline::{Checkpoint, Checkpoints, compare_stream, pending_gap};
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
@@ -35,7 +36,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
             fault
                 .message
                 .push_str(&format!("; stream {:?} already has events, the last one at {last}", config.stream.stream));
-            fault.hint = Some("waljet init --backfill publishes the rows that the stream lacks".to_owned());
+            fault.hint = Some(format!("{} publishes the rows that the stream lacks", command("init --backfill")));
             return;
         }
         describe_loss(fault, &config.source.slot, &config.stream.stream, &last);
@@ -58,9 +59,13 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
 /// Names the repair in the fault of a slot that lacks WAL. The source only knows that the slot is useless.
 pub(crate) fn hint_at_catch_up(fault: &mut Fault) {
     if [SLOT_INVALIDATED, WAL_REMOVED].contains(&fault.code) {
-        let hint = "waljet run --catch-up publishes what is missing from the table; to continue without it: \
-            waljet slot drop --yes, waljet slot create, and waljet run --accept-gap";
-        fault.hint = Some(hint.to_owned());
+        let hint = format!(
+            "{CatchUp} publishes what is missing from the table; to continue without it: {}, {}, and \
+                 {AcceptGap}",
+            command("slot drop --yes"),
+            command("slot create")
+        );
+        fault.hint = Some(hint);
     }
 }
 
@@ -116,9 +121,9 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
     }
     let history = waljet_postgres::identify(&config.source.connect).await.ok()?;
     let hint = if history.system_id != last.position.history.system_id {
-        OTHER_DATABASES_STREAM
+        other_databases_stream()
     } else if !config.polls() && last.position.commit_lsn > wal_end(config).await? {
-        "waljet run --catch-up publishes what this database has and the stream lacks"
+        format!("{CatchUp} publishes what this database has and the stream lacks")
     } else {
         return None;
     };
@@ -168,11 +173,11 @@ pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
 
 /// Adds to the fault from which position events may be missing, and how to continue.
 fn describe_loss(fault: &mut Fault, slot: &str, stream: &str, last: &Position) {
-    let remedy = "waljet slot create, and waljet run --accept-gap";
+    let remedy = format!("{}, and {AcceptGap}", command("slot create"));
     let (what, remedy) = if fault.code == SLOT_MISSING {
-        (format!("slot {slot:?} does not exist"), remedy.to_owned())
+        (format!("slot {slot:?} does not exist"), remedy)
     } else {
-        (fault.message.clone(), format!("waljet slot drop --yes, {remedy}"))
+        (fault.message.clone(), format!("{}, {remedy}", command("slot drop --yes")))
     };
     fault.action = Action::Gap;
     fault.message = format!(
@@ -180,8 +185,8 @@ fn describe_loss(fault: &mut Fault, slot: &str, stream: &str, last: &Position) {
          no slot"
     );
     fault.hint = Some(format!(
-        "waljet run --catch-up publishes what is missing from the table; or compare the ids in the table with \
-         Nats-Msg-Id in the stream from there on, and publish what is missing yourself; then {remedy}"
+        "{CatchUp} publishes what is missing from the table; or compare the ids in the table with Nats-Msg-Id in \
+         the stream from there on, and publish what is missing yourself; then {remedy}"
     ));
 }
 

@@ -13,7 +13,7 @@ use waljet_engine::outlet::{End, Outlet};
 use waljet_engine::ownership::Ownership;
 use waljet_engine::rules::{Arrived, Failure, Flow, Position, Read};
 use waljet_engine::ticks;
-use waljet_fault::Repeats;
+use waljet_fault::{Repeats, command};
 use waljet_stream::{Broker, Event};
 
 use super::Role;
@@ -315,8 +315,10 @@ impl Outlet for &mut RemoteWorkers {
                     self.declaration = Some(declaration.clone());
                 }
                 for pattern in self.rules.declared(flow, declaration) {
-                    let hint =
-                        "deploy workers before producers; waljet consumers rewind --before-declaration reaches them";
+                    let hint = format!(
+                        "deploy workers before producers; {} reaches them",
+                        command("consumers rewind --before-declaration")
+                    );
                     tracing::warn!(pattern, hint, "skipping events that are older than their type's declaration");
                 }
                 // The commands `pause` and `resume` wait for this.

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, process_name};
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, command, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::NO_FULL_SCAN;
@@ -127,7 +127,7 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
         let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, WITHOUT_WORKERS)));
         tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
     } else if state.is_older() && !upgrade(tx, &state).await? {
-        let hint = "as their owner: waljet init --consumer";
+        let hint = format!("as their owner: {}", command("init --consumer"));
         tracing::info!(target: LOG, hint, "the consumer's tables have an older version, which still works");
     }
     Ok(state.refusal())

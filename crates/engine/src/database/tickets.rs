@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fmt::Display;
 use std::time::Duration;
 
-use waljet_fault::INSUFFICIENT_PRIVILEGE;
+use waljet_fault::{INSUFFICIENT_PRIVILEGE, command};
 use waljet_schema::LOCK;
 use waljet_stream::Event;
 
@@ -89,7 +89,10 @@ pub(super) async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Re
             Ok(())
         }
         Err(error) if error.state.as_deref() == Some(INSUFFICIENT_PRIVILEGE) => {
-            let hint = "waljet init --consumer --dispatcher ROLE; only a superuser can end a superuser's transaction";
+            let hint = format!(
+                "{}; only a superuser can end a superuser's transaction",
+                command("init --consumer --dispatcher ROLE")
+            );
             tracing::warn!(
                 target: LOG,
                 hint,

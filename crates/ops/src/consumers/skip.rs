@@ -12,7 +12,8 @@ use waljet_dispatch::Skip;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclaredType};
 use waljet_event::headers::MARKER_REASON;
 use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
-use waljet_fault::{Fault, shell_operand};
+use waljet_fault::Remedy::StartDispatcher;
+use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{halt, now};
 use waljet_stream::reader::{Position, Stream};
 use waljet_stream::{Event, Requests};
@@ -74,11 +75,14 @@ impl Consumers {
             check_type(name, pattern, &declaration.types)?;
             let Some(consumer) = consumer else {
                 let what = format!("no dispatcher has served consumer {name:?} yet, so it has no place in a stream");
-                return Err(halt(CONSUMER, what).hint("start one: waljet dispatch").into());
+                return Err(halt(CONSUMER, what).hint(format!("start one: {StartDispatcher}")).into());
             };
             if declaration.crew.is_some_and(|crew| report_of(&crew).is_none_or(|report| report.last_skip.is_none())) {
                 let what = format!("the dispatcher of consumer {name:?} cannot skip events, expected waljet 0.4.0");
-                let hint = "upgrade all dispatchers, and as the owner of schema waljet: waljet init --consumer";
+                let hint = format!(
+                    "upgrade all dispatchers, and as the owner of schema waljet: {}",
+                    command("init --consumer")
+                );
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             let mut skip = Skip {
@@ -104,7 +108,10 @@ impl Consumers {
             }
             let timers = self.waiting_timers(&[pattern], tenant).await;
             let later = timers.filter(|count| *count > 0).map(|_| {
-                format!("the timers still fire; to see them: waljet timers list --type {}", shell_operand(pattern))
+                format!(
+                    "the timers still fire; to see them: {}",
+                    command(format!("timers list --type {}", shell_operand(pattern)))
+                )
             });
             let (name, pattern, tenant) = (name.to_owned(), pattern.to_owned(), tenant.map(str::to_owned));
             let what = format!("consumer {name:?} would never process {events} events of {pattern:?}");
@@ -130,7 +137,9 @@ impl Consumers {
         while read_to < skip.to {
             let Ok(Ok(page)) = timeout(PATIENCE, pages.next()).await else {
                 let what = format!("stream {:?} cannot be read after sequence {read_to}", consumer.stream);
-                return Err(halt(CONSUMER, what).hint("see whether the consumer has a gap: waljet consumers"));
+                return Err(
+                    halt(CONSUMER, what).hint(format!("see whether the consumer has a gap: {}", command("consumers")))
+                );
             };
             let mut sequences = Vec::new();
             for (position, event) in &page.events {

@@ -1,5 +1,6 @@
 //! Publishes the rows that a table has before its slot exists.
 
+use waljet_fault::command;
 use waljet_job::{Exit, Job, Shutdown, halt};
 use waljet_pipeline::recovery::{Compare, Terms};
 use waljet_postgres::error::CATCH_UP;
@@ -30,7 +31,11 @@ pub fn backfill<'a>(
         let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
         if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
             let what = format!("slot {name:?} exists: it sends what was committed since it was created");
-            let hint = "if no relay has ever read from it: waljet slot drop --yes, then waljet init --backfill";
+            let hint = format!(
+                "if no relay has ever read from it: {}, then {}",
+                command("slot drop --yes"),
+                command("init --backfill")
+            );
             return Err(halt(CATCH_UP, what).hint(hint).into());
         }
         let process = ProcessState::default();
@@ -41,7 +46,7 @@ pub fn backfill<'a>(
             return Ok(Exit::Done);
         };
         if prepared.run(&mut shutdown, reporter.begin("backfill")).await? == Ended::Stopped {
-            reporter.remark("stopped; waljet init --backfill continues, and publishes nothing twice");
+            reporter.remark(&format!("stopped; {} continues, and publishes nothing twice", command("init --backfill")));
             return Ok(Exit::Failed);
         }
         reporter.step(Step::Created(&format!("{} {name}", if relay.polls() { "checkpoint" } else { "slot" })));

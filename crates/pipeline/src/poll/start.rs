@@ -1,23 +1,21 @@
 //! Decides whether polling may continue at the stored checkpoint, and where it continues after a gap.
 
 use waljet_event::{History, Lsn, Timestamp};
-use waljet_fault::{Action, Fault};
+use waljet_fault::Remedy::{CatchUp, Init};
+use waljet_fault::{Action, Fault, command};
 
 use super::servers::{Claim, POLLED, Range, Round, Tables};
 use crate::error::{CHECKPOINT_MISSING, DATABASE_CHANGED, OTHER_CLUSTER, POLL_START};
 use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_back, pending_gap};
 
-/// The hint for a checkpoint whose snapshot does not show which rows are stored.
-const CATCH_UP: &str =
-    "waljet run --catch-up compares the ids in the table with the stream, and publishes what is missing";
-
 /// Creates the fault for a relay without a checkpoint.
 #[must_use]
 pub fn never_started(name: &str) -> Fault {
     let what = format!("there is no checkpoint {name:?}, so it is not known where to begin polling");
-    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(
-        "waljet init begins with the next event; waljet init --backfill also publishes the rows that the stream lacks",
-    )
+    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(format!(
+        "{Init} begins with the next event; {} also publishes the rows that the stream lacks",
+        command("init --backfill")
+    ))
 }
 
 /// Returns the snapshot of a checkpoint, if it shows exactly the stored rows on a server with this history.
@@ -33,7 +31,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
              other",
             before.system_id, now.system_id
         );
-        let hint = format!("correct postgres.url; if the database was restored into this cluster, {CATCH_UP}");
+        let hint = format!("correct postgres.url; if the database was restored into this cluster, {}", catch_up());
         return Err(Fault::new(OTHER_CLUSTER, what).hint(hint));
     }
     if let Some(gap) = &checkpoint.gap {
@@ -42,7 +40,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     let Some(snapshot) = polled(checkpoint) else {
         let what =
             "the checkpoint was not stored by a polling relay, and does not show exactly which rows are published";
-        return Err(Fault::new(POLL_START, what).hint(CATCH_UP));
+        return Err(Fault::new(POLL_START, what).hint(catch_up()));
     };
     if before.timeline != now.timeline {
         let what = format!(
@@ -50,7 +48,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
              published",
             before.timeline, now.timeline
         );
-        return Err(Fault::new(DATABASE_CHANGED, what).hint(CATCH_UP));
+        return Err(Fault::new(DATABASE_CHANGED, what).hint(catch_up()));
     }
     Ok(snapshot)
 }
@@ -161,4 +159,8 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
         round.counts = counts;
     }
     Ok(())
+}
+
+fn catch_up() -> String {
+    format!("{CatchUp} compares the ids in the table with the stream, and publishes what is missing")
 }

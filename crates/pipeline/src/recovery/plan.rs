@@ -5,8 +5,8 @@ use waljet_fault::{Code, Fault};
 
 use super::{KeptSlot, Policy, ServerState};
 use crate::error::{
-    CATCH_UP, DATABASE_CHANGED, OTHER_DATABASES_STREAM, PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED,
-    SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD, STREAM_WENT_BACK, WAL_BEHIND,
+    CATCH_UP, DATABASE_CHANGED, PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED,
+    STREAM_AHEAD, STREAM_WENT_BACK, WAL_BEHIND, other_databases_stream,
 };
 use crate::stream_mark::stream_went_back;
 use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, gap, gap_text};
@@ -86,7 +86,7 @@ pub(super) fn plan(
         let stream = stream.map_or("", |stream| &stream.stream);
         let what =
             format!("the last event in stream {stream:?} is at {tail}, of another cluster than {}", server.history);
-        return Err(Fault::new(STREAM_AHEAD, what).hint(OTHER_DATABASES_STREAM));
+        return Err(Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()));
     }
     let Some(StoredCheckpoint { checkpoint, own_wal, in_database, same_tables }) = stored else {
         let history = if tail.is_some() { Past::Unknown } else { Past::Whole };

@@ -8,7 +8,8 @@ use std::future::Future;
 
 use tracing::warn;
 use waljet_event::{Lsn, Position, Timestamp};
-use waljet_fault::{Action, Fault};
+use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::{Action, Fault, command};
 
 use super::plan::Past;
 use super::{KeptSlot, Remains, RowAge};
@@ -25,8 +26,10 @@ const CLOCK_DIFFERENCE: i64 = 100_000;
 const COMPARE: &str = "compare these rows with the messages of the same ids (waljet tail); delete a row that is the \
                        same event, and give the others new ids";
 
-/// What follows after the ids were corrected.
-const REPEAT: &str = "then repeat: waljet run --catch-up; or continue without them: waljet run --accept-gap";
+/// Says what follows after the ids were corrected.
+fn repeat() -> String {
+    format!("then repeat: {CatchUp}; or continue without them: {AcceptGap}")
+}
 
 /// The id of a row, for messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,19 +184,21 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
         "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows \
          of {tables} are stored"
     );
-    Err(Fault::new(CATCH_UP_BLIND, what).hint(
-        "find out since when consumers lack events, publish these with waljet replay --since TIME --yes (webhooks \
-         and the consumer crate take a replay only if you name its --run in deliver.replays or .replay() before), then \
-         continue with waljet run --accept-gap; if the slot is lost, waljet slot drop --yes and waljet slot create \
-         come before that",
-    ))
+    Err(Fault::new(CATCH_UP_BLIND, what).hint(format!(
+        "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take \
+             a replay only if you name its --run in deliver.replays or .replay() before), then continue with \
+             {AcceptGap}; if the slot is lost, {} and {} come before that",
+        command("replay --since TIME --yes"),
+        command("slot drop --yes"),
+        command("slot create")
+    )))
 }
 
 /// Refuses two rows with one id: the second one would count as stored.
 pub(super) async fn check_unique_ids(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
     let Some(RowId { table, id }) = site.repeated_id(stored).await? else { return Ok(()) };
     let what = format!("several rows of table {table} have the id {id:?}, and only one of them would be published");
-    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(format!("give these rows different ids, {REPEAT}")))
+    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(format!("give these rows different ids, {}", repeat())))
 }
 
 /// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
@@ -208,8 +213,8 @@ pub(super) async fn check_ids_in_slot(
     let ids = ReusedIds { server, history: Past::Unknown, proven_to: Lsn::ZERO };
     ids.find(site, stored).await?.map_or(Ok(()), |fault| {
         Err(fault.hint(format!(
-            "{COMPARE}; drop the slot, which has the old ids: waljet slot drop --yes; then repeat: waljet run \
-             --catch-up"
+            "{COMPARE}; drop the slot, which has the old ids: {}; then repeat: {CatchUp}",
+            command("slot drop --yes")
         )))
     })
 }
@@ -226,7 +231,7 @@ pub(super) struct ReusedIds<'a> {
 impl ReusedIds<'_> {
     /// Returns an error if there is such a row.
     pub(super) async fn check(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(format!("{COMPARE}; {REPEAT}"))))
+        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(format!("{COMPARE}; {}", repeat()))))
     }
 
     async fn find(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {

@@ -2,7 +2,8 @@
 
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
-use waljet_fault::{shell_operand, shell_option};
+use waljet_fault::Remedy::CatchUp;
+use waljet_fault::{command, shell_operand, shell_option};
 use waljet_job::now;
 
 use super::loss::{Comparison, Damage, Loss, Outbox};
@@ -83,12 +84,13 @@ impl Advice<'_> {
     pub(super) fn choices(&self) -> Vec<String> {
         let name = shell_operand(self.name);
         let run = format!("gap{}", self.position);
-        let accept = format!("waljet consumers accept-gap --yes {name}");
-        let fill = [self.replay(&run), format!("waljet consumers accept-gap --replay {run} --yes {name}")];
+        let accept = command(format!("consumers accept-gap --yes {name}"));
+        let fill = [self.replay(&run), command(format!("consumers accept-gap --replay {run} --yes {name}"))];
         let choice = match (&self.loss.outbox, self.loss.damage) {
-            (Outbox::RelayHasGap, _) => "the relay has a gap of its own. First let it store the lost events again, \
-                with waljet run --catch-up. When its log says \"caught up\", repeat this command"
-                .to_owned(),
+            (Outbox::RelayHasGap, _) => format!(
+                "the relay has a gap of its own. First let it store the lost events again, with {CatchUp}. When \
+                     its log says \"caught up\", repeat this command"
+            ),
             (Outbox::Compared(Comparison { lost: 0, .. }), _) => {
                 let why = if self.cannot_be_filled() {
                     "the outbox has no row of an event that the stream lacks"
@@ -160,9 +162,9 @@ impl Advice<'_> {
             // In the WAL, the times would mean commits, which are later than the inserts.
             Some(Span { first, last }) => {
                 let until = Timestamp(last.0 + 1);
-                format!("waljet replay --since {} {run} --until {} --from table --yes", text(first), text(until))
+                command(format!("replay --since {} {run} --until {} --from table --yes", text(first), text(until)))
             }
-            None => format!("waljet replay --since {} {run} --yes", text(self.start)),
+            None => command(format!("replay --since {} {run} --yes", text(self.start))),
         }
     }
 }

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
+use waljet_fault::Remedy::{AcceptGap, CatchUp};
 
 use super::Queue;
 use super::generation::Generation;
@@ -38,7 +39,7 @@ impl Queue {
         if let Some(before) = before.filter(|before| *before != now) {
             let message = format!("expected the database of system identifier {before}, found {now}");
             return Err(Fault::new(error::OTHER_CLUSTER, message)
-                .hint("find out what happened to the database; then continue with: waljet run --accept-gap"));
+                .hint(format!("find out what happened to the database; then continue with: {AcceptGap}")));
         }
         let handed_over = identity.handed_over;
         if self.identity.is_none() || handed_over {
@@ -181,9 +182,9 @@ impl Queue {
             return Ok(());
         }
         let hint = if tail.history.system_id == history.system_id {
-            "waljet run --catch-up publishes what this database has and the stream lacks"
+            format!("{CatchUp} publishes what this database has and the stream lacks")
         } else {
-            error::OTHER_DATABASES_STREAM
+            error::other_databases_stream()
         };
         Err(Fault::new(error::STREAM_AHEAD, message).hint(hint))
     }

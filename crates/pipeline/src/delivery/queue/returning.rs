@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use waljet_event::{Position, headers};
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, command};
 
 use super::Queue;
 use super::dead_letters::{DeadLetterTracker, InTransit};
@@ -73,7 +73,7 @@ impl Queue {
                 Ok((published, mut known)) => {
                     let open = std::mem::take(&mut known.open);
                     if !open.is_empty() {
-                        info!(dead_letters = open.len(), "there are dead letters: waljet dead-letters list");
+                        info!(dead_letters = open.len(), "there are dead letters: {}", command("dead-letters list"));
                     }
                     self.take_open(open, &std::mem::take(&mut known.events));
                     self.dead_letters.known = known;
