@@ -152,7 +152,9 @@ pub(super) fn build(values: &Effective) -> Config {
         redact: values.list("dead_letter.redact"),
         consumer_databases: libpq::databases(values, "consumers.databases"),
         standby_is_ready: false,
-        warnings: super::event_values::warnings(values),
+        warnings: super::event_values::warnings(values.entries.iter().map(|entry| &entry.path), |path| {
+            values.list(path)
+        }),
         serve_name: values.text_if("serve.name"),
         deliver,
         admin_listen: values.text_if("admin.listen").filter(|listen| listen != "off"),

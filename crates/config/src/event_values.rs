@@ -4,7 +4,6 @@
 use waljet_event::check_pattern;
 
 use super::list::{NOTATIONS, is_in_other_notation, split};
-use super::resolve::Effective;
 use super::value::{Raw, Value};
 
 /// Reads a text that other keys refuse, unless its brackets enclose several items.
@@ -15,11 +14,14 @@ pub(super) fn parse(path: &str, raw: &Raw) -> Option<Value> {
     items.iter().all(is_whole).then_some(Value::List(items))
 }
 
-/// Returns a warning for each item that looks like a mistake.
-pub(super) fn warnings(values: &Effective) -> Vec<String> {
+/// Returns a warning for each item that looks like a mistake. `items` returns those of one of the `paths`.
+pub(super) fn warnings<'a>(
+    paths: impl Iterator<Item = &'a String>,
+    items: impl Fn(&str) -> Vec<String>,
+) -> Vec<String> {
     let mut warnings = Vec::new();
-    for path in values.entries.iter().map(|entry| &entry.path).filter(|path| is_compared_with_events(path)) {
-        for item in values.list(path) {
+    for path in paths.filter(|path| is_compared_with_events(path)) {
+        for item in items(path) {
             if is_in_other_notation(&item) {
                 warnings
                     .push(format!("{path}: the brackets or quotes of {item:?} are a part of the value; {NOTATIONS}"));

@@ -13,7 +13,7 @@ pub(crate) mod problems;
 pub(crate) mod reading;
 mod settings;
 mod silence;
-pub(crate) mod skip;
+mod skip;
 mod timers;
 mod type_index;
 mod unprocessed;

@@ -14,10 +14,8 @@ mod waiting;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::Targets;
-use waljet_event::{Timestamp, headers};
-use waljet_job::now;
 use waljet_pipeline::DeadLetterState;
-use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry, Scope};
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 pub use self::decide::{Decisions, LetterResult, Selection};
@@ -27,7 +25,7 @@ pub use self::show::{Details, FailedTry, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, location};
 use crate::type_filter::{HOW_TO_ASK, check_type};
-use crate::{Caller, Operation, Outcome, Redaction};
+use crate::{Operation, Outcome, Redaction};
 
 /// Whose dead letters are meant.
 #[derive(Clone, Copy, Debug)]
@@ -130,14 +128,4 @@ impl<'a> DeadLetters<'a> {
 /// Returns whether a dead letter is neither stored nor discarded.
 pub fn is_open(state: DeadLetterState) -> bool {
     !matches!(state, DeadLetterState::Stored | DeadLetterState::Discarded)
-}
-
-/// Creates the history entry for something that is done now.
-pub(crate) fn history_entry(caller: Caller, did: &str) -> HistoryEntry {
-    let Caller { name: by, reason } = caller;
-    HistoryEntry { at: time_text(now()), by, did: did.to_owned(), reason, changes: Vec::new() }
-}
-
-fn time_text(time: Timestamp) -> String {
-    headers::commit_time(time).unwrap_or_else(|| "-".to_owned())
 }

@@ -14,6 +14,7 @@ pub mod dead_letters;
 pub mod dev_locks;
 pub mod durable;
 pub mod error;
+mod history;
 pub mod init;
 mod json;
 pub mod metrics;

@@ -5,6 +5,7 @@ pub mod cloud_event;
 pub(crate) mod compose;
 pub(crate) mod event_id;
 pub(crate) mod header_lines;
+mod json;
 pub(crate) mod logical_message;
 pub(crate) mod options;
 pub(crate) mod outbound;

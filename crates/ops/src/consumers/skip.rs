@@ -20,12 +20,9 @@ use waljet_stream::{Event, Requests};
 
 use super::Consumers;
 use super::reading::report_of;
-use crate::dead_letters::history_entry;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
+use crate::history::{SKIP, history_entry};
 use crate::{Caller, Effect, Operation, Outcome};
-
-/// What the history of a skipped event says was done.
-pub(crate) const SKIP: &str = "skip";
 
 /// The pause between two looks for the dispatcher's confirmation, or at a stream that sends nothing.
 const POLL: Duration = Duration::from_millis(200);

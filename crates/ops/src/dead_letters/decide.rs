@@ -10,8 +10,9 @@ use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
 
-use super::{DeadLetters, Filter, Store, history_entry};
+use super::{DeadLetters, Filter, Store};
 use crate::error::DEAD_LETTER;
+use crate::history::history_entry;
 use crate::type_filter::{HOW_TO_ASK, check_type};
 use crate::{Caller, Effect, Operation, Outcome};
 

@@ -8,8 +8,9 @@ use waljet_job::{Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Edit;
 
-use super::{DeadLetters, LetterResult, Store, history_entry, payload};
+use super::{DeadLetters, LetterResult, Store, payload};
 use crate::error::DEAD_LETTER;
+use crate::history::history_entry;
 use crate::{Caller, Operation, Outcome};
 
 /// More than the headers that the relay adds to a message, in bytes.

@@ -11,8 +11,9 @@ use waljet_job::units::human_bytes;
 use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, HistoryEntry};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
-use super::{DeadLetters, Store, Summary, time_text};
+use super::{DeadLetters, Store, Summary};
 use crate::error::DEAD_LETTER;
+use crate::history::time_text;
 use crate::redaction::HIDDEN;
 use crate::{ExactJson, Operation, Outcome};
 

@@ -13,8 +13,8 @@ use waljet_pipeline::{DeadLetter, RawEvent};
 use waljet_postgres::consumers::WaitingEvent;
 use waljet_stream::{Event, StoredHead};
 
-use crate::consumers::skip::SKIP;
 use crate::error::DEAD_LETTER;
+use crate::history::SKIP;
 
 /// The fields that can be edited, with their headers. The id and the aggregate decide about duplicates and order, so
 /// they stay.

@@ -7,7 +7,7 @@ use waljet_job::halt;
 use waljet_pipeline::dead_letter::Decision;
 
 use super::{Target, Targets};
-use crate::dead_letters::history_entry;
+use crate::history::history_entry;
 use crate::webhooks::source;
 use crate::{Caller, Operation, Outcome};
 

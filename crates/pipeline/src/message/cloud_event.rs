@@ -95,7 +95,7 @@ impl<'a> Attributes<'a> {
         }
         if let Some(payload) = payload {
             if is_json(self.content_type) {
-                if !super::compose::is_json(payload) {
+                if !super::json::is_valid(payload) {
                     return Err(EventError::NotJson(column.to_owned(), "its content type says that it is"));
                 }
                 body.extend_from_slice(b",\"data\":");

@@ -9,7 +9,7 @@ use crate::message::cloud_event::Attributes;
 use crate::message::header_lines::{Stamp, Values, line};
 use crate::message::outbox::{Context, EventOrigin};
 use crate::message::row_headers::RowHeader;
-use crate::message::{cloud_event, row_headers};
+use crate::message::{cloud_event, json, row_headers};
 use crate::{
     CloudEventMode, DeadLetter, EventError, FromColumn, HeaderOptions, Headers, OutboundMessage, OutboxEvent,
     OutboxOptions, PackedRow, RawEvent, Route,
@@ -140,7 +140,7 @@ impl Composer {
         }
         let subject = text.len();
         let column = &origin.columns.payload;
-        if origin.json_only && event.payload.is_some_and(|payload| !is_json(payload)) {
+        if origin.json_only && event.payload.is_some_and(|payload| !json::is_valid(payload)) {
             return Err(EventError::NotJson(column.clone(), "outbox.payload_format is \"json\""));
         }
         let mut derived = column_headers(options, &event, &mut simple)?;
@@ -312,9 +312,4 @@ pub fn samples<'a>(
     let MessageOptions { outbox, route, headers } = making.clone();
     let mut composer = Composer::new(&outbox, route, headers);
     rows.into_iter().map(|(event, position, time)| composer.message(event, position, time, None)).collect()
-}
-
-/// Checks a text without building a value.
-pub(crate) fn is_json(payload: &[u8]) -> bool {
-    serde_json::from_slice::<serde::de::IgnoredAny>(payload).is_ok()
 }

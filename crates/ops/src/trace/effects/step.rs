@@ -7,7 +7,7 @@ use waljet_pipeline::dead_letter::HistoryEntry;
 use waljet_postgres::consumers::OpenRow;
 
 use crate::Redaction;
-use crate::consumers::skip::SKIP;
+use crate::history::SKIP;
 use crate::overview::Problem;
 
 /// How far one consumer or target is with an event.
