@@ -3,6 +3,7 @@
 mod beside_dev;
 mod choice;
 mod existing_slot;
+mod hints;
 mod subscribers;
 
 use anyhow::{Context, Result, ensure};

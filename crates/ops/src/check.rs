@@ -11,6 +11,7 @@ mod streams;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
+use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Action, Check, Code, Finding};
 use waljet_postgres::error::COLUMN_MISSING;
 use waljet_postgres::{Duty, SharedControl, subscribers};
@@ -19,7 +20,7 @@ use waljet_relay::preflight::Preflight;
 pub use self::standby::could_lead;
 use crate::init::Parts;
 use crate::overview::durable_consumers;
-use crate::{Operation, Outcome, copy, durable, proposed_columns, running_relay, timers};
+use crate::{Operation, Outcome, admission, copy, durable, proposed_columns, running_relay, timers};
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -98,6 +99,8 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let source = &config.relay.source;
         // The first check is that of the connection.
         if preflight.postgres.len() > 1 {
+            let objection = Box::pin(admission::objection(config)).await;
+            preflight.postgres.extend(objection.map(|fault| Check::fault("installation", fault)));
             preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
         }
         Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
@@ -125,7 +128,8 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let runs = running_relay::probe(config, "/livez").await.is_ok();
         let mut results: Vec<_> = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Box::pin(propose_columns(config, &mut results)).await;
-        let summary = preflight.summary(runs, |name| with.command(name));
+        let summary =
+            preflight.summary(runs, |name| if name == "run" { StartRelay.to_string() } else { with.command(name) });
         Ok(Outcome::of(Checks { results, summary }).shows_fault(preflight.has_fault()))
     })
 }

@@ -17,6 +17,7 @@ use waljet_relay::RelayOptions;
 
 pub use self::report::{PausedConsumer, Separation};
 pub use self::stream::forget_earlier_copy;
+use crate::admission::unfinished_restore;
 use crate::consumers::reading::database_name;
 use crate::error::DATABASE_IN_USE;
 use crate::init::relay_alone;
@@ -119,8 +120,7 @@ async fn inspect(relay: &RelayOptions) -> Result<(Installation, Contents), Fault
         return Err(fault.hint("if this server is meant to be the copy, promote it first: SELECT pg_promote();"));
     }
     if installation.is_being_restored {
-        let what = format!("the restore of {name} is not finished: primary keys are missing in schema waljet");
-        return Err(halt(DATABASE_IN_USE, what).hint("repeat the command when the restore has succeeded"));
+        return Err(unfinished_restore(&name));
     }
     if let Some(process) = installation.running_process(Counted::ProgramAndServices).await? {
         let what = format!("nothing was changed: {name} may be the original, because {process} works with it");

@@ -93,10 +93,10 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         MAY_BE_COPY,
-        "`waljet serve` processes and sends nothing, because its database has another address or `serve.name` than \
-         before, or was restored from a dump. A copy would send the original's webhooks again. If the database is a \
-         copy, run `waljet copy --yes`. If it is the original, run `waljet serve --is-original` once. The waiting \
-         process then continues by itself.",
+        "waljet processes and sends nothing, because the database of `waljet serve` has another address or `serve.name` \
+         than before, or was restored from a dump. A copy would send the original's webhooks again. If the database \
+         is a copy, run `waljet copy --yes`. If it is the original, run `waljet serve --is-original` once. A waiting \
+         `waljet serve` then continues by itself; repeat any other command.",
     ),
     (
         DATABASE_IN_USE,

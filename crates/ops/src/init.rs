@@ -30,7 +30,7 @@ use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
 pub use self::backfill::backfill;
 pub use self::changes::Changes;
 pub use self::outbox::create_stream;
-pub use self::parts::{Parts, consumer, consumer_sql, webhooks, webhooks_sql};
+pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
 pub use self::roles::Roles;
 pub use self::warnings::warn_of_subscribers;
 use crate::proposed_columns::{self, Proposal};

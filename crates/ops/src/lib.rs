@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod admission;
 mod cache;
 pub mod check;
 pub mod consumers;
@@ -28,6 +29,7 @@ mod redaction;
 pub mod replay;
 pub mod retention;
 pub mod route;
+pub mod runner;
 pub mod running_relay;
 pub mod schema;
 pub mod seek;

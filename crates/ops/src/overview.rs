@@ -162,7 +162,7 @@ impl Readings {
                     webhooks.totals.waiting_since.map(|time| Timestamp(time.0)).into_iter().chain(unread_since).min();
                 let age = oldest.map_or(0, |since| (now().0 - since.0).max(0));
                 let figures = Figures { count, backlog, lag_seconds: Some(age as f64 / 1e6) };
-                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks, unread_since), figures);
+                overview.add(Part::Webhooks, "", judge::of_webhooks(config, &webhooks, unread_since), figures);
                 overview.webhooks = Some(webhooks);
             }
             Ok(None) => {}

@@ -1,9 +1,9 @@
 //! What other commands know about `waljet serve`.
 
 use waljet_config::Config;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_job::{Failure, halt};
-use waljet_postgres::installation::served::Served;
+use waljet_postgres::installation::Installation;
 
 use crate::error::SERVE;
 
@@ -12,12 +12,13 @@ pub const APPLICATION_NAME: &str = "waljet serve";
 
 /// Returns whether `waljet serve` has run with the database of a configuration, or with its original.
 pub async fn has_used(config: &Config) -> Result<bool, Failure> {
-    let source = &config.relay.source;
-    Ok(Served::new(source.connect.named(APPLICATION_NAME), &source.slot, "").record().await?.is_some())
+    Ok(Installation::inspect(&config.relay.source).await?.place().await?.is_some_and(|place| place.is_of_slot))
 }
 
 /// Returns the fault of a command that needs the NATS server of `waljet serve`, and has not found it.
 pub(crate) fn not_found() -> Fault {
-    halt(SERVE, "the database belongs to waljet serve, but no such process and no NATS server answers")
-        .hint("start it: waljet serve; if it runs, repeat this command on its machine, as its user and in its folder")
+    halt(SERVE, "the database belongs to waljet serve, but no such process and no NATS server answers").hint(format!(
+        "start it: {}; if it runs, repeat this command on its machine, as its user and in its folder",
+        command("serve")
+    ))
 }

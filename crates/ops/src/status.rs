@@ -16,13 +16,14 @@ use waljet_relay::{RelayOptions, gap, journal};
 use crate::consumers::{Consumers, GivenUp, given_up};
 use crate::overview::{self, Condition, Part, Problem};
 use crate::running_relay::{self, RunningRelay};
-use crate::{Operation, Outcome, served};
+use crate::{Operation, Outcome, admission, served};
 
 /// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
 /// the new process.
 pub const STANDBY_TOO: &str = "standby=ok";
 
-/// How long a database may take to say which events were given up. If it does not answer, a problem says so.
+/// How long a database may take to say whose it is, and which events were given up. If it does not answer, a
+/// problem says so.
 const NOTES_WITHIN: Duration = Duration::from_secs(3);
 
 /// The status, and who was asked for it.
@@ -83,18 +84,28 @@ pub struct StreamState {
 /// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
-        let (relay, problems, given_up) =
-            tokio::join!(relay_status(config), overview::problems(config), all_given_up(config));
+        let (relay, problems, given_up, objection) = tokio::join!(
+            relay_status(config),
+            overview::problems(config),
+            all_given_up(config),
+            timeout(NOTES_WITHIN, Box::pin(admission::objection(config)))
+        );
+        let objection = objection.ok().flatten();
         let problems = problems?.report;
         let mut relay = relay?;
         // Its NATS server ends with it, so nothing but that process can help.
         if relay.faults.iter().any(|fault| fault.code == UNREACHABLE) && served::has_used(config).await.unwrap_or(false)
         {
-            return Err(served::not_found().into());
+            return Err(objection.unwrap_or_else(served::not_found).into());
         }
         // The faults already say that a server cannot be read.
         let is_news = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
         relay.report.problems.extend(problems.into_iter().filter(is_news));
+        // All other problems follow from this one, and their hints would start the parts in a copy.
+        if let Some(Fault { message, code, hint, .. }) = objection {
+            let problem = Problem::new(Part::Outbox, "", Condition::Stuck, "refused", format!("{message} [{code}]"));
+            relay.report.problems = vec![Problem { hint, ..problem }];
+        }
         relay.report.given_up = given_up;
         Ok(relay)
     })

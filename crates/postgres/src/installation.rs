@@ -7,6 +7,7 @@
 //! [removes](Installation::reset) the events of `waljet dev`.
 
 mod contents;
+mod places;
 mod processes;
 mod reset;
 mod separate;
@@ -17,6 +18,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 pub use self::contents::{Contents, Unfinished};
+pub use self::places::Place;
 pub use self::processes::Counted;
 pub use self::reset::Pending;
 use crate::connect::control::{Control, flag, optional, text};
@@ -77,13 +79,23 @@ impl Installation {
         Ok(installation)
     }
 
+    /// Connects to the database of the outbox only to read, which also works through a pooler.
+    pub async fn inspect(source: &SourceOptions) -> Result<Self, Fault> {
+        // With this name, the session is not taken for a process that works with the database.
+        let mut database = source.connect.named("waljet check");
+        database.pooled = true;
+        Box::pin(Self::open(&database, source)).await
+    }
+
     /// Returns whether the server is a standby.
     #[must_use]
     pub fn is_on_standby(&self) -> bool {
         self.control.standby
     }
 
-    fn has(&self, table: &str) -> bool {
+    /// Returns whether schema `waljet` has a table.
+    #[must_use]
+    pub fn has(&self, table: &str) -> bool {
         self.tables.iter().any(|name| name == table)
     }
 

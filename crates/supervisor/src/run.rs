@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use waljet_config::{Config, Inputs};
 use waljet_job::{Job, Shutdown};
+use waljet_ops::servers::Choice;
 use waljet_relay::service::OnGap;
 use waljet_relay::spans::Traces;
 
@@ -11,6 +12,7 @@ use crate::nats::Nats;
 use crate::plan::{AtFailure, AtGap, Installation, Plan, Prepared, Role, Turn};
 use crate::probes::Probes;
 use crate::process::Host;
+use crate::servers::admit;
 use crate::supervisor::supervise;
 
 /// What the command line and the configuration ask for.
@@ -27,7 +29,7 @@ pub struct Run {
 
 impl Run {
     /// Runs until it is stopped, or until a person has to act.
-    pub fn run<'a>(&'a self, signals: Shutdown, traces: Option<&'a Traces>, host: &'a dyn Host) -> Job<'a, ()> {
+    pub fn run<'a>(&'a self, mut signals: Shutdown, traces: Option<&'a Traces>, host: &'a dyn Host) -> Job<'a, ()> {
         let plan = Plan {
             config: &self.config,
             role: self.role,
@@ -39,7 +41,14 @@ impl Run {
             probes: Probes::new(host, None),
             traces,
         };
-        Box::pin(async move { supervise(plan, signals).await.map(drop) })
+        Box::pin(async move {
+            let choice = Choice { inputs: self.inputs.clone(), config: Config::clone(&self.config) };
+            tokio::select! {
+                admitted = Box::pin(admit(choice, self.role, host)) => admitted?,
+                () = signals.draining() => return Ok(()),
+            }
+            supervise(plan, signals).await.map(drop)
+        })
     }
 }
 

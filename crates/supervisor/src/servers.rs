@@ -1,18 +1,27 @@
-//! Waits until it is known which servers have the installation.
+//! Waits until it is known which servers have the installation, and that the process may use them.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::timeout;
 use tracing::info;
 use waljet_config::Config;
 use waljet_dispatch::Monitor;
 use waljet_fault::{Action, Fault};
-use waljet_job::{Failure, Job};
+use waljet_job::{Exit, Failure, Job};
+use waljet_ops::admission::{self, Applicant};
+use waljet_ops::error::MAY_BE_COPY;
 use waljet_ops::servers::{Access, Choice, Load};
+use waljet_postgres::error::UNREACHABLE;
 
 use crate::deliverer;
 use crate::plan::Role;
 use crate::probes::Probes;
 use crate::process::{Host, MainPart};
+
+/// For how long the probes stay closed while the database is silent.
+const FIRST_ANSWER: Duration = Duration::from_secs(2);
 
 /// Makes the final choice. While a server does not answer, the probes of the process say so.
 pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a dyn Host) -> Job<'a, ()> {
@@ -22,6 +31,27 @@ pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a 
         info!(database = relay.source.connect.describe(), from = servers.database_origin, "using the database");
         Ok(())
     })
+}
+
+/// Refuses a possible copy. It waits for the database, since a copy often starts together with its processes.
+pub(crate) async fn admit(mut choice: Choice, role: Role, host: &dyn Host) -> Result<(), Failure> {
+    // Such a dispatcher works without the database of the outbox.
+    if matches!(role, Role::Dispatcher) && choice.config.dispatch.names_databases {
+        return Ok(());
+    }
+    let limit = Cell::new(FIRST_ANSWER);
+    let step = async |Choice { config, .. }: &mut Choice| {
+        match timeout(limit.replace(Duration::MAX), Box::pin(admission::admit(config, Applicant::Other))).await {
+            Err(_) => {
+                Err(Fault::new(UNREACHABLE, format!("{} has not answered yet", config.relay.source.connect)).into())
+            }
+            Ok(Err(fault)) if fault.code == MAY_BE_COPY => Err(Failure { exit: Exit::CheckFault, faults: vec![fault] }),
+            Ok(Err(fault)) if fault.action == Action::Retry => Err(fault.into()),
+            // The checks of the parts report any other fault, together with those of NATS.
+            Ok(_) => Ok(()),
+        }
+    };
+    Box::pin(wait_for(&mut choice, role, host, step)).await
 }
 
 /// Repeats a step for as long as its faults may be temporary.

@@ -43,7 +43,7 @@ use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_ops::servers::{Access, Choice};
-use waljet_ops::{Caller, Effect};
+use waljet_ops::{Caller, Effect, runner};
 
 use crate::progress::Terminal;
 use crate::render::data;
@@ -92,6 +92,9 @@ pub(crate) struct Global {
     access: Access,
     #[arg(skip)]
     repeated_sigterm: signal::RepeatedSigterm,
+    /// Whether the hints may name the process of the relay, and the command line does not say which one that is.
+    #[arg(skip)]
+    needs_runner: bool,
 }
 
 /// How the log is written.
@@ -130,6 +133,12 @@ impl Global {
     /// Makes the final choice of the servers.
     fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
         wait(choice.settle(self.access, &load, &Terminal))?;
+        if self.needs_runner {
+            let runtime = runtime()?;
+            self.invocation(runtime.block_on(runner::find(&choice.config)).unwrap_or_default()).make_current();
+            // A DNS lookup that hangs must not delay the command.
+            runtime.shutdown_background();
+        }
         Ok(choice)
     }
 }
@@ -286,6 +295,15 @@ impl Command {
         Runner::Run { dispatch: with.contains(&run::Part::Dispatch), deliver: with.contains(&run::Part::Deliver) }
     }
 
+    fn needs_runner(&self) -> bool {
+        match self {
+            Self::Check(args) => args.with.is_empty(),
+            Self::Status(_) | Self::Wait(_) | Self::Trace(_) | Self::Tail(_) => true,
+            Self::Slot(_) | Self::Retention(_) | Self::Consumers(_) | Self::Targets(_) => true,
+            _ => false,
+        }
+    }
+
     fn access(&self) -> Access {
         match self {
             Self::Check(_) | Self::Status(_) | Self::Tail(_) | Self::Route(_) | Self::Trace(_) | Self::Config(_) => {
@@ -309,6 +327,7 @@ impl Command {
 /// Runs the command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
+    cli.global.needs_runner = cli.command.needs_runner();
     cli.global.invocation(cli.command.runner()).make_current();
     if matches!(cli.command, Command::Serve(_)) {
         cli.global.repeated_sigterm = signal::RepeatedSigterm::IsIgnored;

@@ -1,5 +1,6 @@
 //! Copies of a database: `waljet copy`, the page on staging, and what `waljet dev` refuses.
 
+mod admission;
 mod dev;
 mod production;
 mod refusals;
@@ -16,6 +17,24 @@ fn client_program(name: &str, args: &[&str]) -> Result<()> {
     let output = Command::new(Pair::newest()?.postgres.join(name)).args(args).output().context(name.to_owned())?;
     ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
+}
+
+/// Loads a dump of one rig's database into that of another rig.
+fn dump(original: &Rig, copy: &Rig) -> Result<()> {
+    let file = copy.config().with_file_name("production.dump").display().to_string();
+    client_program("pg_dump", &["--format=custom", "--no-sync", "--file", &file, &original.postgres.url()])?;
+    client_program("pg_restore", &["--dbname", &copy.postgres.url(), &file])
+}
+
+/// Replaces the files of a rig's server by a base backup of another one.
+async fn base_backup(original: &Rig, copy: &Rig) -> Result<()> {
+    copy.postgres.stop_immediate().await?;
+    let (folder, from) = (copy.postgres.data_dir().display().to_string(), original.postgres.url());
+    std::fs::remove_dir_all(&folder)?;
+    client_program("pg_basebackup", &["--pgdata", &folder, "--dbname", &from, "--checkpoint=fast", "--no-sync"])?;
+    let like_original = format!("--reference={}", original.postgres.data_dir().display());
+    ensure!(Command::new("chown").args(["-R", &like_original, &folder]).status()?.success());
+    copy.postgres.start_again().await
 }
 
 /// Commits an event of one aggregate, and returns its id. So an old event that came at all would come before it.

@@ -9,7 +9,7 @@ use waljet_consumer::Database;
 use waljet_integration::{LIMIT, newest, run_cli, run_cli_with, sql_on};
 use waljet_testbed::{Received, Receiver, Reply, Rig};
 
-use super::{client_program, publish, until};
+use super::{dump, publish, until};
 use crate::webhooks::is_signed;
 
 const ROLES: &str = "CREATE ROLE waljet LOGIN REPLICATION; CREATE ROLE shop LOGIN";
@@ -68,10 +68,8 @@ impl Production {
 
     /// Restores a dump of its database into that of another rig.
     pub(super) async fn dump_into(&self, copy: &Rig) -> Result<()> {
-        let file = copy.config().with_file_name("production.dump").display().to_string();
-        client_program("pg_dump", &["--format=custom", "--no-sync", "--file", &file, &self.rig.postgres.url()])?;
         sql_on(copy, ROLES).await?;
-        client_program("pg_restore", &["--dbname", &copy.postgres.url(), &file])
+        dump(&self.rig, copy)
     }
 
     /// Returns the ids of the webhooks to a path.

@@ -1,6 +1,5 @@
 //! Follows `docs/advanced/staging.md` with each kind of copy, on the NATS server of production.
 
-use std::process::Command;
 use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
@@ -9,7 +8,7 @@ use waljet_integration::{LIMIT, PrintedFault, broker, copy, newest, run_cli, sql
 use waljet_testbed::{Program, Rig, STREAM, connect, wait_for};
 
 use super::production::{Production, with_worker};
-use super::{client_program, holds, ids_up_to, publish, until};
+use super::{base_backup, holds, ids_up_to, publish, until};
 use crate::pages::{Terminal, blocks, commands, prints, run_sql, section};
 
 /// Returns a block of code of a section, with the servers of a test.
@@ -148,13 +147,7 @@ async fn a_dump_acts_only_on_its_own_events() -> Result<()> {
 async fn a_base_backup_of_a_polled_database_acts_only_on_its_own_events() -> Result<()> {
     let settings = [("postgres.source", "poll")];
     let (production, rig) = (Box::pin(Production::start(&settings)).await?, newest().await?);
-    rig.postgres.stop_immediate().await?;
-    let (folder, from) = (rig.postgres.data_dir().display().to_string(), production.rig.postgres.url());
-    std::fs::remove_dir_all(&folder)?;
-    client_program("pg_basebackup", &["--pgdata", &folder, "--dbname", &from, "--checkpoint=fast", "--no-sync"])?;
-    let like_original = format!("--reference={}", production.rig.postgres.data_dir().display());
-    ensure!(Command::new("chown").args(["-R", &like_original, &folder]).status()?.success());
-    rig.postgres.start_again().await?;
+    base_backup(&production.rig, &rig).await?;
     let mut staging = Staging::set_up(rig, &production, &settings).await?;
     Box::pin(staging.check_pause_and_resume(&production)).await?;
     staging.check_catch_up(&production).await

@@ -79,6 +79,15 @@ pub fn webhooks<'a>(config: &'a Config, roles: &'a Roles, reporter: &'a dyn Step
     })
 }
 
+/// Creates only the tables, so that a service can add targets before a deliverer runs. An installation that sends no
+/// webhooks works without them, so a role that may not create them is no fault.
+pub async fn webhook_tables(database: &ConnectOptions, reporter: &dyn StepReporter) -> Result<(), Fault> {
+    match init_deliver(database, &[]).await {
+        Err(fault) if fault.code == PRIVILEGE => Ok(()),
+        done => done.map(|done| reporter.step((&done).into())),
+    }
+}
+
 /// Writes the tables of webhooks as SQL.
 pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
     let database = config.relay.source.connect.dbname();

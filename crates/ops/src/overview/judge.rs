@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use waljet_config::Config;
 use waljet_deliver::{PauseCause, TargetStatus};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
-use waljet_fault::{command, shell_operand, shell_option};
+use waljet_fault::{Invocation, Runner, command, shell_operand, shell_option};
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 use waljet_job::units::format_duration;
@@ -84,10 +85,8 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
 }
 
 /// `unread_since` is when the first event was stored that a deliverer with the lease has not read.
-pub(super) fn of_webhooks(webhooks: &Webhooks, unread_since: Option<Timestamp>) -> Vec<Problem> {
-    let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0).then(|| {
-        Problem::new(Part::Webhooks, "", Stuck, "no deliverer", "no deliverer runs").hint(StartDeliverer.to_string())
-    });
+pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Option<Timestamp>) -> Vec<Problem> {
+    let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0).then(|| no_deliverer(config));
     let behind = unread_since.and_then(late_webhook).map(|what| {
         Problem::new(Part::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
             .hint("read the log of the deliverer, or ask its /readyz")
@@ -95,6 +94,18 @@ pub(super) fn of_webhooks(webhooks: &Webhooks, unread_since: Option<Timestamp>) 
     let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
     let of_types = webhooks.with_suspect_patterns.iter().filter_map(of_patterns);
     stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).collect()
+}
+
+fn no_deliverer(config: &Config) -> Problem {
+    let problem = |what: &str| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", what);
+    if config.deliver.is_used() || !matches!(Invocation::current().runner, Runner::Serve { .. }) {
+        return problem("no deliverer runs").hint(StartDeliverer.to_string());
+    }
+    // A command does not see the secrets of the process, so it must not advise to replace the key.
+    problem("no deliverer runs, and waljet serve starts one only with a master key").hint(format!(
+        "if you have no key yet, create one: openssl rand -hex 32; keep it in WALJET_DELIVER__MASTER_KEY, and start \
+         the process again: {StartDeliverer}"
+    ))
 }
 
 fn late_webhook(stored_at: Timestamp) -> Option<String> {

@@ -11,6 +11,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
+use super::places::OBJECT_IDS;
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::options::ConnectOptions;
@@ -21,10 +22,6 @@ use crate::sql::quote_literal;
 
 /// A lease ends so long after its last renewal.
 pub const STORE_LEASE: Duration = Duration::from_secs(4);
-
-/// These stay the same in a failover and in `pg_upgrade`. The restore of a dump gives others.
-const OBJECT_IDS: &str = "(SELECT format('%s/%s', oid, 'waljet.installation'::regclass::oid) FROM pg_database \
-    WHERE datname = current_database())";
 
 /// What the database knows about its installation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,22 +114,18 @@ impl Served {
         }))
     }
 
-    /// Reads the record at a start. A slot that has none gets the place that the database has for another slot.
-    ///
-    /// A copy is often given a slot of its own, but it still has the timers and the targets of the original. So it must
-    /// not count as a new installation.
-    pub async fn own_or_inherited_record(&self) -> Result<Option<Record>, Fault> {
-        let own = self.record().await?;
-        if own.is_some() || !self.has("installation").await? {
-            return Ok(own);
+    /// Gives a slot without a record the place of another slot, so that other commands know who uses this slot.
+    pub async fn inherit_record(&self) -> Result<(), Fault> {
+        if !self.has("installation").await? {
+            return Ok(());
         }
         let sql = format!(
             "INSERT INTO waljet.installation (slot, place, object_ids)
-            SELECT {}, place, object_ids FROM waljet.installation WHERE place IS NOT NULL ORDER BY slot LIMIT 1",
+            SELECT {}, place, object_ids FROM waljet.installation WHERE place IS NOT NULL ORDER BY slot LIMIT 1
+            ON CONFLICT DO NOTHING",
             self.slot
         );
-        self.rows("store where the installation has run", &sql).await?;
-        self.record().await
+        self.rows("store where the installation has run", &sql).await.map(drop)
     }
 
     /// Stores where the installation runs. `is_new` says that it was created just now.

@@ -6,6 +6,7 @@ use tokio::time::sleep;
 use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Reporter, Shutdown, Silent};
+use waljet_ops::admission::Standing;
 use waljet_ops::copy::forget_earlier_copy;
 use waljet_ops::dev_locks::{Held, Lock};
 use waljet_ops::init::{self, Changes, InitRequest, Roles, StepReporter};
@@ -13,7 +14,6 @@ use waljet_postgres::SqlSession;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::sql::quote_literal;
 
-use super::admission::Origin;
 use super::stream::{self, Owner, Stream};
 
 /// The pause between two looks at the database.
@@ -38,7 +38,7 @@ pub(super) struct Identity {
 /// A database in which nothing is missing.
 pub(super) struct Prepared {
     pub(super) identity: Identity,
-    pub(super) origin: Origin,
+    pub(super) standing: Standing,
     pub(super) is_stream_new: bool,
     /// Whether a reset may remove the stream.
     pub(super) is_stream_own: bool,
@@ -78,7 +78,7 @@ impl<'a> Database<'a> {
     /// Creates what is missing. In a database that is new to us, the developer's rows of the outbox are published, too.
     pub(super) async fn prepare(
         &self,
-        origin: Origin,
+        standing: Standing,
         owns_server: bool,
         shutdown: Shutdown,
         reporter: &dyn StepReporter,
@@ -86,7 +86,7 @@ impl<'a> Database<'a> {
         let (config, source) = (self.config, &self.config.relay.source);
         let installation = Installation::open(&source.connect, source).await?;
         let is_reset = installation.is_reset().await?;
-        let is_new = is_reset || !installation.has_checkpoint().await?;
+        let is_new = is_reset || standing.is_new();
         // `init` says what is wrong with a server that does not answer.
         let owner = async { Stream::connect(config).await?.owner().await };
         let owner = if owns_server { Ok(Owner::Dev) } else { owner.await };
@@ -105,7 +105,7 @@ impl<'a> Database<'a> {
 
         // Tests reset all the time, and nobody wants to read each time that stream and checkpoint were created.
         let reporter = &Changes(if is_reset { &Silent } else { reporter });
-        let backfill = is_new && origin == Origin::Own;
+        let backfill = is_new && !standing.is_declared_copy();
         let request = InitRequest { backfill, without_index: true, ..InitRequest::default() };
         init::init(config, &request, reporter).await?;
         for database in &config.dispatch.options.databases {
@@ -120,7 +120,7 @@ impl<'a> Database<'a> {
         if backfill {
             init::backfill(&config.relay, &request, shutdown, reporter).await?;
         }
-        Ok(Prepared { identity, origin, is_stream_new, is_stream_own })
+        Ok(Prepared { identity, standing, is_stream_new, is_stream_own })
     }
 
     /// Returns whether `waljet reset` wants the parts to stop.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_config::Config;
+use waljet_fault::command;
 use waljet_ops::counted;
 use waljet_ops::trace::{self, Effects, Names, Step, StepState};
 use waljet_postgres::installation::{Installation, Pending};
@@ -101,11 +102,11 @@ pub(super) async fn leftovers(config: &Config) -> Option<String> {
     let Pending { dead_letters, waiting, timers } = pending;
     (pending != Pending::default()).then(|| {
         format!(
-            "left from earlier: {}, {} waiting, and {}; if your own tables begin anew, forget these, too: \
-             waljet reset --yes",
+            "left from earlier: {}, {} waiting, and {}; if your own tables begin anew, forget these, too: {}",
             counted(dead_letters, "dead letter"),
             counted(waiting, "event"),
-            counted(timers, "timer")
+            counted(timers, "timer"),
+            command("reset --yes")
         )
     })
 }

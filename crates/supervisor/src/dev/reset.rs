@@ -8,13 +8,13 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 use waljet_config::{Config, Inputs};
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE};
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, command};
 use waljet_job::{Failure, Job, Reporter, halt};
+use waljet_ops::admission::{Applicant, Standing, standing};
 use waljet_ops::consumers::database_name;
 use waljet_ops::dev_locks::{LOOK, Lock, Locks};
 use waljet_ops::error::{DATABASE_IN_USE, DEV, NOT_OF_DEV};
 use waljet_ops::{Effect, Outcome};
-use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::{Counted, Installation, Pending};
 use waljet_postgres::{ServerError, TableName};
 
@@ -52,7 +52,9 @@ pub fn config_of_dev(inputs: &Inputs) -> Result<Config, Failure> {
     if let Some(config) = waljet_config::load(inputs).ok().filter(|config| config.relay.source.slot == CHECKPOINT) {
         let [first, second, ..] = config.servers.found.as_slice() else { return Ok(config) };
         let what = format!("nothing was changed: waljet dev runs in this folder with {first}, and also with {second}");
-        return Err(Failure::usage([halt(DEV, what).hint("name the database: DATABASE_URL=URL waljet reset --yes")]));
+        return Err(Failure::usage([
+            halt(DEV, what).hint(format!("name the database: DATABASE_URL=URL {}", command("reset --yes")))
+        ]));
     }
     let given = settings::given(inputs);
     let project = Project::read(&given).map_err(|fault| Failure::usage([fault]))?;
@@ -110,12 +112,11 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
 
 /// Refuses a database unless `waljet dev`, and no other installation, has used it.
 async fn admit(config: &Config, installation: &Installation) -> Result<(), Fault> {
-    let why = match installation.trace_of_another().await {
-        Ok(Some(trace)) => trace,
-        Ok(None) if installation.has_checkpoint().await? => return Ok(()),
-        Ok(None) => "waljet dev has never run with it".to_owned(),
-        Err(fault) if fault.code == PRIVILEGE => "this role may not read the tables of schema waljet".to_owned(),
-        Err(fault) => return Err(fault),
+    let why = match standing(installation, config, Applicant::Dev).await? {
+        Standing::Own | Standing::DeclaredCopy { is_new: false } => return Ok(()),
+        Standing::New | Standing::DeclaredCopy { is_new: true } => "waljet dev has never run with it".to_owned(),
+        Standing::BeingRestored => "a restore is not finished".to_owned(),
+        Standing::OfAnother(why) | Standing::MayBeCopy(why) => why,
     };
     let name = database_name(&config.relay.source.connect);
     Err(halt(NOT_OF_DEV, format!("nothing was changed: {name} is not a database of waljet dev: {why}"))

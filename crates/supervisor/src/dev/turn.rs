@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_jetstream::Begin;
 use waljet_job::{Exit, Failure, Job, Shutdown, Silent, Trigger};
 use waljet_ops::Redaction;
+use waljet_ops::admission::Standing;
 use waljet_ops::dev_locks::{LOOK, Lock, Locks};
 use waljet_ops::tail::{Event, TailRequest, tail};
 use waljet_relay::service::{OnGap, Service};
 
-use super::admission::{Origin, admit, until_used_by_another};
+use super::admission::{admit, until_used_by_another};
 use super::database::{self, Database, Identity};
 use super::notices::{Notice, Watch, leftovers};
 use super::{Dev, Host};
@@ -60,14 +61,15 @@ impl Installation for Turns<'_> {
             if follows_reset {
                 self.cause.set(Cause::NewDatabase);
             }
-            let (database::Prepared { identity, origin, is_stream_new, .. }, locks) = Box::pin(self.prepare()).await?;
+            let (database::Prepared { identity, standing, is_stream_new, .. }, locks) =
+                Box::pin(self.prepare()).await?;
             self.known.replace(identity);
-            if origin == Origin::Copy {
+            if standing.is_declared_copy() {
                 // In a table without times, a catch-up cannot tell the original's rows from new ones.
                 self.cause.set(Cause::Gap);
             }
             if !follows_reset {
-                Box::pin(self.greet(origin)).await;
+                Box::pin(self.greet(&standing)).await;
             } else if is_stream_new && !self.host.is_quiet() {
                 self.host.remark("reset: all events, timers and dead letters are forgotten");
             }
@@ -113,19 +115,19 @@ impl<'a> Turns<'a> {
     async fn prepare(&self) -> Result<(database::Prepared, Locks), Failure> {
         let (Self { dev, database, .. }, host) = (self, self.host);
         let locks = Locks::connect(&dev.config.relay.source.connect).await?;
-        let origin = loop {
+        let standing = loop {
             while database.is_reset_wanted().await? {
                 sleep(LOOK).await;
             }
             // If a `waljet dev` in another folder has the lock, the admission refuses the database.
             let has_turn = locks.try_take(Lock::Work).await?;
-            let origin = Box::pin(admit(&dev.config, dev.inputs.file.as_deref(), host)).await?;
+            let standing = Box::pin(admit(&dev.config, host)).await?;
             if has_turn {
-                break origin;
+                break standing;
             }
             sleep(LOOK).await;
         };
-        let prepared = Box::pin(database.prepare(origin, dev.starts_nats(), no_shutdown(), host)).await?;
+        let prepared = Box::pin(database.prepare(standing, dev.starts_nats(), no_shutdown(), host)).await?;
         if !prepared.is_stream_own {
             locks.take(Lock::ForeignStream).await?;
         }
@@ -133,9 +135,12 @@ impl<'a> Turns<'a> {
         Ok((prepared, locks))
     }
 
-    async fn greet(&self, origin: Origin) {
-        if origin == Origin::Copy {
-            self.host.remark("this database is a copy: waljet status shows what is paused, and how to resume it");
+    async fn greet(&self, standing: &Standing) {
+        if standing.is_declared_copy() {
+            self.host.remark(&format!(
+                "this database is a copy: {} shows what is paused, and how to resume it",
+                command("status")
+            ));
         }
         self.tell_of_leftovers().await;
         self.host.ready(&self.dev.config);

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::info;
-use waljet_fault::{Action, Fault};
+use waljet_fault::Remedy::{Init, StartRelay};
+use waljet_fault::{Action, Fault, command};
 use waljet_job::{Failure, halt};
+use waljet_ops::admission::{Applicant, admit};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles};
 use waljet_pipeline::Columns;
-use waljet_postgres::installation::served::{Record, Served, Source};
+use waljet_postgres::installation::served::{Served, Source};
 use waljet_postgres::timers::TimerOptions;
 use waljet_relay::{RelayOptions, journal};
 
@@ -34,8 +36,11 @@ impl SetUp<'_> {
                 None => sleep(LOOK).await,
             }
         };
-        if let Some(doubt) = database.own_or_inherited_record().await?.and_then(|record| doubt(base, &record)) {
-            return Err(doubt.into());
+        if let Err(refusal) = Box::pin(admit(&base.config, Applicant::Serve)).await {
+            if refusal.code == MAY_BE_COPY {
+                database.inherit_record().await?;
+            }
+            return Err(refusal.into());
         }
         Box::pin(after_dev::take_over(base, database)).await?;
         let source = database.source(&base.complete(Installed::default())?.config.relay.source).await?;
@@ -54,12 +59,15 @@ impl SetUp<'_> {
         let request =
             InitRequest { keeps_position: !is_new && polls == config.relay.polls(), with, ..InitRequest::default() };
         init::init(&config, &request, &Changes(*host)).await?;
+        if !config.deliver.is_used() {
+            init::webhook_tables(&config.relay.source.connect, &Changes(*host)).await?;
+        }
         for other in config.dispatch.options.databases.iter().filter(|_| !with.dispatch) {
             init::consumer(other, &Roles::default(), &Changes(*host)).await?;
         }
         database.store_place(&base.place(), base.is_creating.get()).await.map_err(|fault| match fault.action {
             Action::Retry => fault,
-            _ => fault.hint("let the owner of the tables upgrade them: waljet init"),
+            _ => fault.hint(format!("let the owner of the tables upgrade them: {Init}")),
         })?;
         base.is_creating.set(false);
         if (is_new || gives_up_slot) && !base.is_given("postgres.source") {
@@ -72,30 +80,13 @@ impl SetUp<'_> {
     }
 }
 
-/// Returns why the database may be a copy.
-fn doubt(base: &Base, record: &Record) -> Option<Fault> {
-    let (before, now, address) =
-        (record.place.as_ref()?, base.place(), database_name(&base.config.relay.source.connect));
-    let why = if record.is_restored {
-        "it was restored from a dump".to_owned()
-    // An installation may get its first name without further ado.
-    } else if *before != now && *before != address {
-        format!("waljet serve has run as {before:?}, and would now run as {now:?}")
-    } else {
-        return None;
-    };
-    Some(halt(MAY_BE_COPY, format!("{address} may be a copy: {why}")).hint(
-        "if it is a copy, such as for staging: waljet copy --yes; if it is the original, and no other database \
-         continues it: waljet serve --is-original",
-    ))
-}
-
 /// Stores the present place.
 pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<String, Failure> {
     let (place, address) = (base.place(), database_name(&base.config.relay.source.connect));
+    database.inherit_record().await?;
     if database.record().await?.is_none() {
         let fault = halt(SERVE, format!("waljet serve has never run with {address}"));
-        return Err(fault.hint("check DATABASE_URL; a new installation needs no flag: waljet serve").into());
+        return Err(fault.hint(format!("check DATABASE_URL; a new installation needs no flag: {StartRelay}")).into());
     }
     if base.own_nats.is_some() {
         database.note_dump().await?;
@@ -133,7 +124,8 @@ fn report(source: &Source) {
         ),
         Source::Slot | Source::Kept { .. } => info!(
             "the outbox is read through a slot, because the server and the role allow one: while waljet does not run, \
-             PostgreSQL keeps WAL for it; later starts keep this source; to remove the slot for good: waljet slot drop --yes"
+             PostgreSQL keeps WAL for it; later starts keep this source; to remove the slot for good: {}",
+            command("slot drop --yes")
         ),
     }
 }

@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 use waljet_config::Settings;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, command};
 use waljet_job::Job;
 use waljet_ops::check::could_lead;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
@@ -233,7 +233,7 @@ impl<'a> ServeTurn<'a> {
                 Err(fault) => break warn!(code = %fault.code, error = fault.summary(), "the lease cannot be renewed"),
             }
             if let Ok(Some(timeline)) = database.new_timeline().await {
-                let hint = "if this database is a copy, stop waljet serve, and run: waljet copy --yes";
+                let hint = format!("if this database is a copy, stop waljet serve, and run: {}", command("copy --yes"));
                 warn!(code = %MAY_BE_COPY, timeline, hint, "the database has a new timeline: it has failed over, or was restored");
             }
         }

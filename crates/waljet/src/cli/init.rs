@@ -4,6 +4,7 @@ use clap::Args;
 use waljet_config::{Inputs, typed_database};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure};
+use waljet_ops::admission;
 use waljet_ops::init::{self, InitRequest, Roles};
 
 use super::run::Part;
@@ -72,6 +73,9 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     }
     let choice = read_quietly(inputs(global, args))?;
     let config = if args.print { choice.config } else { global.settle(choice)?.config };
+    if !args.print {
+        wait(async { admission::objection(&config).await.map_or(Ok(()), |refusal| Err(refusal.into())) })?;
+    }
     let Init { partitioned, failover, backfill, .. } = *args;
     let with = Part::all(&args.with);
     let request = InitRequest { partitioned, failover, backfill, with, roles, ..InitRequest::default() };

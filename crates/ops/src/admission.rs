@@ -1,0 +1,92 @@
+//! The one check of whether a process may use a database.
+//!
+//! A copy has the timers and the targets of its original. A process that took it for its own would fire those timers,
+//! and send webhooks to real customers.
+
+mod standing;
+
+use waljet_config::Config;
+use waljet_fault::{Action, Fault, command};
+use waljet_job::halt;
+use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::installation::Installation;
+
+use self::standing::Facts;
+pub use self::standing::{Applicant, Standing};
+use crate::consumers::database_name;
+use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
+
+/// Returns what the configured database is to an applicant who may use it.
+///
+/// # Errors
+///
+/// The [`refusal`], or any fault of the connection.
+pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
+    let standing = standing(&Installation::inspect(&config.relay.source).await?, config, applicant).await?;
+    refusal(&standing, config).map_or(Ok(standing), Err)
+}
+
+/// Returns the [`refusal`] for [`Applicant::Other`]. A fault of the connection is left to the caller's next step, which
+/// reports it together with others.
+pub async fn objection(config: &Config) -> Option<Fault> {
+    let installation = Installation::inspect(&config.relay.source).await.ok()?;
+    refusal(&standing(&installation, config, Applicant::Other).await.ok()?, config)
+}
+
+/// Reads the facts that matter for an applicant, and judges them.
+pub async fn standing(installation: &Installation, config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
+    let mut facts = Facts {
+        address: database_name(&config.relay.source.connect),
+        name: config.serve_name.clone(),
+        is_set_up: installation.has("checkpoint"),
+        is_declared_copy: installation.is_copy,
+        is_being_restored: installation.is_being_restored,
+        ..Facts::default()
+    };
+    let read = async {
+        if applicant == Applicant::Dev {
+            facts.trace = installation.trace_of_another().await?;
+            facts.is_set_up = installation.has_checkpoint().await?;
+        } else {
+            facts.place = installation.place().await?;
+        }
+        Ok::<_, Fault>(())
+    };
+    match Box::pin(read).await {
+        // The role of a dispatcher or a deliverer needs no more than its own tables, and a restore grants last.
+        Err(fault) if fault.code == PRIVILEGE && (applicant != Applicant::Serve || facts.is_being_restored) => {
+            facts.trace = Some("this role may not read the tables of schema waljet".to_owned());
+        }
+        read => read?,
+    }
+    Ok(Standing::of(&facts, applicant))
+}
+
+/// Returns why a database of this standing must not be used. Only the end of a restore comes without a person.
+pub fn refusal(standing: &Standing, config: &Config) -> Option<Fault> {
+    let name = database_name(&config.relay.source.connect);
+    Some(match standing {
+        Standing::New | Standing::Own | Standing::DeclaredCopy { .. } => return None,
+        Standing::BeingRestored => unfinished_restore(&name),
+        Standing::MayBeCopy(why) => {
+            let [copy, original] = ["copy --yes", "serve --is-original"].map(command);
+            halt(MAY_BE_COPY, format!("{name} may be a copy: {why}")).hint(format!(
+                "if it is a copy, such as for staging: {copy}; if it is the original, and no other database \
+                 continues it: {original}"
+            ))
+        }
+        Standing::OfAnother(trace) => {
+            halt(OTHER_INSTALLATION, format!("another installation has used {name}: {trace}")).hint(hint_for_dev())
+        }
+    })
+}
+
+/// Says what a developer can do whose database is that of another installation.
+pub fn hint_for_dev() -> String {
+    format!("use a database of your own; for a copy, such as a restored dump: {}", command("copy --dev --yes"))
+}
+
+pub(crate) fn unfinished_restore(database: &str) -> Fault {
+    let what = format!("the restore of {database} is not finished: primary keys are missing in schema waljet");
+    Fault::acting(DATABASE_IN_USE, Action::Retry, what).hint("let the restore finish, or repeat it if it has failed")
+}

@@ -1,0 +1,140 @@
+//! Each command on the database of `waljet serve`, and on each kind of copy. The tests type what the hints say.
+
+use anyhow::{Context, Result, ensure};
+use waljet_integration::{LIMIT, newest, sql_on};
+use waljet_testbed::Rig;
+
+use super::{base_backup, dump, holds, until};
+use crate::pages::{Terminal, prints};
+
+/// Only the process of production has this name. A shell or a staging system lacks it.
+const PRODUCTION: &str = "WALJET_SERVE__NAME=production waljet serve";
+const COMMANDS: [&str; 3] = ["init", "check", "status"];
+const PARTS: [&str; 3] = ["run --with dispatch", "deliver", "dispatch"];
+const FIRED: &str = "EXISTS (SELECT FROM outbox WHERE event_type LIKE '%overdue')";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Original,
+    Dump,
+    BaseBackup,
+}
+
+/// The database, the flags of all commands, and how the hint begins that the operator follows. After `waljet copy`, the
+/// commands meet a declared copy. The original comes last, since its timer fires.
+const CASES: [(Kind, &str, &str); 6] = [
+    (Kind::Dump, "", "waljet serve --is-original"),
+    (Kind::Dump, "--slot staging", "waljet copy --yes"),
+    (Kind::Dump, "", "waljet copy --dev"),
+    (Kind::BaseBackup, "", "waljet copy --yes"),
+    (Kind::BaseBackup, "--slot staging", "waljet serve --is-original"),
+    (Kind::Original, "", "waljet serve --is-original"),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL's programs for backups"]
+async fn no_command_works_in_a_possible_copy_until_its_hint_was_followed() -> Result<()> {
+    let original = newest().await?;
+    becomes_ready(&original, &shell(&original)?, PRODUCTION).await?;
+    until(&original, "pg_stat_get_tuples_updated('waljet.checkpoint'::regclass) > 0").await?;
+    sql_on(&original, "SELECT waljet.schedule('order.overdue', '1', now())").await?;
+    for case @ (kind, ..) in CASES {
+        let copy = if kind == Kind::Original { None } else { Some(newest().await?) };
+        let rig = copy.as_ref().unwrap_or(&original);
+        match kind {
+            Kind::Original => {}
+            Kind::Dump => dump(&original, rig)?,
+            Kind::BaseBackup => base_backup(&original, rig).await?,
+        }
+        Box::pin(check(rig, case)).await.with_context(|| format!("{case:?}"))?;
+    }
+    Ok(())
+}
+
+async fn check(rig: &Rig, (kind, flags, answer): (Kind, &str, &str)) -> Result<()> {
+    let (mut terminal, url) = (shell(rig)?, rig.postgres.url());
+    let of_dev = refusal(&terminal, "waljet dev", "other-installation").await?;
+    if let Ok(declare) = hint(&of_dev, answer) {
+        terminal.run(declare)?;
+        becomes_ready(rig, &terminal, "waljet dev").await?;
+        ensure!(!holds(&url, FIRED).await?);
+        return Ok(());
+    }
+
+    let mut refusals = Vec::new();
+    if kind == Kind::Original {
+        all_work(rig, &mut terminal, flags).await?;
+    } else {
+        for name in COMMANDS.iter().chain(&PARTS) {
+            refusals.push(refusal(&terminal, &format!("waljet {name} {flags}"), "may-be-copy").await?);
+        }
+        ensure!(!holds(&url, FIRED).await? && !holds(&url, "'staging' IN (SELECT slot FROM waljet.checkpoint)").await?);
+    }
+    let serve = format!("waljet serve {flags}");
+    let of_serve = refusal(&terminal, &serve, "may-be-copy").await?;
+    let typed = hint(&of_serve, answer)?;
+    for output in &refusals {
+        ensure!(hint(output, answer)? == typed, "{output}");
+    }
+
+    terminal.run(typed)?;
+    let mut process = terminal.start(&serve)?;
+    rig.ready().await.with_context(|| process.log())?;
+    let is_copy = answer.contains("copy");
+    if !is_copy {
+        until(rig, FIRED).await.with_context(|| process.log())?;
+    }
+    process.terminate(LIMIT)?;
+    if is_copy {
+        all_work(rig, &mut terminal, flags).await?;
+        ensure!(!holds(&url, FIRED).await?);
+    }
+    Ok(())
+}
+
+/// Opens a terminal for an installation that polls, and sends webhooks.
+fn shell(rig: &Rig) -> Result<Terminal> {
+    let (mut terminal, key) = (Terminal::open(rig)?, "0123456789abcdef".repeat(4));
+    terminal.run(&format!("export DATABASE_URL={} WALJET_POSTGRES__SOURCE=poll", rig.postgres.url()))?;
+    terminal.run(&format!("export WALJET_DELIVER__MASTER_KEY={key}"))?;
+    Ok(terminal)
+}
+
+async fn all_work(rig: &Rig, terminal: &mut Terminal, flags: &str) -> Result<()> {
+    for name in COMMANDS {
+        let output = terminal.run(&format!("waljet {name} {flags}"))?;
+        ensure!(!output.contains("may-be-copy"), "{output}");
+    }
+    for name in PARTS {
+        let section = if name.starts_with("run") { "ADMIN".to_owned() } else { name.to_uppercase() };
+        let listen = format!("WALJET_ADMIN__LISTEN=off WALJET_{section}__LISTEN=127.0.0.1:{}", rig.admin_port());
+        becomes_ready(rig, terminal, &format!("{listen} waljet {name} {flags}")).await?;
+    }
+    Ok(())
+}
+
+async fn becomes_ready(rig: &Rig, terminal: &Terminal, command: &str) -> Result<()> {
+    let mut process = terminal.start(command)?;
+    rig.ready().await.with_context(|| format!("{command}: {}", process.log()))?;
+    process.terminate(LIMIT).map(drop)
+}
+
+/// Returns the output of a command that must report this code. Only `waljet serve` waits for the answer.
+async fn refusal(terminal: &Terminal, command: &str, code: &str) -> Result<String> {
+    let mut process = terminal.start(command)?;
+    if command.starts_with("waljet serve") {
+        prints(&process, code).await?;
+        process.terminate(LIMIT)?;
+    } else {
+        let exit = process.wait(LIMIT).with_context(|| format!("{command}: {}", process.log()))?;
+        let is_refused = !exit.success() || command.starts_with("waljet status");
+        ensure!(is_refused && process.log().contains(code), "{command}: {}", process.log());
+    }
+    Ok(process.log())
+}
+
+/// Returns the printed command that begins with these words.
+fn hint<'a>(output: &'a str, start: &str) -> Result<&'a str> {
+    let rest = output.find(start).map(|at| &output[at..]);
+    rest.and_then(|rest| rest.split([';', '"', '\n']).next()).with_context(|| format!("no {start:?} in {output}"))
+}
