@@ -156,8 +156,8 @@ async fn existing(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> 
     }
     found.ok_or_else(|| {
         halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(format!(
-            "if the relay has run before, {CatchUp} creates it and publishes the missing events; otherwise \
-                 {Init} or {} creates it",
+            "if the relay has run before, {CatchUp} creates it and publishes the missing events; otherwise {Init} or \
+             {} creates it",
             command("slot create")
         ))
     })

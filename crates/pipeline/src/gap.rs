@@ -66,9 +66,8 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
          slot, or it was created again; events between these positions may not be published"
     );
     Fault::new(SLOT_MOVED, message).hint(format!(
-        "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing \
-             events from the table: {CatchUp}; or compare the table with the stream yourself and continue: \
-             {AcceptGap}"
+        "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events \
+         from the table: {CatchUp}; or compare the table with the stream yourself and continue: {AcceptGap}"
     ))
 }
 

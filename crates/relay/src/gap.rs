@@ -60,8 +60,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
 pub(crate) fn hint_at_catch_up(fault: &mut Fault) {
     if [SLOT_INVALIDATED, WAL_REMOVED].contains(&fault.code) {
         let hint = format!(
-            "{CatchUp} publishes what is missing from the table; to continue without it: {}, {}, and \
-                 {AcceptGap}",
+            "{CatchUp} publishes what is missing from the table; to continue without it: {}, {}, and {AcceptGap}",
             command("slot drop --yes"),
             command("slot create")
         );

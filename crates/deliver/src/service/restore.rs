@@ -69,8 +69,8 @@ impl Restore {
             Self::Event(lost) => format!("its WAL ends before the event at {lost}, which is in the stream"),
         };
         Fault::new(GAP, format!("the database went back to an earlier time: {what}")).hint(format!(
-            "rotations of secrets and deletions of targets since then may be undone: repeat them in \
-                 waljet.target, then send the events since then again: {AcceptWebhookGap}"
+            "rotations of secrets and deletions of targets since then may be undone: repeat them in waljet.target, \
+             then send the events since then again: {AcceptWebhookGap}"
         ))
     }
 }

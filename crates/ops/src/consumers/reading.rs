@@ -359,8 +359,8 @@ async fn ahead_of(requests: &Requests, row: &ConsumerRow) -> Result<Seen, Fault>
 /// Reads the state of a consumer's stream.
 pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<StreamTimes, Fault> {
     let hint = format!(
-        "check that nats.url names the consumer's server; if that server has lost the stream, run in the \
-             service that publishes to it: {Init}, and then {CatchUp}"
+        "check that nats.url names the consumer's server; if that server has lost the stream, run in the service that \
+         publishes to it: {Init}, and then {CatchUp}"
     );
     let stream = StreamTimes::read(client, nats, &row.stream).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })

@@ -185,9 +185,9 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
          of {tables} are stored"
     );
     Err(Fault::new(CATCH_UP_BLIND, what).hint(format!(
-        "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take \
-             a replay only if you name its --run in deliver.replays or .replay() before), then continue with \
-             {AcceptGap}; if the slot is lost, {} and {} come before that",
+        "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take a \
+         replay only if you name its --run in deliver.replays or .replay() before), then continue with {AcceptGap}; if \
+         the slot is lost, {} and {} come before that",
         command("replay --since TIME --yes"),
         command("slot drop --yes"),
         command("slot create")

@@ -192,8 +192,8 @@ impl ServerError {
                  max_replication_slots"
             }
             (SLOT_MISSING, _) => &format!(
-                "if the relay has run before, {CatchUp} publishes the missing events from the table; if the \
-                     slot never existed, {Init} creates it"
+                "if the relay has run before, {CatchUp} publishes the missing events from the table; if the slot never \
+                 existed, {Init} creates it"
             ),
             (SLOT_INVALIDATED, _) => {
                 "drop the slot: it cannot be used any more; see SELECT slot_name, wal_status FROM pg_replication_slots"
@@ -201,7 +201,7 @@ impl ServerError {
             (STANDBY, _) => "connect to the primary",
             (PUBLICATION_MISSING, _) => &format!(
                 "{Init} creates it; the server skips rows between the slot's position and the creation of the \
-                     publication"
+                 publication"
             ),
             _ => return None,
         };

@@ -513,7 +513,7 @@ pub(crate) async fn read_by(control: &Control, name: &str, pid: i32, action: Act
 pub(crate) fn missing(name: &str) -> Fault {
     Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(format!(
         "if the relay has run before, {CatchUp} publishes the missing events from the table; if the slot never \
-             existed, {Init} creates it"
+         existed, {Init} creates it"
     ))
 }
 

@@ -231,8 +231,8 @@ fn too_early(slot: &str, from: Lsn, start: Lsn) -> Fault {
     let what =
         format!("{from} is before {start}, the position of slot {slot:?}: the slot no longer has the earlier WAL");
     Fault::new(REPLAY_WINDOW, what).hint(format!(
-        "replay by time instead, which reads the table: {}; {} shows the time of a position; set replay.window to \
-             keep WAL for longer",
+        "replay by time instead, which reads the table: {}; {} shows the time of a position; set replay.window to keep \
+         WAL for longer",
         command("replay --since TIME"),
         command("seek --lsn LSN")
     ))

@@ -70,8 +70,8 @@ impl PolledDatabase {
         for row in self.own_rows("look for dropped partitions", &sql).await? {
             let (oid, last_round) = (text(&row, "listed"), commit_time(last.at).unwrap_or_default());
             let hint = format!(
-                "if services wrote to it after the last round, rebuild these events from your own tables; {} \
-                     cannot find them",
+                "if services wrote to it after the last round, rebuild these events from your own tables; {} cannot \
+                 find them",
                 command("verify")
             );
             warn!(code = %POLL_ROWS, oid, last_round, hint, "a partition was dropped: any unread rows in it are lost");

@@ -290,9 +290,8 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
             return fault;
         }
         Fault { action: Action::Gap, ..fault }.hint(format!(
-            "if the publication does not exist, create it: {Init}; then publish the rows that were written \
-                 without it from the table: {CatchUp}; or skip these rows: {} (SELECT pg_current_wal_lsn() returns \
-                 an LSN)",
+            "if the publication does not exist, create it: {Init}; then publish the rows that were written without it \
+             from the table: {CatchUp}; or skip these rows: {} (SELECT pg_current_wal_lsn() returns an LSN)",
             command("slot advance --to LSN --yes")
         ))
     }
