@@ -149,7 +149,7 @@ impl JournaledStream for StreamOfJournal {
                 history: info.history(),
                 first: if state.messages == 0 { state.last_seq + 1 } else { state.first_seq },
                 last: state.last_seq,
-                deleted: state.empty(),
+                deleted: state.num_deleted,
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
                 is_full: is_full(&info, api.server().max_payload as u64),
                 servers: self.servers(&api, &info),
@@ -218,14 +218,17 @@ impl JournaledStream for StreamOfJournal {
         Box::pin(async move {
             let (api, mut ranges) = (self.api()?, Vec::<RangeInclusive<u64>>::new());
             let info = api.state(self.name()).await?;
-            if (info.state.empty()..=LISTED).contains(&info.state.num_deleted) {
+            if info.state.num_deleted <= LISTED {
                 let mut listed =
                     api.removed(self.name()).await.map_err(self.failed("read which messages were removed"))?;
                 listed.sort_unstable();
-                return Ok(listed
-                    .chunk_by(|one, next| one + 1 == *next)
-                    .map(|run| run[0]..=run[run.len() - 1])
-                    .collect());
+                // nats-server 2.9 counts the messages of a damaged file, but does not list them.
+                if listed.len() as u64 >= info.state.num_deleted.min(api.state(self.name()).await?.state.num_deleted) {
+                    return Ok(listed
+                        .chunk_by(|one, next| one + 1 == *next)
+                        .map(|run| run[0]..=run[run.len() - 1])
+                        .collect());
+                }
             }
             let (mut next, last) = (info.state.first_seq, info.state.last_seq);
             let mut take = |head: Head| {

@@ -116,10 +116,11 @@ impl Info {
 }
 
 impl State {
-    /// Counts the empty sequences after the first message. nats-server 2.9 leaves those of a damaged file out of
-    /// `num_deleted`, and out of its list.
-    fn empty(&self) -> u64 {
-        if self.messages == 0 { 0 } else { (self.last_seq + 1).saturating_sub(self.first_seq + self.messages) }
+    /// Returns the listed sequences, unless some empty ones are not among them. nats-server 2.9 leaves out those of a
+    /// damaged file.
+    fn complete_list(self) -> Option<Vec<u64>> {
+        let listed = self.deleted.unwrap_or_default();
+        (self.messages == 0 || self.first_seq + self.messages + listed.len() as u64 > self.last_seq).then_some(listed)
     }
 
     fn average_size(&self) -> u64 {

@@ -124,14 +124,6 @@ pub(crate) struct StreamState {
     pub(crate) consumer_count: u64,
 }
 
-impl StreamState {
-    /// Counts the empty sequences after the first message. nats-server 2.9 leaves those of a damaged file out of
-    /// `num_deleted`, and out of its list.
-    pub(crate) fn empty(&self) -> u64 {
-        if self.messages == 0 { 0 } else { (self.last_seq + 1).saturating_sub(self.first_seq + self.messages) }
-    }
-}
-
 /// The servers that store a stream.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]

@@ -31,18 +31,17 @@ impl Broker {
     /// can list them, each range is one sequence.
     pub(super) async fn removed(&self, info: &Info, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let (from, to) = ((after + 1).max(info.state.first_seq), info.state.last_seq);
-        if info.state.empty() == 0 || from > to {
+        if info.state.num_deleted == 0 || from > to {
             return Ok(Vec::new());
         }
-        if info.state.empty() > LISTED {
+        if info.state.num_deleted > LISTED {
             return Ok(Vec::from_iter(self.lacks_any(info, (from, to)).await?.then_some((from, to))));
         }
-        let mut listed = if info.state.num_deleted < info.state.empty() {
-            Box::pin(self.read_for_empty((from, to))).await?
-        } else {
-            let subject = format!("STREAM.INFO.{}", self.stream);
-            let details: Info = self.requests.send(&subject, &json!({ "deleted_details": true })).await?;
-            details.state.deleted.unwrap_or_default()
+        let subject = format!("STREAM.INFO.{}", self.stream);
+        let details: Info = self.requests.send(&subject, &json!({ "deleted_details": true })).await?;
+        let mut listed = match details.state.complete_list() {
+            Some(listed) => listed,
+            None => Box::pin(self.read_for_empty((from, to))).await?,
         };
         listed.retain(|sequence| (from..=to).contains(sequence));
         if !listed.is_empty() {
