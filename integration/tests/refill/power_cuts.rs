@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
+use futures_util::future::join_all;
 use waljet_integration::{LIMIT, nap, seed, status};
 use waljet_testbed::{Pair, wait_for};
 
@@ -110,8 +111,9 @@ async fn no_missing_event_is_overlooked_and_the_printed_repair_is_exact() -> Res
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_holds_after_a_hundred_losses() -> Result<()> {
     let first = seed()?;
-    for installation in 0..5 {
-        survives(first.wrapping_add(installation), 20).await?;
-    }
+    // A cut mostly waits for reconnections, so five installations share the time.
+    let ended = join_all((0..5).map(|installation| survives(first.wrapping_add(installation), 20))).await;
+    let failures: Vec<_> = ended.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
     Ok(())
 }
