@@ -31,10 +31,11 @@ CREATE OR REPLACE FUNCTION waljet.absences(of_stream text, created text)
     SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-    -- The owner of a table chooses the code that reading it runs, so it must have this function's privileges already.
+    -- The owners of table and schema choose the code that a read runs, so they must have this function's privileges.
     IF EXISTS (
-        SELECT FROM pg_class WHERE oid = to_regclass('waljet.journal')
-            AND pg_has_role(relowner, current_user, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+        SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE c.oid = to_regclass('waljet.journal') AND has_table_privilege(c.oid, 'SELECT')
+            AND pg_has_role(relowner, current_user, 'USAGE') AND pg_has_role(nspowner, current_user, 'USAGE')
     ) THEN
         -- Each relay of a stream notes the same. One that has stopped is behind the others.
         RETURN QUERY SELECT j.floor, j.deleted, j.holes, j.copies FROM waljet.journal j

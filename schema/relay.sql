@@ -381,10 +381,11 @@ CREATE OR REPLACE FUNCTION waljet.absences(of_stream text, created text)
     SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-    -- The owner of a table chooses the code that reading it runs, so it must have this function's privileges already.
+    -- The owners of table and schema choose the code that a read runs, so they must have this function's privileges.
     IF EXISTS (
-        SELECT FROM pg_class WHERE oid = to_regclass('waljet.journal')
-            AND pg_has_role(relowner, current_user, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+        SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE c.oid = to_regclass('waljet.journal') AND has_table_privilege(c.oid, 'SELECT')
+            AND pg_has_role(relowner, current_user, 'USAGE') AND pg_has_role(nspowner, current_user, 'USAGE')
     ) THEN
         -- Each relay of a stream notes the same. One that has stopped is behind the others.
         RETURN QUERY SELECT j.floor, j.deleted, j.holes, j.copies FROM waljet.journal j
@@ -403,31 +404,3 @@ CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_
 -- ==== Privileges ====
 
 GRANT EXECUTE ON FUNCTION waljet.absences(text, text) TO PUBLIC;
-
--- ==== Owners ====
-
--- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
--- with more privileges has created these objects, they go to the owner of the schema.
-DO $$
-DECLARE
-    names constant name[] := '{absences, check_event, checkpoint, correct_xid,
-        dead_letter, dead_letter_payload, dead_letter_relay, emit,
-        emit_bytes, installation, journal, journal_page,
-        message_prefix, relay_version, round, store_lease}';
-    statement text;
-BEGIN
-    FOR statement IN
-        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
-        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
-              UNION ALL
-              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
-              WHERE proname = ANY (names)
-        ) AS o (kind, name, owner, namespace)
-        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
-        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
-        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
-    LOOP
-        EXECUTE statement;
-    END LOOP;
-END
-$$;

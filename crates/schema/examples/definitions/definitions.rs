@@ -153,9 +153,12 @@ impl Definitions {
         text
     }
 
-    /// Only a part with a `SECURITY DEFINER` function has to change the owners of its objects.
+    /// Only a part with a `SECURITY DEFINER` function has to change the owners of its objects. That of the relay checks
+    /// the owners itself.
     fn owners(&self) -> String {
-        if !self.functions.iter().any(|function| function.definition.code.contains("SECURITY DEFINER")) {
+        if self.part == "relay"
+            || !self.functions.iter().any(|function| function.definition.code.contains("SECURITY DEFINER"))
+        {
             return String::new();
         }
         let objects = self.sequences.iter().chain(&self.functions).chain(&self.views).map(|object| &object.name);
