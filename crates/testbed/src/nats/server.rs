@@ -101,7 +101,8 @@ impl Server {
     /// Waits until a started server is healthy.
     pub(super) fn wait_until_served(&mut self) -> Result<()> {
         // A member of a cluster becomes healthy only after it has connected to the others, which may be stopped.
-        let path = if self.member.is_some() { "/varz" } else { "/healthz" };
+        // And a stream whose files a test has damaged keeps the whole check from passing.
+        let path = if self.member.is_some() { "/varz" } else { "/healthz?js-enabled-only=true" };
         let (log, monitor) = (self.log(), self.monitor.port());
         let process = running(&mut self.process)?;
         poll("nats-server to start", START_LIMIT, || {

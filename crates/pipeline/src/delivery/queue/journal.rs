@@ -29,7 +29,7 @@ impl Queue {
         let is_known = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
         let is_attached = is_known && self.takeover.tail_checked && recorder.status() != Status::Off;
         let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
-        let (stored_to, now) = ((is_known && !is_accepted).then(|| self.last_sequence()), (self.clock)());
+        let (stored_to, now) = ((self.stream.is_some() && !is_accepted).then(|| self.last_sequence()), (self.clock)());
         let attach = async {
             if !is_attached {
                 recorder.attach(if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap }).await?;
