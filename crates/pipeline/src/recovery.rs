@@ -120,8 +120,8 @@ pub trait Site: Rows {
     /// Returns the store of the checkpoint.
     fn store(&self) -> &Self::Store;
 
-    /// Returns a new recorder, if the settings allow a journal.
-    fn recorder(&self) -> Option<Recorder>;
+    /// Connects a new recorder, if the settings allow a journal.
+    fn recorder(&self) -> impl Future<Output = Result<Option<Recorder>, Fault>>;
 
     /// Reads the clock, for the stored checkpoint.
     fn now(&self) -> Timestamp;
@@ -221,7 +221,7 @@ impl Recovery {
             let what = format!("stream {:?} lost messages during the catch-up", stream.stream);
             return Err(Fault::new(CATCH_UP, what).into());
         }
-        if let Some(recorder) = site.recorder() {
+        if let Some(recorder) = site.recorder().await? {
             Box::pin(recorder.finish_catch_up(stream.last_sequence)).await?;
         }
         // Dead letters that the stream had lost are at its end now. Until here, their old mark has shown the loss to

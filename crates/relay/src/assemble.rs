@@ -140,7 +140,7 @@ fn assemble_with<S: Source>(
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).beside(parts.replays);
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     // A replay writes no journal. The relay notes its copies.
-    let recorder = journal::recorder(config, parts.shared, &sink).filter(|_| endless || by_id);
+    let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
     let views = Views {
         monitor: Arc::clone(&monitor),
         source: parts.watch,

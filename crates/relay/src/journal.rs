@@ -7,7 +7,7 @@ mod rows;
 mod spare;
 
 use waljet_fault::{Action, Fault};
-use waljet_jetstream::{Inherited, JetStreamSink, RefillNote, StreamOfJournal};
+use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
 use waljet_pipeline::journal::{Head, Holes, IdRule, Journal, Recorder, find_holes, upkeep};
 use waljet_postgres::{JournalTable, SharedConnection};
 
@@ -24,14 +24,13 @@ pub(crate) fn table(config: &RelayOptions, shared: Option<SharedConnection>) -> 
     config.against_journal().is_none().then(|| JournalTable::new(connect.clone(), slot, shared))
 }
 
-/// Returns what writes the journal of the stream of a sink, unless the configuration allows none.
+/// Returns what writes the journal of a stream, unless the configuration allows none.
 pub(crate) fn recorder(
     config: &RelayOptions,
     shared: Option<SharedConnection>,
-    sink: &JetStreamSink,
+    stream: StreamOfJournal,
 ) -> Option<Recorder> {
-    let recorder =
-        Recorder::new(table(config, shared)?, sink.stream_of_journal()).with_id_rule(IdRule::of(&config.outbox));
+    let recorder = Recorder::new(table(config, shared)?, stream).with_id_rule(IdRule::of(&config.outbox));
     Some(if config.has_own_broker { recorder.without_disk() } else { recorder })
 }
 

@@ -59,7 +59,7 @@ impl Recovery {
             }
             Plan::Tables { held, kept, may_be_nothing, history } => (Task { held, kept, history }, may_be_nothing),
         };
-        let recorder = site.recorder();
+        let recorder = site.recorder().await?;
         let ledger = Box::pin(situation.ledger(recorder.as_ref(), site.now())).await?;
         let known = situation.known(site, &task, ledger.as_ref()).await?;
         rows::check_unique_ids(site, known.as_ref()).await?;

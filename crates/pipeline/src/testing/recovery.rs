@@ -124,7 +124,7 @@ impl Site for Repair {
         &self.checkpoints
     }
 
-    fn recorder(&self) -> Option<Recorder> {
+    async fn recorder(&self) -> Result<Option<Recorder>, Fault> {
         Some(Recorder::new(self.journal.clone()?, self.broker.clone()))
     }
 

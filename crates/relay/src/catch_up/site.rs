@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
-use waljet_jetstream::JetStreamSink;
+use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::recovery::{KeptSlot, ServerState, Site, SlotPosition, Snapshot};
@@ -79,9 +79,13 @@ impl Site for Servers {
         &self.owner
     }
 
-    fn recorder(&self) -> Option<Recorder> {
-        let RelayOptions { nats, stream, lane, .. } = &self.config;
-        journal::recorder(&self.config, None, &JetStreamSink::new(nats.clone(), stream.clone(), *lane))
+    async fn recorder(&self) -> Result<Option<Recorder>, Fault> {
+        if self.config.against_journal().is_some() {
+            return Ok(None);
+        }
+        let RelayOptions { nats, stream, .. } = &self.config;
+        let client = Box::pin(waljet_jetstream::connect(nats)).await?;
+        Ok(journal::recorder(&self.config, None, StreamOfJournal::on_client(&client, nats, stream)))
     }
 
     fn now(&self) -> Timestamp {

@@ -54,8 +54,8 @@ impl Site for Servers<'_> {
         &self.of.world
     }
 
-    fn recorder(&self) -> Option<Recorder> {
-        (self.of.mistake != Some(Mistake::CatchUpAsksOnlyTheStream)).then(|| self.of.recorder())
+    async fn recorder(&self) -> Result<Option<Recorder>, Fault> {
+        Ok((self.of.mistake != Some(Mistake::CatchUpAsksOnlyTheStream)).then(|| self.of.recorder()))
     }
 
     fn now(&self) -> Timestamp {
