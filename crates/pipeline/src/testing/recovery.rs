@@ -125,7 +125,7 @@ impl Site for Repair {
     }
 
     async fn recorder(&self) -> Result<Option<Recorder>, Fault> {
-        Some(Recorder::new(self.journal.clone()?, self.broker.clone()))
+        Ok(self.journal.clone().map(|journal| Recorder::new(journal, self.broker.clone())))
     }
 
     fn now(&self) -> Timestamp {
