@@ -98,7 +98,7 @@ translations postgres::sessions::languages::
 postgres-19 upgrades::postgres_19::
 pg_resetwal after_four_billion
 pg_upgrade upgrades::server::
-pg_basebackup copies::admission:: copies::staging::a_dump_ copies::staging::a_base_backup_ copies::dev::dev_refuses_a_server_and_takes_a_dump
+pg_basebackup copies::admission::no_command_ copies::staging::a_dump_ copies::staging::a_base_backup_ copies::dev::dev_refuses_a_server_and_takes_a_dump
 pg_dump servers::subscribers::the_printed_repair_
 port-4222 unless_the_stream_is_on_the_default_one
 small-disk soak::disk::

@@ -6,7 +6,7 @@
 mod standing;
 
 use waljet_config::Config;
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::{Action, Check, Fault, command};
 use waljet_job::halt;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::Installation;
@@ -22,15 +22,14 @@ use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
 ///
 /// The [`refusal`], or any fault of the connection.
 pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
-    let standing = standing(&Installation::inspect(&config.relay.source).await?, config, applicant).await?;
+    let standing = read(config, applicant).await?;
     refusal(&standing, config).map_or(Ok(standing), Err)
 }
 
 /// Returns the [`refusal`] for [`Applicant::Other`]. A fault of the connection is left to the caller's next step, which
 /// reports it together with others.
 pub async fn objection(config: &Config) -> Option<Fault> {
-    let installation = Installation::inspect(&config.relay.source).await.ok()?;
-    refusal(&standing(&installation, config, Applicant::Other).await.ok()?, config)
+    refusal(&read(config, Applicant::Other).await.ok()?, config)
 }
 
 /// Reads the facts that matter for an applicant, and judges them.
@@ -66,7 +65,7 @@ pub async fn standing(installation: &Installation, config: &Config, applicant: A
 pub fn refusal(standing: &Standing, config: &Config) -> Option<Fault> {
     let name = database_name(&config.relay.source.connect);
     Some(match standing {
-        Standing::New | Standing::Own | Standing::DeclaredCopy { .. } => return None,
+        Standing::New | Standing::Own | Standing::OwnForNow(_) | Standing::DeclaredCopy { .. } => return None,
         Standing::BeingRestored => unfinished_restore(&name),
         Standing::MayBeCopy(why) => {
             let [copy, original] = ["copy --yes", "serve --is-original"].map(command);
@@ -81,6 +80,24 @@ pub fn refusal(standing: &Standing, config: &Config) -> Option<Fault> {
     })
 }
 
+/// Returns the message and the hint for a process that is admitted now, but may be refused in an outage.
+pub fn warning(standing: &Standing) -> Option<(String, &'static str)> {
+    let Standing::OwnForNow(why) = standing else { return None };
+    Some((
+        format!("after a crash or a failover of PostgreSQL, a start would take this database for a copy: {why}"),
+        "use the serve.name or the address that waljet serve has; or, if you no longer use that command: \
+         UPDATE waljet.installation SET place = NULL;",
+    ))
+}
+
+/// Returns what `waljet check` says about the standing, if anything.
+pub(crate) async fn check(config: &Config) -> Option<Check> {
+    const NAME: &str = "installation";
+    let standing = read(config, Applicant::Other).await.ok()?;
+    let refused = refusal(&standing, config).map(|fault| Check::fault(NAME, fault));
+    refused.or_else(|| warning(&standing).map(|(what, hint)| Check::warning(NAME, what, hint)))
+}
+
 /// Says what a developer can do whose database is that of another installation.
 pub fn hint_for_dev() -> String {
     format!("use a database of your own; for a copy, such as a restored dump: {}", command("copy --dev --yes"))
@@ -89,4 +106,8 @@ pub fn hint_for_dev() -> String {
 pub(crate) fn unfinished_restore(database: &str) -> Fault {
     let what = format!("the restore of {database} is not finished: primary keys are missing in schema waljet");
     Fault::acting(DATABASE_IN_USE, Action::Retry, what).hint("let the restore finish, or repeat it if it has failed")
+}
+
+async fn read(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
+    standing(&Installation::inspect(&config.relay.source).await?, config, applicant).await
 }

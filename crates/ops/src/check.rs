@@ -99,8 +99,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let source = &config.relay.source;
         // The first check is that of the connection.
         if preflight.postgres.len() > 1 {
-            let objection = Box::pin(admission::objection(config)).await;
-            preflight.postgres.extend(objection.map(|fault| Check::fault("installation", fault)));
+            preflight.postgres.extend(Box::pin(admission::check(config)).await);
             preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
         }
         Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;

@@ -51,7 +51,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         fault.message.push_str(&format!("; events that were committed after {} are in no slot", stored.confirmed.lsn));
         gap::add_time(fault, &stored);
         if fault.code == SLOT_MISSING {
-            fault.hint = Some(format!("{} publishes what is missing from the table", waljet_fault::Remedy::CatchUp));
+            fault.hint = Some(format!("{CatchUp} publishes what is missing from the table"));
         }
     }
 }

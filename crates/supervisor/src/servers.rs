@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tracing::info;
+use tracing::{info, warn};
 use waljet_config::Config;
 use waljet_dispatch::Monitor;
 use waljet_fault::{Action, Fault};
@@ -48,7 +48,13 @@ pub(crate) async fn admit(mut choice: Choice, role: Role, host: &dyn Host) -> Re
             Ok(Err(fault)) if fault.code == MAY_BE_COPY => Err(Failure { exit: Exit::CheckFault, faults: vec![fault] }),
             Ok(Err(fault)) if fault.action == Action::Retry => Err(fault.into()),
             // The checks of the parts report any other fault, together with those of NATS.
-            Ok(_) => Ok(()),
+            Ok(Err(_)) => Ok(()),
+            Ok(Ok(standing)) => {
+                if let Some((what, hint)) = admission::warning(&standing) {
+                    warn!(hint, "{what}");
+                }
+                Ok(())
+            }
         }
     };
     Box::pin(wait_for(&mut choice, role, host, step)).await

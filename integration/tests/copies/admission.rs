@@ -11,6 +11,7 @@ use crate::pages::{Terminal, prints};
 const PRODUCTION: &str = "WALJET_SERVE__NAME=production waljet serve";
 const COMMANDS: [&str; 3] = ["init", "check", "status"];
 const PARTS: [&str; 3] = ["run --with dispatch", "deliver", "dispatch"];
+const HAS_HAD_RELAY: &str = "pg_stat_get_tuples_updated('waljet.checkpoint'::regclass) > 0";
 const FIRED: &str = "EXISTS (SELECT FROM outbox WHERE event_type LIKE '%overdue')";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ const CASES: [(Kind, &str, &str); 6] = [
 async fn no_command_works_in_a_possible_copy_until_its_hint_was_followed() -> Result<()> {
     let original = newest().await?;
     becomes_ready(&original, &shell(&original)?, PRODUCTION).await?;
-    until(&original, "pg_stat_get_tuples_updated('waljet.checkpoint'::regclass) > 0").await?;
+    until(&original, HAS_HAD_RELAY).await?;
     sql_on(&original, "SELECT waljet.schedule('order.overdue', '1', now())").await?;
     for case @ (kind, ..) in CASES {
         let copy = if kind == Kind::Original { None } else { Some(newest().await?) };
@@ -49,6 +50,23 @@ async fn no_command_works_in_a_possible_copy_until_its_hint_was_followed() -> Re
         Box::pin(check(rig, case)).await.with_context(|| format!("{case:?}"))?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn run_after_serve_is_warned_before_a_crash_can_make_it_ask() -> Result<()> {
+    let rig = newest().await?;
+    let mut terminal = shell(&rig)?;
+    becomes_ready(&rig, &terminal, PRODUCTION).await?;
+    until(&rig, HAS_HAD_RELAY).await?;
+    let checked = terminal.run("waljet check")?;
+    let repair = hint(&checked, "UPDATE waljet.installation")?;
+    let mut relay = terminal.start("waljet run")?;
+    prints(&relay, repair).await?;
+    relay.terminate(LIMIT)?;
+    sql_on(&rig, repair).await?;
+    rig.postgres.stop_immediate().await?;
+    rig.postgres.start_again().await?;
+    becomes_ready(&rig, &terminal, "waljet run").await
 }
 
 async fn check(rig: &Rig, (kind, flags, answer): (Kind, &str, &str)) -> Result<()> {

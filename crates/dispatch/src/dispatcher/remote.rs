@@ -329,7 +329,7 @@ impl Outlet for &mut RemoteWorkers {
             Reply::Committed(events) => self.rules.finish_check(flow, &events, self.ownership.since.elapsed()),
             Reply::Jobs(table) => {
                 if table.is_none() {
-                    let init = waljet_fault::command("init --consumer --dispatcher ROLE");
+                    let init = command("init --consumer --dispatcher ROLE");
                     let hint = format!("as the owner of schema waljet: {init}");
                     tracing::warn!(hint, "long jobs cannot be handed over without the table waljet.consumer_job");
                 }

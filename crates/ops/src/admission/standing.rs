@@ -20,6 +20,8 @@ pub enum Standing {
     New,
     /// Nothing suggests that it is another installation's.
     Own,
+    /// It would be a possible copy for this reason, but a relay has worked in it. A crash removes that evidence.
+    OwnForNow(String),
     /// `waljet copy` has prepared it. The rows from before are the original's.
     DeclaredCopy {
         /// Whether it is not set up.
@@ -57,7 +59,9 @@ impl Standing {
         let objection = match applicant {
             Applicant::Dev => facts.trace.clone().map(Self::OfAnother),
             // A migration or a shell often reaches the original by another address, or lacks its name.
-            Applicant::Other if facts.place.as_ref().is_some_and(|place| place.has_had_relay) => None,
+            Applicant::Other if facts.place.as_ref().is_some_and(|place| place.has_had_relay) => {
+                facts.doubt().map(Self::OwnForNow)
+            }
             Applicant::Serve | Applicant::Other => facts.doubt().map(Self::MayBeCopy),
         };
         objection.unwrap_or(match (facts.is_declared_copy, facts.is_set_up) {
@@ -110,7 +114,7 @@ mod tests {
             (named(at("here/shop")), ["Own", "Own", "OfAnother"]),
             (named(at("production")), ["Own", "Own", "OfAnother"]),
             (served(at("production")), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
-            (served(Place { has_had_relay: true, ..at("pooler/shop") }), ["MayBeCopy", "Own", "OfAnother"]),
+            (served(Place { has_had_relay: true, ..at("pooler/shop") }), ["MayBeCopy", "OwnForNow", "OfAnother"]),
             (named(Place { is_restored: true, ..at("production") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (Facts { is_declared_copy: true, trace: None, ..served(declared) }, ["DeclaredCopy"; 3]),
             (Facts { is_being_restored: true, ..served(at("here/shop")) }, ["BeingRestored"; 3]),
@@ -119,7 +123,7 @@ mod tests {
             for (applicant, expected) in [Applicant::Serve, Applicant::Other, Applicant::Dev].into_iter().zip(expected)
             {
                 let found = format!("{:?}", Standing::of(&facts, applicant));
-                assert!(found.starts_with(expected), "{applicant:?} gets {found} for {facts:?}");
+                assert_eq!(found.split(['(', ' ']).next(), Some(expected), "{applicant:?} gets {found} for {facts:?}");
             }
         }
     }

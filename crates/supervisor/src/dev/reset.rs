@@ -116,7 +116,7 @@ async fn admit(config: &Config, installation: &Installation) -> Result<(), Fault
         Standing::Own | Standing::DeclaredCopy { is_new: false } => return Ok(()),
         Standing::New | Standing::DeclaredCopy { is_new: true } => "waljet dev has never run with it".to_owned(),
         Standing::BeingRestored => "a restore is not finished".to_owned(),
-        Standing::OfAnother(why) | Standing::MayBeCopy(why) => why,
+        Standing::OfAnother(why) | Standing::MayBeCopy(why) | Standing::OwnForNow(why) => why,
     };
     let name = database_name(&config.relay.source.connect);
     Err(halt(NOT_OF_DEV, format!("nothing was changed: {name} is not a database of waljet dev: {why}"))
