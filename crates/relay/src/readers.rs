@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use waljet_fault::{Fault, shell_operand};
+use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::units::format_duration;
 use waljet_pipeline::Checkpoint;
 use waljet_postgres::{SlowestReader, slowest_reader};
@@ -36,7 +36,8 @@ impl Hold {
     #[must_use]
     pub fn hint(&self) -> String {
         let (kind, name) = (&self.kind, shell_operand(&self.name));
-        format!("waljet {kind}s shows why it is behind; if nobody needs it: waljet {kind}s remove {name}")
+        let (show, remove) = (command(format!("{kind}s")), command(format!("{kind}s remove {name}")));
+        format!("{show} shows why it is behind; if nobody needs it: {remove}")
     }
 }
 
