@@ -180,6 +180,7 @@ mod tests {
             });
             let (owner, targets, totals) = (Some("host:1".to_owned()), Vec::new(), waljet_deliver::Totals::default());
             let mut problems = of_webhooks(
+                &waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"),
                 &Webhooks { owner, target_count: 1, targets, totals, head: None, with_suspect_patterns: Vec::new() },
                 Some(since),
             );
