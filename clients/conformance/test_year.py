@@ -38,7 +38,8 @@ def test_sixty_incidents(today: Release, source: str, seed: int) -> None:
 @pytest.mark.long
 def test_each_incident_after_0_4_0_has_aged_the_installation(today: Release, source: str) -> None:
     with year(built("0.4.0"), source, FIRST_SEED) as shop:
-        live_through(shop, [[incidents.deployment], [incidents.new_consumer], [incidents.quiet_time]])
+        # That release fails at the other incidents. Even after a deployment, it can store a waiting event twice.
+        live_through(shop, [[incidents.quiet_time]] * 3)
         # The workers keep their library: the guarantees must not depend on a newer one.
         shop.release = dataclasses.replace(shop.release, program=today.program)
         live_through(shop, [[incidents.deployment]])
