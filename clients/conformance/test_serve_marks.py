@@ -47,6 +47,12 @@ def test_finished_dead_and_discarded_events_are_known_again(loses_slot: bool) ->
         waiting = shop.sql(WAITING)
 
         old.kill()
+        # One consumer has the marks of its waiting events as release 0.4.0 leaves them.
+        shop.sql(
+            """UPDATE waljet.consumer_done SET fingerprint = NULL, id_hash = NULL
+            WHERE (consumer, sequence) IN (SELECT consumer, sequence FROM waljet.consumer_event)
+              AND consumer = (SELECT id FROM waljet.consumer WHERE name = 'shipping')"""
+        )
         shop.target.is_down = False
         shop.wait_for_rows("pg_replication_slots WHERE NOT active", 1)
         if loses_slot:

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use waljet_event::headers;
 use waljet_fault::LOCK_NOT_AVAILABLE;
 use waljet_schema::journal::{IS_READABLE, WITHOUT_WAITING, end_of};
 use waljet_stream::JournalEnd;
@@ -44,6 +45,30 @@ impl Owned {
                 let mark = Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? };
                 marks.insert(IdHash(row.get(3)?), mark);
             }
+            marks.extend(self.ids_of_bare_marks(tx, position).await?);
+        }
+        Ok(marks)
+    }
+
+    /// Release 0.4.0 gives the mark of a waiting event neither a fingerprint nor an id. The event's row has the id.
+    async fn ids_of_bare_marks(
+        self,
+        tx: &mut dyn Connection,
+        position: Position,
+    ) -> Result<Vec<(IdHash, Position)>, SqlError> {
+        let (consumer, after) = (self.consumer, position.sequence);
+        let bare = format!("waljet.consumer_done d WHERE d.consumer = {consumer} AND d.fingerprint IS NULL");
+        // No index finds waiting events by sequence. So they are read at most once, and only if such a mark exists.
+        let statement = format!(
+            "SELECT e.sequence, mark.stored_at, e.event_id FROM waljet.consumer_event e, LATERAL (
+                SELECT d.stored_at FROM {bare} AND d.sequence = e.sequence
+                    AND e.published_at = timestamptz '2000-01-01 00:00+00' + d.stored_at * interval '1 us' LIMIT 1) mark
+            WHERE e.consumer = {consumer} AND e.sequence > {after} AND EXISTS (SELECT FROM {bare})"
+        );
+        let mut marks = Vec::new();
+        for row in tx.rows(&statement, &[]).await? {
+            let id = headers::decoded(row.text(2).unwrap_or_default());
+            marks.push((IdHash::of(&id), Position::new(row.get(0)?, row.get(1)?)));
         }
         Ok(marks)
     }
