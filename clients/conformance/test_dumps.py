@@ -82,8 +82,17 @@ def test_a_dump_that_is_loaded_in_place_gets_no_later_event_from_the_slot() -> N
         assert serve.stored() == 25
 
 
-@pytest.mark.parametrize(("order", "choice"), [("seq", None), ("created_at", "skip"), ("created_at", "publish")])
-def test_run_is_exact_with_numbered_rows_and_otherwise_offers_those_in_doubt(order: str, choice: str | None) -> None:
+@pytest.mark.parametrize(
+    ("change", "order", "choice", "in_doubt"),
+    [
+        ("DROP xid, DROP created_at", "seq", None, 0),
+        ("DROP xid, DROP seq", "created_at", "skip", 10),
+        ("DROP xid, DROP created_at, ALTER seq SET CACHE 20", "seq", "publish", 17),
+    ],
+)
+def test_run_is_exact_with_numbered_rows_and_otherwise_offers_those_in_doubt(
+    change: str, order: str, choice: str | None, in_doubt: int
+) -> None:
     with installed(has_slot=True) as shop:
         nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
         shop.variables = SHORT_RETENTION | {
@@ -100,7 +109,7 @@ def test_run_is_exact_with_numbered_rows_and_otherwise_offers_those_in_doubt(ord
             return Process(shop.folder / "relay", ["env", *words], variables=shop.variables)
 
         shop.waljet("init")
-        shop.sql("ALTER TABLE outbox DROP xid")
+        shop.sql(f"ALTER TABLE outbox {change}")
         relay = start("waljet run")
         try:
             shop.place(10)
@@ -112,7 +121,7 @@ def test_run_is_exact_with_numbered_rows_and_otherwise_offers_those_in_doubt(ord
             assert command in shop.waljet("run", code=4)
             if choice:
                 refusal = shop.waljet("run", "--catch-up", code=4)
-                assert "10 rows of public.outbox are in doubt" in refusal
+                assert f"{in_doubt} rows of public.outbox are in doubt" in refusal
                 command = re.findall(rf"WALJET_POSTGRES__IN_DOUBT={choice} [^;\n]*", refusal)[-1]
             relay = start(command)
             is_done = "waljet.checkpoint WHERE gap IS NULL AND stream_sequence > 10"

@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing::debug;
+use tracing::warn;
 use waljet_fault::Fault;
+use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::{Boundary, Survey, Surveyor};
 use waljet_pipeline::{Checkpoint, next_beat};
 use waljet_postgres::{SharedConnection, survey_tables};
 
-use crate::assemble::{Gap, Views};
+use crate::assemble::Views;
 use crate::retention::{check_broker, dead_letter_ids};
 use crate::{DeadLetterStore, RelayOptions, checkpoint, journal};
 
@@ -26,21 +27,25 @@ const REST: u32 = 100;
 const LONGEST_REST: Duration = Duration::from_secs(3600);
 
 /// Looks after the boundary while the relay runs.
-pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views: &Views, gap: Gap) -> Infallible {
+pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views: &Views) -> Infallible {
     let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
     let servers = Servers { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
-    // A later catch-up must not publish the rows that the operator has given up.
-    let mut has_skipped_rows = gap == Gap::Accept;
+    let mut logged = None;
     servers.checkpoint_changed().await;
     loop {
         let draw = async {
-            let is_due = views.is_reading() && Boundary::is_due(&journal, has_skipped_rows).await?;
-            Ok::<_, Fault>(is_due && Boundary::draw(&journal, &servers).await?)
+            let is_due = views.is_reading() && Boundary::is_due(&journal).await?;
+            if is_due { Boundary::draw(&journal, &servers).await } else { Ok(()) }
         };
         match draw.await {
-            Ok(is_drawn) => has_skipped_rows &= !is_drawn,
-            // The journal keeps its pages meanwhile, and the relay reports a server that is away.
-            Err(fault) => debug!(code = %fault.code, error = fault.summary(), "the boundary is not drawn"),
+            Ok(()) => logged = None,
+            // The relay reports a server that is away, and the checks report a journal that cannot be used.
+            Err(fault) if !views.is_reading() || fault.code == JOURNAL || logged == Some(fault.code) => {}
+            Err(fault) => {
+                logged = Some(fault.code);
+                let (code, error, hint) = (fault.code, fault.summary(), fault.hint);
+                warn!(%code, error, hint, "the boundary is not drawn, so the journal keeps its expired entries");
+            }
         }
         let rest = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * REST;
         sleep(rest.min(LONGEST_REST).max(config.retention.interval)).await;

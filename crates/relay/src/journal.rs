@@ -8,7 +8,7 @@ mod spare;
 
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
-use waljet_pipeline::journal::{Head, Holes, IdRule, Journal, Recorder, find_holes, upkeep};
+use waljet_pipeline::journal::{Change, Head, Holes, IdRule, Journal, Recorder, find_holes, upkeep};
 use waljet_postgres::{JournalTable, SharedConnection};
 
 pub(crate) use self::checks::check_access;
@@ -98,6 +98,8 @@ pub(crate) async fn note_accepted(config: &RelayOptions, gap: Call<'_, Option<Fa
     let Some(stored) = checkpoint::load(config).await? else {
         return Ok(());
     };
+    // The next boundary includes the rows that are given up, so that no later catch-up publishes them.
+    journal.change(Change::Boundary(None)).await?;
     journal.note_given_up(&format!("{}-{}", gap.code, stored.confirmed.lsn), stored.at).await
 }
 

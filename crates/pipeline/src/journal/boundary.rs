@@ -103,26 +103,25 @@ impl Boundary {
         serde_json::json!(self).to_string()
     }
 
-    /// Returns whether a journal has no boundary yet, keeps pages only for lack of a newer one, or needs one that
-    /// includes the rows of an accepted gap.
+    /// Returns whether a journal has no boundary yet, or keeps pages only for lack of a newer one.
     ///
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn is_due(journal: &dyn Journal, has_skipped_rows: bool) -> Result<bool, Fault> {
+    pub async fn is_due(journal: &dyn Journal) -> Result<bool, Fault> {
         let Some((boundary, floor)) = journal.boundary().await? else { return Ok(false) };
-        Ok(has_skipped_rows || boundary.limits.is_none() || floor > boundary.settled_to + 1)
+        Ok(boundary.limits.is_none() || floor > boundary.settled_to + 1)
     }
 
-    /// Reads the limits of the tables, and stores them once the checkpoint shows all rows within them. Returns `false`
+    /// Reads the limits of the tables, and stores them once the checkpoint shows all rows within them. Stores nothing
     /// if the checkpoint has a gap, or another history meanwhile.
     ///
     /// # Errors
     ///
     /// Any fault of a server. The call can then be repeated.
-    pub async fn draw(journal: &dyn Journal, servers: &impl Surveyor) -> Result<bool, Fault> {
+    pub async fn draw(journal: &dyn Journal, servers: &impl Surveyor) -> Result<(), Fault> {
         let Some(Checkpoint { confirmed, stream: Some(before), gap: None, .. }) = servers.checkpoint().await? else {
-            return Ok(false);
+            return Ok(());
         };
         let Survey { limits, witness } = servers.survey().await?;
         let continues = |later: &Checkpoint| {
@@ -131,11 +130,11 @@ impl Boundary {
                 && later.stream.as_ref().is_some_and(|stream| stream.created == before.created)
         };
         loop {
-            let Some(later) = servers.checkpoint().await?.filter(continues) else { return Ok(false) };
+            let Some(later) = servers.checkpoint().await?.filter(continues) else { return Ok(()) };
             if witness.is_none_or(|witness| later.visible.as_ref().is_some_and(|visible| visible.shows(witness))) {
                 let except = servers.dead_letters_in_broker(&later).await?.into_iter().collect();
                 let drawn = Self { settled_to: before.last_sequence, limits: Some(limits), except, inherited: None };
-                return journal.change(Change::Boundary(Some(drawn))).await.map(|()| true);
+                return journal.change(Change::Boundary(Some(drawn))).await;
             }
             servers.checkpoint_changed().await;
         }

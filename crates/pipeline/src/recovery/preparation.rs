@@ -28,7 +28,7 @@ struct Situation {
     start: Option<Checkpoint>,
     /// What checkpoint and dead letters know about the stream.
     seen: Option<StreamMark>,
-    /// `None` if the broker does not answer. A lost slot is created again nevertheless, so that new events are safe.
+    /// `None` if the broker does not answer. Without a journal, a lost slot is created again nevertheless.
     compared: Option<Comparison>,
 }
 

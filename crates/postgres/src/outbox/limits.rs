@@ -22,6 +22,8 @@ pub struct AgeColumns {
     created_at: Option<String>,
     xid: Option<String>,
     is_readable: bool,
+    /// Whether no session can keep numbers for later inserts, as it does with a cache, or with the blocks of an ORM.
+    counts_up: bool,
 }
 
 impl AgeColumns {
@@ -45,17 +47,23 @@ impl AgeColumns {
             };
             let sql = format!(
                 "SELECT {} AS sequence, {} AS created_at, {} AS xid, has_table_privilege(c.oid, 'SELECT') \
-                 AND has_schema_privilege(relnamespace, 'USAGE') AND NOT row_security_active(c.oid) AS is_readable \
+                 AND has_schema_privilege(relnamespace, 'USAGE') \
+                 AND NOT (row_security_active(c.oid) AND current_setting('row_security') = 'off') AS is_readable, \
+                 EXISTS (SELECT FROM pg_depend JOIN pg_sequence ON seqrelid = objid \
+                   JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid \
+                   WHERE classid = 'pg_class'::regclass AND refclassid = classid AND refobjid = c.oid AND attname = {} \
+                   AND seqcache = 1 AND seqincrement = 1 AND NOT seqcycle) AS counts_up \
                  FROM (SELECT) one LEFT JOIN pg_class c ON c.oid = {}",
                 find(&table.columns.sequence, "int2,int4,int8"),
                 find(&table.columns.created_at, "timestamptz,timestamp"),
                 find(&table.columns.xid, "xid8"),
+                quote_literal(table.columns.sequence.as_deref().unwrap_or_default()),
                 name.oid()
             );
             let row = control.row(&format!("read the columns of {name}"), &sql).await?;
             let [sequence, created_at, xid] = ["sequence", "created_at", "xid"].map(|column| optional(&row, column));
             let (table, is_readable) = ((*name).clone(), flag(&row, "is_readable"));
-            all.push(Self { table, sequence, created_at, xid, is_readable });
+            all.push(Self { table, sequence, created_at, xid, is_readable, counts_up: flag(&row, "counts_up") });
         }
         Ok(all)
     }
@@ -118,6 +126,7 @@ impl AgeColumns {
         let Some(row) = rows.first() else { return Ok(None) };
         Ok(match ["sequence", "created_at"].map(|column| text(row, column).parse().ok()) {
             _ if flag(row, "is_empty") => Some(Limit::Empty),
+            [_, None] if !self.counts_up => None,
             [Some(last), created_at] => Some(Limit::Sequence { last, created_at }),
             [None, created_at] => created_at.map(Limit::Time),
         })

@@ -58,7 +58,7 @@ impl Service<'_> {
             warn!(code = %fault.code, error = fault.summary(), "the journal has no note of what was accepted");
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
-        let boundary = Box::pin(boundary::keep(config, relay.pipeline.source().shared_connection(), &relay.views, gap));
+        let boundary = Box::pin(boundary::keep(config, relay.pipeline.source().shared_connection(), &relay.views));
         let replays = relay.pipeline.source().replays().clone();
         let answers = replays.answer(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
         tokio::select! {

@@ -118,7 +118,9 @@ impl Queue {
         !self.source_checks_stream && tail.position.history == identity.history && !identity.covers(&tail.position)
     }
 
-    pub(crate) fn begin(&mut self, opened: Opened) -> Result<(), Fault> {
+    pub(crate) fn begin(&mut self, mut opened: Opened) -> Result<(), Fault> {
+        // A catch-up has asked the journal about the messages that the stream has removed.
+        opened.read_back.missing.take_if(|_| self.dead_letters.options.by_id && self.has_journal());
         let first = !std::mem::replace(&mut self.takeover.tail_checked, true);
         if first {
             self.check_tail(&opened)?;

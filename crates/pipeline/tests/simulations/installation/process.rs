@@ -168,7 +168,7 @@ impl Installation {
     }
 
     async fn draw_boundary(&self) {
-        if Boundary::is_due(&self.journal, false).await.unwrap() {
+        if Boundary::is_due(&self.journal).await.unwrap() {
             Boundary::draw(&self.journal, self).await.unwrap();
         }
     }
