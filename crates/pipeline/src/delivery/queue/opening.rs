@@ -118,16 +118,17 @@ impl Queue {
         !self.source_checks_stream && tail.position.history == identity.history && !identity.covers(&tail.position)
     }
 
-    pub(crate) fn begin(&mut self, mut opened: Opened) -> Result<(), Fault> {
-        // A catch-up has asked the journal about the messages that the stream has removed.
-        opened.read_back.missing.take_if(|_| self.dead_letters.options.by_id && self.has_journal());
+    pub(crate) fn begin(&mut self, opened: Opened) -> Result<(), Fault> {
         let first = !std::mem::replace(&mut self.takeover.tail_checked, true);
         if first {
             self.check_tail(&opened)?;
         }
         let stored = opened.stored.ids.len();
         let Opened { stream, mode, last_sequence, .. } = &opened;
-        self.skipped.open(stream, &opened.read_back);
+        let mut read_back = opened.read_back.clone();
+        // A catch-up has asked the journal about the messages that the stream has removed.
+        read_back.missing.take_if(|_| self.dead_letters.options.by_id && self.has_journal());
+        self.skipped.open(stream, &read_back);
         let tail = opened.tail.map(|tail| tail.position.to_string()).unwrap_or_default();
         if self.logged.is_over() || first {
             info!(%stream, %mode, last_sequence, tail, stored, "stream open");
