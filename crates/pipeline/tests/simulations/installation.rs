@@ -153,9 +153,9 @@ fn the_simulation_detects_each_mistake() {
     // Each search begins at a seed that is known to show the mistake, which saves time.
     for (mistake, first) in [
         (CatchUpAsksOnlyTheStream, 0),
-        (PositionPassesTheJournal, 0),
-        (BoundaryIgnoresWriters, 0),
-        (HolesAreIgnored, 0),
+        (PositionPassesTheJournal, 93),
+        (BoundaryIgnoresWriters, 152),
+        (HolesAreIgnored, 4),
     ] {
         let shows = |seed| simulate(seed, Some(mistake)).err().filter(|_| simulate(seed, None).is_ok());
         let found = (first..first + 300).find_map(shows).unwrap_or_else(|| panic!("{mistake:?} does no harm"));
