@@ -130,7 +130,8 @@ def test_a_clean_up_takes_two_more_connections_and_gives_them_back(either: Insta
     either.lead(WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="1s")
     samples = connections_during_work(either, lambda: wait_for("the clean-up", lambda: either.count("outbox") == 0))
     assert min(samples) <= 6, Counter(samples)
-    if max(samples) > 8:
+    assert max(samples) <= 9, Counter(samples)
+    if max(samples) == 9:
         pytest.xfail("the metrics of consumers log in by themselves, which is a ninth connection in a clean-up")
 
 
