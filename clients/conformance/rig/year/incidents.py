@@ -9,6 +9,8 @@ import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from psycopg import errors
+
 from ..process import Process, free_port, wait_for
 from ..servers import program
 from . import checks
@@ -243,9 +245,17 @@ def _fail_over(shop: Shop, standby: Cluster) -> None:
 
 
 def _drop_slots(cluster: Cluster) -> None:
-    """It tries again if the relay is back before the slot is dropped."""
-    ended = "SELECT slot_name, pg_terminate_backend(active_pid, 1000) FROM pg_replication_slots"
-    cluster.wait_until("to drop its slots", f"count(pg_drop_replication_slot(slot_name)) >= 0 FROM ({ended}) ended")
+    def drop() -> bool:
+        # Between the two statements, the relay may read a slot again, or drop it itself.
+        with contextlib.suppress(errors.ObjectInUse, errors.UndefinedObject):
+            cluster.sql(
+                "SELECT pg_terminate_backend(active_pid, 1000) FROM pg_replication_slots",
+                "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots",
+            )
+            return True
+        return False
+
+    wait_for("the slots to be dropped", drop)
 
 
 def _invalidate_slots(cluster: Cluster) -> None:
