@@ -10,9 +10,12 @@ use super::Owned;
 use super::tickets::{end_transactions, list};
 use crate::sql::{Connection, Row, SqlError, base64};
 
-/// Whether the table exists, and the role may use it. Grants that were written for an older version lack it.
+/// Whether the role may use the table, and `waljet.claim` reads it. Grants that were written for an older version lack
+/// the table, and the script of an older version puts its own function back.
 const IS_USABLE: &str = "
-    SELECT (bool_and(has_table_privilege(to_regclass('waljet.consumer_job'), privilege)) IS TRUE)::text
+    SELECT (bool_and(has_table_privilege(to_regclass('waljet.consumer_job'), privilege)) IS TRUE
+        AND EXISTS (SELECT FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')
+            AND substring(prosrc FROM '[0-9]+')::integer >= 13))::text
     FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege";
 
 /// Names a ticket among those of all owners.

@@ -31,9 +31,11 @@ pub(super) const HAS_LIMITS: &str = "EXISTS (SELECT FROM pg_attribute
 pub(super) const HAS_FINGERPRINTS: &str = "EXISTS (SELECT FROM pg_attribute
     WHERE attrelid = 'waljet.consumer_done'::regclass AND attname = 'fingerprint' AND NOT attisdropped)";
 
-/// Whether the tables have the column of [`Owned::has_id_hashes`].
-pub(super) const HAS_ID_HASHES: &str = "EXISTS (SELECT FROM pg_attribute
-    WHERE attrelid = 'waljet.consumer_done'::regclass AND attname = 'id_hash' AND NOT attisdropped)";
+/// Whether the functions, and so the tables, have the version of [`Owned::has_id_hashes`].
+///
+/// The column does not show that: the script `SCHEMA` of an older crate leaves it, but puts its own `waljet.claim` back.
+pub(super) const HAS_ID_HASHES: &str = "EXISTS (SELECT FROM pg_proc
+    WHERE oid = to_regproc('waljet.consumers_version') AND substring(prosrc FROM '[0-9]+')::integer >= 12)";
 
 /// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease
 /// ($2).

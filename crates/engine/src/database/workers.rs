@@ -117,7 +117,8 @@ impl Owned {
             "''"
         };
         let versions = [(has_limits, HAS_LIMITS), (has_fingerprints, HAS_FINGERPRINTS), (has_id_hashes, HAS_ID_HASHES)];
-        let is_upgraded = versions.into_iter().find(|(has, _)| !has).map_or("false", |(_, condition)| condition);
+        let missing = versions.into_iter().find(|(has, _)| !has);
+        let is_same_version = missing.map_or_else(|| HAS_ID_HASHES.to_owned(), |(_, next)| format!("NOT {next}"));
         // Older versions of the tables lack these columns, and `to_jsonb` gives NULL for them.
         let [counts_after, unsure_until, oldest_transaction] =
             [("counts_after", "bigint"), ("unsure_until", "timestamptz"), ("oldest_transaction", "text")].map(
@@ -137,13 +138,13 @@ impl Owned {
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id LEFT JOIN waljet.consumer_type t USING (name)
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
-            WHERE c.id = {consumer} AND NOT {is_upgraded} WINDOW in_order AS (ORDER BY t.pattern) ORDER BY t.pattern"
+            WHERE c.id = {consumer} AND {is_same_version} WINDOW in_order AS (ORDER BY t.pattern) ORDER BY t.pattern"
         );
         db.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Reads what workers have declared. `None` if the consumer was removed, or its tables were upgraded: the owner has
-    /// to begin again then.
+    /// Reads what workers have declared. `None` if the consumer was removed, or its tables have another version: the
+    /// owner has to begin again then.
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
         let consumer = self.consumer;
         let rows = db.rows("EXECUTE declaration", &[]).await?;
