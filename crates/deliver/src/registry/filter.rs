@@ -169,4 +169,14 @@ mod tests {
         assert!(gets("11:59:59", "700"), "it may be of the same transaction");
         assert!(gets("12:00:01", "5"), "another cluster has other transaction ids");
     }
+
+    #[test]
+    fn a_row_that_a_catch_up_has_found_before_the_target_existed_is_older() {
+        let gets = |found| {
+            let row = ("Waljet-Row-Time", "2026-12-01T11:59:00Z");
+            let headers = [("Waljet-Position", "1:1:0/9007:0"), row, ("Waljet-Commit-Time", found)];
+            target(&json!({})).precedes(&Commit::of(&event(&headers), Time(i64::MAX)))
+        };
+        assert!(!gets("2026-12-01T11:59:59Z") && gets("2026-12-01T12:00:01Z"));
+    }
 }

@@ -204,12 +204,14 @@ pub fn publication_of<'a>(
 ///
 /// May be cancelled.
 pub fn server_time(connect: &ConnectOptions) -> BoxFuture<'_, Result<Timestamp, Fault>> {
-    Box::pin(async move {
-        let control = Control::connect(connect).await?;
-        let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now";
-        let row = control.row("read the server's clock", sql).await?;
-        text(&row, "now").parse().map(Timestamp::from_unix_micros).map_err(error::protocol)
-    })
+    Box::pin(async move { read_clock(&Control::connect(connect).await?).await })
+}
+
+/// Reads the server's clock in a session.
+pub(super) async fn read_clock(control: &Control) -> Result<Timestamp, Fault> {
+    let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now";
+    let row = control.row("read the server's clock", sql).await?;
+    text(&row, "now").parse().map(Timestamp::from_unix_micros).map_err(error::protocol)
 }
 
 /// Makes a temporary copy of a slot, and returns its position.

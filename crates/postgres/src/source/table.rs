@@ -15,13 +15,13 @@ mod without_slot;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
-use waljet_event::{Lsn, Timestamp};
+use waljet_event::Lsn;
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
@@ -30,6 +30,7 @@ use waljet_pipeline::{
     ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, Source, SourceChange, TableLayout, Visible, constant,
 };
 
+use super::replay::read_clock;
 use crate::connect::commands;
 use crate::connect::control::{Control, REPEATABLE_READ, optional, text};
 use crate::connect::dial::Stream;
@@ -416,8 +417,11 @@ impl Source for TableSource {
         let commit_lsn = self.commit_lsn();
         match self.state {
             State::Begin => {
+                // The real times are not known. Readers rely on no commit being later, by the database's clock.
+                let read = read_clock(&self.control).await;
+                let commit_time = read.map_err(|fault| self.interrupted("reading the table failed").cause(fault))?;
                 self.state = State::Rows;
-                Ok(self.frame(SourceChange::Begin { commit_lsn, commit_time: now(), xid: Xid(0) }))
+                Ok(self.frame(SourceChange::Begin { commit_lsn, commit_time, xid: Xid(0) }))
             }
             State::Rows => {
                 if let Some(row) = self.row().await? {
@@ -573,9 +577,3 @@ async fn count(control: &Control, parts: &VecDeque<Part>, role: &str, code: Code
 
 /// How long counting may take.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// Returns the current time, as the commit time of the rows. The real ones are not known.
-fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp::from_unix_micros(i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
-}

@@ -17,6 +17,8 @@ pub struct WrittenRow {
     /// The system identifier of its cluster, in which alone the transaction's id has a meaning.
     pub cluster: Option<u64>,
     transaction: Option<i64>,
+    /// When a catch-up has found it. Unlike the transaction's id, that keeps its meaning in another cluster.
+    found_at: Option<i64>,
 }
 
 impl WrittenRow {
@@ -26,14 +28,16 @@ impl WrittenRow {
         let at = headers::parse_commit_time(&event.header(headers::ROW_TIME)?)?.0;
         let position = event.header(headers::POSITION).and_then(|text| text.parse::<Position>().ok());
         let transaction = event.header(headers::ROW_XID).and_then(|text| text.parse().ok());
-        Some(Self { at, cluster: position.map(|position| position.history.system_id), transaction })
+        let cluster = position.map(|position| position.history.system_id);
+        Some(Self { at, cluster, transaction, found_at: event.commit_time() })
     }
 
     /// Returns whether the row was committed at or after a time, or may have been. All transactions below
     /// `oldest_running` had ended at that time.
     #[must_use]
     pub fn may_be_committed_since(self, time: i64, oldest_running: Option<i64>) -> bool {
-        let has_ended = self.transaction.zip(oldest_running).is_some_and(|(own, running)| own < running);
+        let has_ended = self.transaction.zip(oldest_running).is_some_and(|(own, running)| own < running)
+            || self.found_at.is_some_and(|found| found < time);
         self.at >= time || !has_ended && self.at.saturating_add(LONGEST_TRANSACTION) >= time
     }
 }
