@@ -16,7 +16,9 @@ pub(crate) async fn shares_sessions(first: &Control, connect: &ConnectOptions) -
     };
     let second = Control::connect(connect).await?;
     let before = process(first, "").await?;
-    let is_shared = process(&second, "BEGIN; ").await? == before || process(first, "").await? != before;
+    let of_second = process(&second, "BEGIN; ").await?;
+    let is_shared = of_second == before || process(first, "").await? != before;
     second.rows("look for a pooler", "ROLLBACK").await?;
-    Ok(is_shared)
+    // A pooler that takes turns with exactly two processes has given each client its own so far.
+    Ok(is_shared || process(&second, "").await? != of_second)
 }
