@@ -245,7 +245,7 @@ impl Broker {
     fn unless_it_comes_back(&self, refused: Refused) -> Refused {
         match refused {
             Refused::NotFound if self.can_be_refilled() => {
-                Refused::failed(format!("the stream does not exist; create it with `{Init}`, and the relay refills it"))
+                Refused::failed(format!("the stream does not exist; create it with `{Init}`, and follow its advice"))
             }
             refused => refused,
         }

@@ -22,7 +22,11 @@ async fn check_warns_of_missing_rows_and_of_a_missing_index() -> Result<()> {
     found_warning(&rig, "no rows for 3 of the newest 5 events", "keep each row").await?;
     sql_on(&rig, "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey").await?;
     follow_hint(&rig, "no index finds the rows").await?;
-    ensure!(!good(&rig).await?.contains("no index finds the rows"));
+    // Then the rows are gone as planned.
+    rig.set("retention.mode", "delete")?;
+    rig.set("retention.keep", "0s")?;
+    let checked = good(&rig).await?;
+    ensure!(!checked.contains("no index finds the rows") && !checked.contains("has no rows"), "{checked}");
     Ok(())
 }
 

@@ -55,7 +55,8 @@ async fn a_new_stream_is_refilled_only_after_the_printed_command() -> Result<()>
     until_journaled(&rig, 10).await?;
     let before = by_sequence(&rig.nats.url()).await?;
     lose_disk(&rig.nats).await?;
-    rig.init().await?;
+    let init = run_cli(&rig, &["init"]).await?;
+    ensure!(init.code == 0 && init.err.contains("start the relay once as: waljet run --catch-up"), "{}", init.err);
     assert_eq!(rig.relay()?.wait(LIMIT)?.code(), Some(4), "{}", rig.log());
     PrintedFault::find(&rig.log(), "refill-refused")?.says(&["the stream is new"]).hints(&["waljet run --catch-up"]);
     assert_eq!(rig.stored().await?, 0);

@@ -1,5 +1,6 @@
 //! Creates what the relay needs on both servers.
 
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure};
 use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl};
@@ -58,8 +59,14 @@ pub(super) async fn create(
     };
     let inherited = journal::for_new_stream(relay).await?;
     for done in waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await? {
-        // The operator can still prevent what the refill would do to other streams.
         if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
+            if !relay.catches_up {
+                reporter.warn(&format!(
+                    "{} replaces a lost one; to refill it, start the relay once as: {CatchUp}",
+                    done.what
+                ));
+            }
+            // The operator can still prevent what the refill would do to other streams.
             let checks = waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await;
             warn_of(checks.unwrap_or_default(), reporter);
         }

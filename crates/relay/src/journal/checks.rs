@@ -1,5 +1,6 @@
 //! Checks whether a stream that loses messages can be refilled.
 
+use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Check, Fault, shell_word};
 use waljet_jetstream::StreamOfJournal;
@@ -154,7 +155,11 @@ async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Ve
     let Some(head) = journal.head().await?.filter(|head| head.stream == state.name) else { return Ok(Vec::new()) };
     let from = head.end.saturating_sub(SAMPLE - 1).max(head.floor).max(state.first);
     let pages = journal.pages(from, SAMPLE_BYTES).await?;
-    let own = pages.iter().filter(|page| !head.is_shared || page.source() == Source::Sent);
+    // Our own clean-up may have removed the rows of old pages. A row is older than its commit, hence the margin.
+    let keep = i64::try_from((config.retention.keep / 2).as_micros()).unwrap_or(i64::MAX);
+    let kept_since = config.retention.mode.map(|_| Timestamp(waljet_job::now().0.saturating_sub(keep)));
+    let young = pages.iter().filter(|page| page.oldest_row_at >= kept_since);
+    let own = young.filter(|page| !head.is_shared || page.source() == Source::Sent);
     let needs_row =
         |entry: &Entry| entry.origin == Origin::Row && !entry.id.is_empty() && !head.is_deleted(entry.sequence);
     Ok(own.filter_map(Page::entries).flatten().filter(|entry| entry.sequence >= from && needs_row(entry)).collect())
