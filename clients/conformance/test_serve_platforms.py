@@ -154,6 +154,20 @@ def test_a_restart_behind_a_pooler_is_noticed(shop: Installation, cleanup: conte
     assert "the server was restarted or replaced" in standby.log.read_text()
 
 
+def test_other_commands_follow_its_choice_of_polling(shop: Installation, cleanup: contextlib.ExitStack) -> None:
+    nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+    cleanup.callback(nats.kill)
+    shop.variables |= {"WALJET_NATS__URL": nats.url, "WALJET_ADMIN__LISTEN": "off"}
+    assert shop.serve(["--", "true"]).wait() == 0
+    assert "the tables are polled" in shop.waljet("check")
+    shop.place(5)
+    run = Process(shop.folder / "run", [program("WALJET_PROGRAM"), "run"], variables=shop.variables)
+    cleanup.callback(run.kill)
+    run.wait_until("to publish", lambda: shop.count("waljet.checkpoint WHERE stream_sequence = 5"))
+    assert run.stop() == 0
+    assert "the tables are polled" in shop.waljet("check")
+
+
 def accepts_queries(url: str) -> bool:
     with contextlib.suppress(psycopg.Error), psycopg.connect(url) as connection:
         return connection.execute("SELECT 1").fetchone() is not None

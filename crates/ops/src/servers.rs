@@ -5,6 +5,7 @@
 
 mod database;
 mod nats;
+mod source;
 
 use waljet_config::database_url::exported;
 use waljet_config::secret::printable_urls;
@@ -12,6 +13,7 @@ use waljet_config::{Config, Inputs, Kept, NATS_URL, has_pghost_beside_url};
 use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, halt};
 
+pub use self::source::with_source_of_serve;
 use crate::error::TWO_SERVERS;
 
 /// Reads the configuration of a command.

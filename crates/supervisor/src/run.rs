@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use waljet_config::{Config, Inputs};
 use waljet_job::{Job, Shutdown};
-use waljet_ops::servers::Choice;
+use waljet_ops::servers::{Choice, with_source_of_serve};
 use waljet_relay::service::OnGap;
 use waljet_relay::spans::Traces;
 
@@ -54,8 +54,15 @@ impl Run {
 
 impl Installation for Run {
     fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
-        let prepared = Prepared::new(Arc::clone(&self.config), self.inputs.clone(), OnGap::AsConfigured);
-        Box::pin(async { Ok(Box::new(OnlyTurn(prepared)) as Box<dyn Turn>) })
+        Box::pin(async move {
+            let mut prepared = Prepared::new(Arc::clone(&self.config), self.inputs.clone(), OnGap::AsConfigured);
+            if matches!(self.role, Role::Relay(_))
+                && let Some(Choice { config, inputs }) = with_source_of_serve(&self.config, &self.inputs).await
+            {
+                (prepared.config, prepared.inputs) = (Arc::new(config), inputs);
+            }
+            Ok(Box::new(OnlyTurn(prepared)) as Box<dyn Turn>)
+        })
     }
 }
 

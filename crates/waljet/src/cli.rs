@@ -42,7 +42,7 @@ use waljet_fault::{Fault, Invocation, Runner};
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_ops::servers::{Access, Choice};
+use waljet_ops::servers::{Access, Choice, with_source_of_serve};
 use waljet_ops::{Caller, Effect, runner};
 
 use crate::progress::Terminal;
@@ -95,6 +95,9 @@ pub(crate) struct Global {
     /// Whether the hints may name the process of the relay, and the command line does not say which one that is.
     #[arg(skip)]
     needs_runner: bool,
+    /// Whether it matters to the command how the relay reads the outbox.
+    #[arg(skip)]
+    needs_source: bool,
 }
 
 /// How the log is written.
@@ -133,13 +136,18 @@ impl Global {
     /// Makes the final choice of the servers.
     fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
         wait(choice.settle(self.access, &load, &Terminal))?;
-        if self.needs_runner {
-            let runtime = runtime()?;
-            self.invocation(runtime.block_on(runner::find(&choice.config)).unwrap_or_default()).make_current();
-            // A DNS lookup that hangs must not delay the command.
-            runtime.shutdown_background();
-        }
-        Ok(choice)
+        let Choice { config, inputs } = &choice;
+        let find_runner = async {
+            if self.needs_runner {
+                self.invocation(runner::find(config).await.unwrap_or_default()).make_current();
+            }
+        };
+        let find_source = async { if self.needs_source { with_source_of_serve(config, inputs).await } else { None } };
+        let runtime = runtime()?;
+        let ((), polling) = runtime.block_on(async { tokio::join!(find_runner, find_source) });
+        // A DNS lookup that hangs must not delay the command.
+        runtime.shutdown_background();
+        Ok(polling.unwrap_or(choice))
     }
 }
 
@@ -304,6 +312,11 @@ impl Command {
         }
     }
 
+    fn needs_source(&self) -> bool {
+        matches!(self, Self::Init(_) | Self::Check(_) | Self::Status(_) | Self::Wait(_) | Self::Trace(_))
+            || matches!(self, Self::Slot(_) | Self::Retention(_) | Self::Verify(_) | Self::Replay(_) | Self::Seek(_))
+    }
+
     fn access(&self) -> Access {
         match self {
             Self::Check(_) | Self::Status(_) | Self::Tail(_) | Self::Route(_) | Self::Trace(_) | Self::Config(_) => {
@@ -328,6 +341,7 @@ impl Command {
 pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
     cli.global.needs_runner = cli.command.needs_runner();
+    cli.global.needs_source = cli.command.needs_source();
     cli.global.invocation(cli.command.runner()).make_current();
     if matches!(cli.command, Command::Serve(_)) {
         cli.global.repeated_sigterm = signal::RepeatedSigterm::IsIgnored;
