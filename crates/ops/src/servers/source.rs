@@ -6,10 +6,10 @@ use tokio::time::timeout;
 use waljet_config::{Config, Inputs};
 use waljet_job::Failure;
 use waljet_pipeline::poll::POLLED;
+use waljet_postgres::installation::Installation;
 use waljet_relay::{Call, checkpoint};
 
 use super::Choice;
-use crate::served;
 
 const KEY: &str = "postgres.source";
 /// The command itself reports a database that does not answer.
@@ -32,7 +32,7 @@ pub fn with_source_of_serve<'a>(config: &'a Config, inputs: &'a Inputs) -> Call<
 }
 
 async fn is_polled_by_serve(config: &Config) -> Result<bool, Failure> {
-    if !served::has_used(config).await? {
+    if Installation::inspect(&config.relay.source).await?.place().await?.is_none() {
         return Ok(false);
     }
     Ok(checkpoint::load_as_owner(&config.relay)
