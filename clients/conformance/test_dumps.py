@@ -63,6 +63,7 @@ def test_serve_follows_its_database_to_a_server_with_a_slot_and_to_two_without()
             shop.place(5)
             shop.check_effects()
             assert shop.count("pg_replication_slots") == allows_slot
+            assert "correct postgres.url" not in serve.log.read_text()
 
 
 def test_a_dump_that_is_loaded_in_place_gets_no_later_event_from_the_slot() -> None:

@@ -303,8 +303,8 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         }
         let (error, code, hint) = (fault.summary(), fault.code, fault.hint.as_deref().unwrap_or(""));
         match (fault.action, self.backoff.attempts()) {
-            // The relay recovers from some gaps by itself.
-            (Action::Gap, _) => warn!(%code, error, hint, "source stopped at a gap"),
+            // The relay recovers from some gaps by itself. For the others, the caller prints the hint.
+            (Action::Gap, _) => warn!(%code, error, "source stopped at a gap"),
             // The caller logs it when it ends the process.
             (Action::Halt, _) => debug!(%code, error, "source failed for good"),
             (_, attempts) if self.logged.should_log(code) => {
