@@ -26,6 +26,24 @@ pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fa
     refusal(&standing, config).map_or(Ok(standing), Err)
 }
 
+/// Admits the relay of `waljet run`, and notes that in the database, so that a failover cannot make it ask.
+///
+/// # Errors
+///
+/// As for [`admit`].
+pub async fn admit_run(config: &Config) -> Result<Standing, Fault> {
+    let installation = Installation::inspect(&config.relay.source).await?;
+    let standing = standing(&installation, config, Applicant::Other).await?;
+    if let Some(refusal) = refusal(&standing, config) {
+        return Err(refusal);
+    }
+    // A relay that cannot write the note works nevertheless, and gets the warning.
+    Ok(match (installation.note_run().await, standing) {
+        (Ok(()), Standing::OwnForNow(_)) => Standing::Own,
+        (_, standing) => standing,
+    })
+}
+
 /// Returns the [`refusal`] for [`Applicant::Other`]. A fault of the connection is left to the caller's next step, which
 /// reports it together with others.
 pub async fn objection(config: &Config) -> Option<Fault> {
@@ -85,8 +103,7 @@ pub fn warning(standing: &Standing) -> Option<(String, &'static str)> {
     let Standing::OwnForNow(why) = standing else { return None };
     Some((
         format!("after a crash or a failover of PostgreSQL, a start would take this database for a copy: {why}"),
-        "use the serve.name or the address that waljet serve has; or, if you no longer use that command: \
-         UPDATE waljet.installation SET place = NULL;",
+        "use the serve.name or the address that waljet serve has; a start of waljet run also ends this",
     ))
 }
 

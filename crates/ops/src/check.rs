@@ -99,7 +99,9 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let source = &config.relay.source;
         // The first check is that of the connection.
         if preflight.postgres.len() > 1 {
-            preflight.postgres.extend(Box::pin(admission::check(config)).await);
+            // In a copy, the other faults follow from this one.
+            let of_admission = Box::pin(admission::check(config)).await;
+            preflight.postgres.splice(1..1, of_admission);
             preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
         }
         Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;

@@ -102,9 +102,13 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         let is_news = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
         relay.report.problems.extend(problems.into_iter().filter(is_news));
         // All other problems follow from this one, and their hints would start the parts in a copy.
-        if let Some(Fault { message, code, hint, .. }) = objection {
+        if let Some(objection) = objection {
+            let Fault { message, code, hint, .. } = &objection;
             let problem = Problem::new(Part::Outbox, "", Condition::Stuck, "refused", format!("{message} [{code}]"));
-            relay.report.problems = vec![Problem { hint, ..problem }];
+            relay.report.problems = vec![Problem { hint: hint.clone(), ..problem }];
+            if !relay.faults.is_empty() {
+                relay.faults = vec![objection];
+            }
         }
         relay.report.given_up = given_up;
         Ok(relay)

@@ -41,7 +41,13 @@ pub(crate) async fn admit(mut choice: Choice, role: Role, host: &dyn Host) -> Re
     }
     let limit = Cell::new(FIRST_ANSWER);
     let step = async |Choice { config, .. }: &mut Choice| {
-        match timeout(limit.replace(Duration::MAX), Box::pin(admission::admit(config, Applicant::Other))).await {
+        let admitted = async {
+            match role {
+                Role::Relay(_) => admission::admit_run(config).await,
+                Role::Dispatcher | Role::Deliverer => admission::admit(config, Applicant::Other).await,
+            }
+        };
+        match timeout(limit.replace(Duration::MAX), Box::pin(admitted)).await {
             Err(_) => {
                 Err(Fault::new(UNREACHABLE, format!("{} has not answered yet", config.relay.source.connect)).into())
             }

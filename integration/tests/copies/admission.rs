@@ -7,7 +7,7 @@ use waljet_testbed::Rig;
 use super::{base_backup, dump, holds, until};
 use crate::pages::{Terminal, prints};
 
-/// Only the process of production has this name. A shell or a staging system lacks it.
+/// Only the process of production has this name. All other commands have another one.
 const PRODUCTION: &str = "WALJET_SERVE__NAME=production waljet serve";
 const COMMANDS: [&str; 3] = ["init", "check", "status"];
 const PARTS: [&str; 3] = ["run --with dispatch", "deliver", "dispatch"];
@@ -53,20 +53,25 @@ async fn no_command_works_in_a_possible_copy_until_its_hint_was_followed() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn run_after_serve_is_warned_before_a_crash_can_make_it_ask() -> Result<()> {
+async fn run_after_serve_continues_after_a_crash_until_serve_is_back() -> Result<()> {
     let rig = newest().await?;
     let mut terminal = shell(&rig)?;
     becomes_ready(&rig, &terminal, PRODUCTION).await?;
     until(&rig, HAS_HAD_RELAY).await?;
+    ensure!(terminal.run("waljet check")?.contains("would take this database for a copy"));
+    let crash = async || {
+        rig.postgres.stop_immediate().await?;
+        rig.postgres.start_again().await
+    };
+    becomes_ready(&rig, &terminal, "waljet run").await?;
+    crash().await?;
     let checked = terminal.run("waljet check")?;
-    let repair = hint(&checked, "UPDATE waljet.installation")?;
-    let mut relay = terminal.start("waljet run")?;
-    prints(&relay, repair).await?;
-    relay.terminate(LIMIT)?;
-    sql_on(&rig, repair).await?;
-    rig.postgres.stop_immediate().await?;
-    rig.postgres.start_again().await?;
-    becomes_ready(&rig, &terminal, "waljet run").await
+    ensure!(checked.contains("next: waljet run"), "{checked}");
+    becomes_ready(&rig, &terminal, "waljet run").await?;
+
+    becomes_ready(&rig, &terminal, PRODUCTION).await?;
+    crash().await?;
+    refusal(&terminal, "waljet run", "may-be-copy").await.map(drop)
 }
 
 async fn check(rig: &Rig, (kind, flags, answer): (Kind, &str, &str)) -> Result<()> {
@@ -114,7 +119,7 @@ async fn check(rig: &Rig, (kind, flags, answer): (Kind, &str, &str)) -> Result<(
 fn shell(rig: &Rig) -> Result<Terminal> {
     let (mut terminal, key) = (Terminal::open(rig)?, "0123456789abcdef".repeat(4));
     terminal.run(&format!("export DATABASE_URL={} WALJET_POSTGRES__SOURCE=poll", rig.postgres.url()))?;
-    terminal.run(&format!("export WALJET_DELIVER__MASTER_KEY={key}"))?;
+    terminal.run(&format!("export WALJET_SERVE__NAME=other WALJET_DELIVER__MASTER_KEY={key}"))?;
     Ok(terminal)
 }
 
@@ -146,6 +151,7 @@ async fn refusal(terminal: &Terminal, command: &str, code: &str) -> Result<Strin
     } else {
         let exit = process.wait(LIMIT).with_context(|| format!("{command}: {}", process.log()))?;
         let is_refused = !exit.success() || command.starts_with("waljet status");
+        ensure!(!command.starts_with("waljet status") || !process.log().contains("waljet init"), "{}", process.log());
         ensure!(is_refused && process.log().contains(code), "{command}: {}", process.log());
     }
     Ok(process.log())

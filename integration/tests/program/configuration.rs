@@ -48,13 +48,12 @@ async fn all_mistakes_are_reported_at_once_with_the_nearest_key_and_what_a_key_t
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_was_named_and_is_missing_or_no_toml_is_no_default() -> Result<()> {
     let mut rig = newest().await?;
-    // The file of the rig comes first; the later one counts.
     let missing = rig.config().with_file_name("missing.toml");
     rig.set_raw("window.max_events", "= 1")?;
     let reported = fails(&rig, &["check"], 2, "config-syntax").await?;
     reported.says(&["waljet.toml"]);
     std::fs::remove_file(rig.config())?;
-    let reported = fails(&rig, &["check"], 2, "config-file").await?;
+    let reported = fails(&rig, &["check", "--config", "waljet.toml"], 2, "config-file").await?;
     ensure!(reported.causes.contains("No such file"), "{reported:?}");
     reported.says(&["waljet.toml\" cannot be read"]);
     ensure!(!missing.exists());

@@ -58,7 +58,11 @@ impl Standing {
         }
         let objection = match applicant {
             Applicant::Dev => facts.trace.clone().map(Self::OfAnother),
-            // A migration or a shell often reaches the original by another address, or lacks its name.
+            // `waljet run` has always followed its database to any address, and must not ask during an outage.
+            Applicant::Other if facts.place.as_ref().is_some_and(|place| place.is_used_by_run) => None,
+            // Only `waljet serve` has ever needed `serve.name`, so its absence is no sign of a copy.
+            Applicant::Other if facts.lacks_only_the_name() => None,
+            // A migration or a shell often reaches the original by another address.
             Applicant::Other if facts.place.as_ref().is_some_and(|place| place.has_had_relay) => {
                 facts.doubt().map(Self::OwnForNow)
             }
@@ -83,6 +87,12 @@ impl Standing {
 }
 
 impl Facts {
+    fn lacks_only_the_name(&self) -> bool {
+        let place = self.place.as_ref().filter(|place| place.is_of_slot && !place.is_restored);
+        // An address has a slash before the name of its database.
+        self.name.is_none() && place.and_then(|place| place.name.as_ref()).is_some_and(|name| !name.contains('/'))
+    }
+
     /// Returns why the database may be a copy.
     fn doubt(&self) -> Option<String> {
         let place = self.place.as_ref()?;
@@ -115,6 +125,9 @@ mod tests {
             (named(at("production")), ["Own", "Own", "OfAnother"]),
             (served(at("production")), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (served(Place { has_had_relay: true, ..at("pooler/shop") }), ["MayBeCopy", "OwnForNow", "OfAnother"]),
+            (served(Place { is_used_by_run: true, ..at("old/shop") }), ["MayBeCopy", "Own", "OfAnother"]),
+            (served(Place { is_of_slot: true, ..at("production") }), ["MayBeCopy", "Own", "OfAnother"]),
+            (served(Place { is_of_slot: true, ..at("old/shop") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (named(Place { is_restored: true, ..at("production") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (Facts { is_declared_copy: true, trace: None, ..served(declared) }, ["DeclaredCopy"; 3]),
             (Facts { is_being_restored: true, ..served(at("here/shop")) }, ["BeingRestored"; 3]),

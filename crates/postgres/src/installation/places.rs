@@ -5,18 +5,25 @@ use waljet_fault::Fault;
 
 use super::Installation;
 use crate::connect::control::{flag, optional, text};
+use crate::sql::quote_literal;
 
 /// These stay the same in a failover and in `pg_upgrade`. The restore of a dump gives others.
 pub(super) const OBJECT_IDS: &str = "(SELECT format('%s/%s', oid, 'waljet.installation'::regclass::oid) \
     FROM pg_database WHERE datname = current_database())";
+
+/// A row whose key is this text and a slot says that `waljet run` has taken that slot since `waljet serve` last started.
+/// No slot has such a name, and the row has no place, so release 0.4.0 ignores it.
+pub(super) const RUN: &str = "run ";
 
 /// What `waljet serve` has noted about an installation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     /// `serve.name`, or else the address of the database. `None` after `waljet copy`.
     pub name: Option<String>,
-    /// Whether the note is that of the configured slot.
+    /// Whether the note is that of the configured slot, and `waljet run` has not taken that slot.
     pub is_of_slot: bool,
+    /// Whether `waljet run` has taken any slot.
+    pub is_used_by_run: bool,
     /// Whether the note has come with a restored dump.
     pub is_restored: bool,
     /// Whether the server's statistics show that a relay has worked in this very database. They survive a restart, but
@@ -37,13 +44,28 @@ impl Installation {
                 pg_stat_get_tuples_updated(to_regclass('waljet.checkpoint')) > 0 AS has_had_relay
             FROM ONLY waljet.installation"
         );
-        let place = |row: &SimpleQueryRow| Place {
-            name: optional(row, "place"),
-            is_of_slot: text(row, "slot") == self.slot,
-            is_restored: text(row, "object_ids") != text(row, "present_ids"),
-            has_had_relay: flag(row, "has_had_relay"),
-        };
         let rows = self.control.rows("read where the installation runs", &sql).await?;
-        Ok(rows.iter().map(place).max_by_key(|place| (place.is_of_slot, place.name.is_some(), !place.is_restored)))
+        let of_run: Vec<&str> = rows.iter().filter_map(|row| text(row, "slot").strip_prefix(RUN)).collect();
+        let is_own = |row: &SimpleQueryRow| text(row, "slot") == self.slot;
+        let is_restored = |row: &SimpleQueryRow| text(row, "object_ids") != text(row, "present_ids");
+        let best = rows.iter().max_by_key(|row| (is_own(row), optional(row, "place").is_some(), !is_restored(row)));
+        Ok(best.map(|row| Place {
+            name: optional(row, "place"),
+            is_of_slot: is_own(row) && !of_run.contains(&self.slot.as_str()),
+            is_used_by_run: !of_run.is_empty(),
+            is_restored: is_restored(row),
+            has_had_relay: flag(row, "has_had_relay"),
+        }))
+    }
+
+    /// Notes that `waljet run` takes the configured slot, if `waljet serve` has ever used the database.
+    pub async fn note_run(&self) -> Result<(), Fault> {
+        if self.place().await?.is_none() {
+            return Ok(());
+        }
+        let key = quote_literal(&format!("{RUN}{}", self.slot));
+        let sql =
+            format!("INSERT INTO waljet.installation (slot, object_ids) VALUES ({key}, '') ON CONFLICT DO NOTHING");
+        self.control.rows("store which command runs the relay", &sql).await.map(drop)
     }
 }

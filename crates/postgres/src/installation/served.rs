@@ -11,7 +11,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
-use super::places::OBJECT_IDS;
+use super::places::{OBJECT_IDS, RUN};
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::options::ConnectOptions;
@@ -138,6 +138,7 @@ impl Served {
             self.slot,
             quote_literal(place)
         );
+        let sql = format!("{sql}; DELETE FROM waljet.installation WHERE slot = '{RUN}' || {}", self.slot);
         self.rows("store where the installation runs", &sql).await.map(drop)
     }
 

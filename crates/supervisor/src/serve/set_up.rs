@@ -92,7 +92,7 @@ pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<S
         database.note_dump().await?;
     }
     database.store_place(&place, false).await?;
-    Ok(format!("{address} is the original of {place:?}; a waiting waljet serve continues by itself"))
+    Ok(format!("{address} now counts as the original; a waiting waljet serve continues by itself"))
 }
 
 /// Refuses an installation whose events would not all come back in an empty store.
