@@ -169,7 +169,9 @@ impl State {
         if owner.is_available {
             return Some(format!("{path} SET LOCAL ROLE {};\n{sql}", owner.name));
         }
-        (owner.is_superuser || !sql.contains("SECURITY DEFINER")).then(|| format!("{path}\n{sql}"))
+        // The one such function of the relay checks the owners itself.
+        let lends_privileges = sql.contains("SECURITY DEFINER") && self.part.name != "relay";
+        (owner.is_superuser || !lends_privileges).then(|| format!("{path}\n{sql}"))
     }
 
     /// Returns the script that leads to the latest version. `None` if only the owner may run it.
