@@ -333,7 +333,7 @@ impl Monitor {
     }
 
     /// Notes a fault, and returns the state of the connection before it.
-    pub(crate) fn source_fault(&self, fault: &Fault) -> ConnectionState {
+    pub fn source_fault(&self, fault: &Fault) -> ConnectionState {
         let mut state = self.lock();
         self.report(Part::Source, &mut state.source.fault, fault);
         state.lag.lost();

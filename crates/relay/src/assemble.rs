@@ -350,6 +350,14 @@ impl Views {
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(idle);
     }
 
+    /// Says that the relay cannot start. A fault of the database is also that of the source, as in a running relay.
+    pub fn show_obstacle(&self, fault: &Fault) {
+        if waljet_postgres::error::CODES.iter().any(|(code, _)| *code == fault.code) {
+            self.monitor.source_fault(fault);
+        }
+        self.show_idle(fault.into());
+    }
+
     fn idle(&self) -> Option<Idle> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

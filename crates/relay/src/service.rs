@@ -17,6 +17,7 @@ use waljet_pipeline::beats;
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::recovery::{CatchUps, Policy};
 
+pub use self::publishing::unreached;
 use self::refilling::Refilled;
 use crate::assemble::{Gap, Views, assemble};
 use crate::drive::Ended;

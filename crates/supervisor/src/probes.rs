@@ -75,7 +75,7 @@ impl<'a> Probes<'a> {
         let start = || self.start_if_possible(config, MainPart::Relay(relay.handle()), CompanionHandles::default());
         let repeated = relay.idle(async |views| {
             let show = |fault: &Fault| {
-                views.show_idle(fault.into());
+                views.show_obstacle(fault);
                 admin.get_or_insert_with(start);
             };
             Box::pin(repeat(step, waits_for, show)).await

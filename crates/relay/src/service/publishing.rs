@@ -152,7 +152,7 @@ const NOTHING_LOST: &str = "nothing is lost: the next start looks them up in the
                             until then, do not change nats.stream or route.subject";
 
 /// The error for a relay that was stopped before it read the position of the previous run from the database.
-fn unreached() -> Failure {
+pub fn unreached() -> Failure {
     let what = "stopped before the database was reached: an earlier run may have left events unconfirmed";
     Fault::new(NOT_DRAINED, what).hint(NOTHING_LOST).into()
 }
