@@ -121,7 +121,7 @@ async fn the_dispatcher_follows_when_the_script_of_an_older_crate_puts_its_funct
     shop.publish("exported", "generate_series(3, 3)", 1).await?;
     long.task().await?;
     shop.dispatcher.signal(libc::SIGTERM)?;
-    shop.until("(SELECT backend IS NULL FROM waljet.consumer_position)").await?;
+    shop.until("NOT EXISTS (SELECT FROM pg_stat_activity JOIN waljet.consumer_position ON backend = pid)").await?;
     shop.dispatcher.kill()?;
     let jobs = connect(&shop.rig.postgres.url()).await?.query("TABLE waljet.consumer_job", &[]).await?;
     assert!(jobs.is_empty());
