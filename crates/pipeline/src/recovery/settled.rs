@@ -177,6 +177,8 @@ impl Evidence {
         let is_above_floor = is_after(self.below_floor_at);
         match self.snapshot.as_ref().zip(row.xid) {
             Some(((visible, at), xid)) if visible.shows(xid) => match is_after(Some(*at)) {
+                // It may have been copied here with the id of another cluster.
+                Some(false) if self.has_all && self.is_of_this_cluster && !row.is_before_snapshot => Verdict::Missing,
                 Some(false) => Verdict::Settled,
                 Some(true) => Verdict::Missing,
                 None if self.has_all => Verdict::Missing,
@@ -255,5 +257,7 @@ mod tests {
         assert_eq!(judge(row(3, 99, 20)), Missing);
         assert_eq!(judge(row(4, 200, 6)), Missing, "the new cluster has used the id again");
         assert_eq!(judge(row(0, 5, 9000)), InDoubt);
+        let whole = Evidence { has_all: true, is_of_this_cluster: true, ..evidence };
+        assert_eq!(whole.judge(None, &row(5, 10, 6)), Missing, "it was copied here after the snapshot");
     }
 }

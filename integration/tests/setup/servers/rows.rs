@@ -64,7 +64,9 @@ async fn are_published_once(mut rig: Rig) -> Result<()> {
     sql_on(&rig, "UPDATE outbox SET tenant_id = 't' WHERE aggregate_type = 'single'").await?;
     sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox; ALTER PUBLICATION waljet ADD TABLE outbox").await?;
     wait_for("the change to be noticed", LIMIT, async || {
-        Ok::<_, anyhow::Error>(rig.log().contains("the publication was changed, and no row is missing"))
+        // Unless a checkpoint has passed the update, only the journal shows that these rows are no copies.
+        let ends = ["the publication was changed, and no row is missing", "caught up; continuing with the slot"];
+        Ok::<_, anyhow::Error>(ends.iter().any(|end| rig.log().contains(end)))
     })
     .await
     .with_context(|| rig.log())?;
