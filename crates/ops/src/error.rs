@@ -93,7 +93,7 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         MAY_BE_COPY,
-        "waljet processes and sends nothing, because the database of `waljet serve` has another address or `serve.name` \
+        "Nothing is processed or sent, because the database of `waljet serve` has another address or `serve.name` \
          than before, or was restored from a dump. A copy would send the original's webhooks again. If the database \
          is a copy, run `waljet copy --yes`. If it is the original, run `waljet serve --is-original` once. A waiting \
          `waljet serve` then continues by itself; repeat any other command.",

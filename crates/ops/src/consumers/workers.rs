@@ -142,13 +142,13 @@ async fn decide_about_types(
         tables.decide_unsure_types(name, was_restored).await?;
         tables.accept_gap(name, &gap, replays).await?;
     }
-    let command = |flag| command(format!("consumers accept-gap {flag}--yes {}", shell_operand(name)));
+    let accept = |flag| command(format!("consumers accept-gap {flag}--yes {}", shell_operand(name)));
     let choice = (!accepted).then(|| {
         format!(
             "if the database was restored from a snapshot that lacked the type, let its events take effect:\n  {}\n\
              if the type is really new, skip its earlier events:\n  {}",
-            command("--restored "),
-            command("")
+            accept("--restored "),
+            accept("")
         )
     });
     let verb = if was_restored { "process" } else { "skip" };
