@@ -71,7 +71,7 @@ fn an_event_is_judged_by_its_own_handler_which_is_told_of_the_last_attempt() {
     let told = |kind: &str| -> Vec<_> {
         service.calls.iter().filter(|call| call.message.kind == kind).map(|call| call.is_last_attempt).collect()
     };
-    assert_eq!(told("sms"), [false, true], "one worker alone makes no dead letter");
+    assert_eq!(told("sms"), [true], "a second worker gets no call beyond the attempts that the user has set");
     assert_eq!(told("pay"), [false, false, false, false, true]);
     assert!(told("mail").len() > 9 && !told("mail").contains(&true));
 }
