@@ -22,8 +22,10 @@ const DROPPED: Break = Break {
 
 /// Drops it while nothing is written, and waits until the relay is not ready for that reason.
 async fn dropped_at_rest(rig: &Rig, client: &Client) -> Result<()> {
-    // A checkpoint is a write, too: the last one comes once the events show in a snapshot.
-    let sql = "SELECT bool_and(pg_visible_in_snapshot(o.xid, c.snapshot::pg_snapshot)) IS TRUE FROM outbox o, waljet.checkpoint c";
+    // The relay writes, too. Its last checkpoint shows the events in a snapshot, and follows the first boundary.
+    let sql = "SELECT bool_and(pg_visible_in_snapshot(o.xid, c.snapshot::pg_snapshot)
+            AND j.boundary IS NOT NULL AND age(c.xmin) < age(j.xmin)) IS TRUE
+        FROM outbox o, waljet.checkpoint c, waljet.journal j";
     wait_for("the last checkpoint", LIMIT, async || {
         Ok::<_, anyhow::Error>(client.query_one(sql, &[]).await?.get::<_, bool>(0))
     })
