@@ -24,11 +24,17 @@ pub(crate) struct Probes<'a> {
     /// Keeps the port from another process that starts at the same moment.
     reserved: Cell<Option<TcpListener>>,
     shown: RefCell<Option<RelayHandle>>,
+    needs_address: bool,
 }
 
 impl<'a> Probes<'a> {
     pub(crate) fn new(host: &'a dyn Host, reserved: Option<TcpListener>) -> Self {
-        Self { host, reserved: Cell::new(reserved), shown: RefCell::default() }
+        Self { host, reserved: Cell::new(reserved), shown: RefCell::default(), needs_address: false }
+    }
+
+    /// Lets an address that is taken end the repetition of a step.
+    pub(crate) fn needing_address(self) -> Self {
+        Self { needs_address: true, ..self }
     }
 
     /// Serves the endpoint until the result is dropped.
@@ -72,11 +78,14 @@ impl<'a> Probes<'a> {
     ) -> Result<T, Failure> {
         self.shown.replace(None);
         let (relay, mut admin) = (Service::new(&config.relay, OnGap::AsConfigured)?, None);
-        let start = || self.start_if_possible(config, MainPart::Relay(relay.handle()), CompanionHandles::default());
+        let start = || self.start_for_step(config, MainPart::Relay(relay.handle()), CompanionHandles::default());
         let repeated = relay.idle(async |views| {
-            let show = |fault: &Fault| {
+            let show = |fault: &Fault| -> Result<(), Fault> {
                 views.show_obstacle(fault);
-                admin.get_or_insert_with(start);
+                if admin.is_none() {
+                    admin = Some(start()?);
+                }
+                Ok(())
             };
             Box::pin(repeat(step, waits_for, show)).await
         });
@@ -92,15 +101,32 @@ impl<'a> Probes<'a> {
     ) -> Result<T, Failure> {
         let others = CompanionHandles::default();
         let obstacle = others.obstacle.clone();
-        let _admin = self.start_if_possible(config, main, others);
-        repeat(step, waits_for, |fault| drop(obstacle.send_replace(Some(fault.into())))).await
+        let _admin = self.start_for_step(config, main, others)?;
+        let show = |fault: &Fault| -> Result<(), Fault> {
+            obstacle.send_replace(Some(fault.into()));
+            Ok(())
+        };
+        repeat(step, waits_for, show).await
+    }
+
+    fn start_for_step(
+        &self,
+        config: &Arc<Config>,
+        main: MainPart,
+        others: CompanionHandles,
+    ) -> Result<Option<Box<dyn Any>>, Fault> {
+        if self.needs_address {
+            self.start(config, main, others).map(Some)
+        } else {
+            Ok(self.start_if_possible(config, main, others))
+        }
     }
 }
 
 async fn repeat<T>(
     mut step: impl AsyncFnMut() -> Result<T, Failure>,
     waits_for: impl Fn(&Fault) -> bool,
-    mut show: impl FnMut(&Fault),
+    mut show: impl FnMut(&Fault) -> Result<(), Fault>,
 ) -> Result<T, Failure> {
     let mut logged = None;
     loop {
@@ -110,6 +136,7 @@ async fn repeat<T>(
         };
         let worst = failure.faults.iter().max_by_key(|fault| fault.action != Action::Retry);
         let Some(fault) = worst.filter(|fault| waits_for(fault)) else { return Err(failure) };
+        show(fault)?;
         if logged.replace(fault.code) != Some(fault.code) {
             let (code, hint) = (fault.code, fault.hint.as_deref());
             if fault.action == Action::Retry {
@@ -118,7 +145,6 @@ async fn repeat<T>(
                 error!(%code, error = fault.summary(), hint, "no event is processed until this is fixed");
             }
         }
-        show(fault);
         sleep(AGAIN).await;
     }
 }

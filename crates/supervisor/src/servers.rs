@@ -26,7 +26,9 @@ const FIRST_ANSWER: Duration = Duration::from_secs(2);
 /// Makes the final choice. While a server does not answer, the probes of the process say so.
 pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a dyn Host) -> Job<'a, ()> {
     Box::pin(async move {
-        Box::pin(wait_for(choice, role, host, async |choice| choice.settle(Access::Writes, load, host).await)).await?;
+        let probes = Probes::new(host, None);
+        Box::pin(wait_for(choice, role, &probes, async |choice| choice.settle(Access::Writes, load, host).await))
+            .await?;
         let Config { relay, servers, .. } = &choice.config;
         info!(database = relay.source.connect.describe(), from = servers.database_origin, "using the database");
         Ok(())
@@ -63,14 +65,14 @@ pub(crate) async fn admit(mut choice: Choice, role: Role, host: &dyn Host) -> Re
             }
         }
     };
-    Box::pin(wait_for(&mut choice, role, host, step)).await
+    Box::pin(wait_for(&mut choice, role, &Probes::new(host, None).needing_address(), step)).await
 }
 
 /// Repeats a step for as long as its faults may be temporary.
 async fn wait_for(
     choice: &mut Choice,
     role: Role,
-    host: &dyn Host,
+    probes: &Probes<'_>,
     step: impl AsyncFn(&mut Choice) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let may_heal = |fault: &Fault| fault.action == Action::Retry;
@@ -78,7 +80,7 @@ async fn wait_for(
         Err(failure) if failure.faults.iter().all(may_heal) => Some(failure),
         ended => return ended,
     };
-    let (config, inputs, probes) = (Arc::new(choice.config.clone()), choice.inputs.clone(), Probes::new(host, None));
+    let (config, inputs) = (Arc::new(choice.config.clone()), choice.inputs.clone());
     let step = async || if let Some(failure) = first.take() { Err(failure) } else { step(choice).await };
     let main = match role {
         Role::Relay(_) => return probes.repeat_as_relay(&config, step, may_heal).await,
