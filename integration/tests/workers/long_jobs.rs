@@ -44,7 +44,7 @@ async fn a_job_commits_under_the_next_dispatcher_and_holds_back_only_its_aggrega
     assert_eq!(paid.json["events"][0]["aggregate_id"], "3");
     let is_limited = r#"(SELECT report @> '{"handlers": [{"types": ["order.exported"], "hindrance": "limited"}]}'
         FROM waljet.consumer_dispatch)"#;
-    old.asking(new.asking(other.asking(shop.until(is_limited)))).await?;
+    Box::pin(old.asking(new.asking(other.asking(shop.until(is_limited))))).await?;
     assert!(!new.has_tasks() && !other.has_tasks());
 
     old.concurrency = 0;
