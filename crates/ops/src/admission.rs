@@ -22,8 +22,7 @@ use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
 ///
 /// The [`refusal`], or any fault of the connection.
 pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
-    let standing = read(config, applicant).await?;
-    refusal(&standing, config).map_or(Ok(standing), Err)
+    admit_to(&Installation::inspect(&config.relay.source).await?, config, applicant).await
 }
 
 /// Admits the relay of `waljet run`, and notes that in the database, so that a failover cannot make it ask.
@@ -33,10 +32,7 @@ pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fa
 /// As for [`admit`].
 pub async fn admit_run(config: &Config) -> Result<Standing, Fault> {
     let installation = Installation::inspect(&config.relay.source).await?;
-    let standing = standing(&installation, config, Applicant::Other).await?;
-    if let Some(refusal) = refusal(&standing, config) {
-        return Err(refusal);
-    }
+    let standing = admit_to(&installation, config, Applicant::Other).await?;
     // A relay that cannot write the note works nevertheless, and gets the warning.
     Ok(match (installation.note_run().await, standing) {
         (Ok(()), Standing::OwnForNow(_)) => Standing::Own,
@@ -123,6 +119,11 @@ pub fn hint_for_dev() -> String {
 pub(crate) fn unfinished_restore(database: &str) -> Fault {
     let what = format!("the restore of {database} is not finished: primary keys are missing in schema waljet");
     Fault::acting(DATABASE_IN_USE, Action::Retry, what).hint("let the restore finish, or repeat it if it has failed")
+}
+
+async fn admit_to(installation: &Installation, config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
+    let standing = standing(installation, config, applicant).await?;
+    refusal(&standing, config).map_or(Ok(standing), Err)
 }
 
 async fn read(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {

@@ -169,11 +169,11 @@ impl<'a> TurnParts<'a> {
     }
 
     fn show(&self, main: MainPart, others: CompanionHandles) -> Result<(), Fault> {
-        let (probes, config) = (&self.plan.probes, &self.prepared.config);
-        self.admin.set(match self.plan.at_failure {
-            AtFailure::Wait => probes.start_if_possible(config, main, others),
-            AtFailure::Exit | AtFailure::Recover => Some(probes.start(config, main, others)?),
-        });
+        self.admin.set(self.plan.probes.start_as_planned(
+            (&self.prepared.config, self.plan.at_failure),
+            main,
+            others,
+        )?);
         Ok(())
     }
 

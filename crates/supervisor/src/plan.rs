@@ -67,7 +67,7 @@ pub(crate) enum AtFailure {
 
 /// The database of a process, over all turns.
 pub(crate) trait Installation {
-    /// Creates what the servers lack. It may be cancelled, and is called again for each turn.
+    /// Admits the process, and creates what the servers lack. It may be cancelled, and is called again for each turn.
     fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>>;
 
     /// Takes the result of a turn, and waits until the next one can begin. A failure ends the process.

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::{error, warn};
-use waljet_config::Config;
+use waljet_config::{Config, Inputs};
+use waljet_dispatch::Monitor;
 use waljet_fault::{Action, Fault};
 use waljet_job::Failure;
 use waljet_relay::assemble::RelayStatus;
 use waljet_relay::service::{OnGap, RelayHandle, Service};
 
+use crate::deliverer;
+use crate::plan::{AtFailure, Role};
 use crate::process::{CompanionHandles, Host, MainPart};
 
 /// The pause before a step is repeated.
@@ -24,26 +27,15 @@ pub(crate) struct Probes<'a> {
     /// Keeps the port from another process that starts at the same moment.
     reserved: Cell<Option<TcpListener>>,
     shown: RefCell<Option<RelayHandle>>,
-    needs_address: bool,
 }
 
 impl<'a> Probes<'a> {
     pub(crate) fn new(host: &'a dyn Host, reserved: Option<TcpListener>) -> Self {
-        Self { host, reserved: Cell::new(reserved), shown: RefCell::default(), needs_address: false }
-    }
-
-    /// Lets an address that is taken end the repetition of a step.
-    pub(crate) fn needing_address(self) -> Self {
-        Self { needs_address: true, ..self }
+        Self { host, reserved: Cell::new(reserved), shown: RefCell::default() }
     }
 
     /// Serves the endpoint until the result is dropped.
-    pub(crate) fn start(
-        &self,
-        config: &Arc<Config>,
-        main: MainPart,
-        others: CompanionHandles,
-    ) -> Result<Box<dyn Any>, Fault> {
+    fn start(&self, config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Box<dyn Any>, Fault> {
         self.reserved.set(None);
         if let MainPart::Relay(relay) = &main {
             self.shown.replace(Some(relay.clone()));
@@ -64,6 +56,19 @@ impl<'a> Probes<'a> {
         self.start(config, main, others).inspect_err(log).ok()
     }
 
+    /// One of the two: an address that is taken ends the process, unless that waits at its faults.
+    pub(crate) fn start_as_planned(
+        &self,
+        (config, at_failure): (&Arc<Config>, AtFailure),
+        main: MainPart,
+        others: CompanionHandles,
+    ) -> Result<Option<Box<dyn Any>>, Fault> {
+        match at_failure {
+            AtFailure::Wait => Ok(self.start_if_possible(config, main, others)),
+            AtFailure::Exit | AtFailure::Recover => self.start(config, main, others).map(Some),
+        }
+    }
+
     /// Returns what the endpoint says about the relay, or would say if it were on.
     pub(crate) fn relay_status(&self) -> Option<RelayStatus> {
         self.shown.borrow().as_ref().map(|relay| relay.views().snapshot())
@@ -72,13 +77,13 @@ impl<'a> Probes<'a> {
     /// Repeats a step for as long as it has a fault that the process `waits_for`, and shows that as the relay's.
     pub(crate) async fn repeat_as_relay<T>(
         &self,
-        config: &Arc<Config>,
+        planned @ (config, _): (&Arc<Config>, AtFailure),
         step: impl AsyncFnMut() -> Result<T, Failure>,
         waits_for: impl Fn(&Fault) -> bool,
     ) -> Result<T, Failure> {
         self.shown.replace(None);
         let (relay, mut admin) = (Service::new(&config.relay, OnGap::AsConfigured)?, None);
-        let start = || self.start_for_step(config, MainPart::Relay(relay.handle()), CompanionHandles::default());
+        let start = || self.start_as_planned(planned, MainPart::Relay(relay.handle()), CompanionHandles::default());
         let repeated = relay.idle(async |views| {
             let show = |fault: &Fault| -> Result<(), Fault> {
                 views.show_obstacle(fault);
@@ -92,34 +97,37 @@ impl<'a> Probes<'a> {
         repeated.await?
     }
 
-    /// The same for a process without a relay. Its `main` part has not started.
-    pub(crate) async fn repeat_as<T>(
+    /// Repeats a step for as long as its faults may be temporary, and shows them as those of the main part.
+    pub(crate) async fn wait_for<T>(
         &self,
-        (config, main): (&Arc<Config>, MainPart),
-        step: impl AsyncFnMut() -> Result<T, Failure>,
-        waits_for: impl Fn(&Fault) -> bool,
+        planned @ (config, _): (&Arc<Config>, AtFailure),
+        role: Role,
+        mut step: impl AsyncFnMut() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        let may_heal = |fault: &Fault| fault.action == Action::Retry;
+        let mut first = match step().await {
+            Err(failure) if failure.faults.iter().all(may_heal) => Some(failure),
+            ended => return ended,
+        };
+        let step = async || if let Some(failure) = first.take() { Err(failure) } else { step().await };
+        let main = match role {
+            Role::Relay(_) => return self.repeat_as_relay(planned, step, may_heal).await,
+            Role::Dispatcher => MainPart::Dispatcher(Monitor::default()),
+            Role::Deliverer => {
+                // It never runs, so it does not read its configuration again.
+                let idle =
+                    deliverer::Service::new(Arc::clone(config), Inputs::default(), waljet_deliver::OnGap::Stop, None)?;
+                MainPart::Deliverer(Box::new(idle.handle()))
+            }
+        };
         let others = CompanionHandles::default();
         let obstacle = others.obstacle.clone();
-        let _admin = self.start_for_step(config, main, others)?;
+        let _admin = self.start_as_planned(planned, main, others)?;
         let show = |fault: &Fault| -> Result<(), Fault> {
             obstacle.send_replace(Some(fault.into()));
             Ok(())
         };
-        repeat(step, waits_for, show).await
-    }
-
-    fn start_for_step(
-        &self,
-        config: &Arc<Config>,
-        main: MainPart,
-        others: CompanionHandles,
-    ) -> Result<Option<Box<dyn Any>>, Fault> {
-        if self.needs_address {
-            self.start(config, main, others).map(Some)
-        } else {
-            Ok(self.start_if_possible(config, main, others))
-        }
+        repeat(step, may_heal, show).await
     }
 }
 

@@ -1,10 +1,18 @@
 //! `waljet run`, `waljet dispatch` and `waljet deliver`: parts whose servers an operator has set up.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::timeout;
+use tracing::warn;
 use waljet_config::{Config, Inputs};
-use waljet_job::{Failure, Job, Shutdown};
+use waljet_fault::{Action, Fault};
+use waljet_job::{Exit, Failure, Job, Shutdown};
+use waljet_ops::admission::{self, Applicant};
+use waljet_ops::error::MAY_BE_COPY;
 use waljet_ops::servers::{Choice, with_source_of_serve};
+use waljet_postgres::error::UNREACHABLE;
 use waljet_relay::service::{OnGap, unreached};
 use waljet_relay::spans::Traces;
 
@@ -12,8 +20,10 @@ use crate::nats::Nats;
 use crate::plan::{AtFailure, AtGap, Installation, Plan, Prepared, Role, Turn};
 use crate::probes::Probes;
 use crate::process::Host;
-use crate::servers::admit;
 use crate::supervisor::supervise;
+
+/// For how long the probes stay closed while the database is silent.
+const FIRST_ANSWER: Duration = Duration::from_secs(2);
 
 /// What the command line and the configuration ask for.
 pub struct Run {
@@ -29,34 +39,23 @@ pub struct Run {
 
 impl Run {
     /// Runs until it is stopped, or until a person has to act.
-    pub fn run<'a>(&'a self, mut signals: Shutdown, traces: Option<&'a Traces>, host: &'a dyn Host) -> Job<'a, ()> {
+    pub fn run<'a>(&'a self, signals: Shutdown, traces: Option<&'a Traces>, host: &'a dyn Host) -> Job<'a, ()> {
         Box::pin(async move {
-            let Choice { config, inputs } = tokio::select! {
-                admitted = Box::pin(self.admit(host)) => admitted?,
-                () = signals.draining() => return if self.has_relay() { Err(unreached()) } else { Ok(()) },
-            };
-            let turn = OnlyTurn(Prepared::new(Arc::new(config), inputs, OnGap::AsConfigured));
+            let set_up = SetUp { run: self, limit: Cell::new(FIRST_ANSWER), is_done: Cell::new(false) };
             let plan = Plan {
-                config: &turn.0.config,
+                config: &self.config,
                 role: self.role,
                 nats: Nats::Shared,
                 at_gap: self.at_gap,
                 at_failure: AtFailure::Exit,
                 command: None,
-                installation: &turn,
+                installation: &set_up,
                 probes: Probes::new(host, None),
                 traces,
             };
-            supervise(plan, signals).await.map(drop)
+            supervise(plan, signals).await?;
+            if self.has_relay() && !set_up.is_done.get() { Err(unreached()) } else { Ok(()) }
         })
-    }
-
-    /// Waits for the database, and returns the configuration for it.
-    async fn admit(&self, host: &dyn Host) -> Result<Choice, Failure> {
-        let given = || Choice { inputs: self.inputs.clone(), config: Config::clone(&self.config) };
-        Box::pin(admit(given(), self.role, host)).await?;
-        let polling = if self.has_relay() { with_source_of_serve(&self.config, &self.inputs).await } else { None };
-        Ok(polling.unwrap_or_else(given))
     }
 
     fn has_relay(&self) -> bool {
@@ -64,15 +63,63 @@ impl Run {
     }
 }
 
-/// Each part has a lease of its own, and watches its servers by itself.
-#[derive(Clone)]
-struct OnlyTurn(Prepared);
+/// The set-up only admits the process. It waits for the database, since a copy often starts together with its processes.
+struct SetUp<'a> {
+    run: &'a Run,
+    /// How long the next try may take.
+    limit: Cell<Duration>,
+    is_done: Cell<bool>,
+}
 
-impl Installation for OnlyTurn {
+impl Installation for SetUp<'_> {
     fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
-        Box::pin(async move { Ok(Box::new(self.clone()) as Box<dyn Turn>) })
+        Box::pin(async move {
+            self.admit().await?;
+            let Run { config, inputs, .. } = self.run;
+            let polling = if self.run.has_relay() { with_source_of_serve(config, inputs).await } else { None };
+            let (config, inputs) = match polling {
+                Some(Choice { config, inputs }) => (Arc::new(config), inputs),
+                None => (Arc::clone(config), inputs.clone()),
+            };
+            self.is_done.set(true);
+            Ok(Box::new(OnlyTurn(Prepared::new(config, inputs, OnGap::AsConfigured))) as Box<dyn Turn>)
+        })
     }
 }
+
+impl SetUp<'_> {
+    async fn admit(&self) -> Result<(), Failure> {
+        let Run { config, role, .. } = self.run;
+        // Such a dispatcher works without the database of the outbox.
+        if matches!(role, Role::Dispatcher) && config.dispatch.names_databases {
+            return Ok(());
+        }
+        let admitted = async {
+            match role {
+                Role::Relay(_) => admission::admit_run(config).await,
+                Role::Dispatcher | Role::Deliverer => admission::admit(config, Applicant::Other).await,
+            }
+        };
+        match timeout(self.limit.replace(Duration::MAX), Box::pin(admitted)).await {
+            Err(_) => {
+                Err(Fault::new(UNREACHABLE, format!("{} has not answered yet", config.relay.source.connect)).into())
+            }
+            Ok(Err(fault)) if fault.code == MAY_BE_COPY => Err(Failure { exit: Exit::CheckFault, faults: vec![fault] }),
+            Ok(Err(fault)) if fault.action == Action::Retry => Err(fault.into()),
+            // The checks of the parts report any other fault, together with those of NATS.
+            Ok(Err(_)) => Ok(()),
+            Ok(Ok(standing)) => {
+                if let Some((what, hint)) = admission::warning(&standing) {
+                    warn!(hint, "{what}");
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Each part has a lease of its own, and watches its servers by itself.
+struct OnlyTurn(Prepared);
 
 impl Turn for OnlyTurn {
     fn prepared(&self) -> &Prepared {

@@ -14,7 +14,7 @@ pub(crate) enum State {
     /// It starts its NATS server.
     #[default]
     Starting,
-    /// It creates what the servers lack.
+    /// It waits until it may use the database, and creates what the servers lack.
     SettingUp,
     /// It waits for the lease.
     StandingBy,

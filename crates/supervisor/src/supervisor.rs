@@ -152,9 +152,7 @@ impl<'a> Supervisor<'a> {
 
     /// Does a step before the parts start, and repeats it if the plan says so.
     async fn attempt<T>(&self, mut step: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
-        if self.plan.at_failure != AtFailure::Wait {
-            return step().await;
-        }
+        let (probes, planned) = (&self.plan.probes, (self.plan.config, self.plan.at_failure));
         let waits_for = |fault: &Fault| {
             // The answer can take days, and the command may have other work than events.
             if fault.code == MAY_BE_COPY {
@@ -162,7 +160,11 @@ impl<'a> Supervisor<'a> {
             }
             fault.action == Action::Retry || self.has_started_command.get()
         };
-        Box::pin(self.plan.probes.repeat_as_relay(self.plan.config, step, waits_for)).await
+        match self.plan.at_failure {
+            AtFailure::Exit => Box::pin(probes.wait_for(planned, self.plan.role, step)).await,
+            AtFailure::Recover => step().await,
+            AtFailure::Wait => Box::pin(probes.repeat_as_relay(planned, step, waits_for)).await,
+        }
     }
 
     fn start_command(&self) {
