@@ -62,6 +62,9 @@ pub async fn standing(installation: &Installation, config: &Config, applicant: A
             facts.is_set_up = installation.has_checkpoint().await?;
         } else {
             facts.place = installation.place().await?;
+            if applicant == Applicant::Other && facts.name.is_some() && facts.doubt().is_some() {
+                facts.is_unused_since_start = installation.is_unused_since_start().await?;
+            }
         }
         Ok::<_, Fault>(())
     };

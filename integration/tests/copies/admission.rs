@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, newest, sql_on};
 use waljet_testbed::Rig;
 
-use super::{base_backup, dump, holds, until};
+use super::{base_backup, dump, holds, stopped_files, until};
 use crate::pages::{Terminal, prints};
 
 /// Only the process of production has this name. All other commands have another one.
@@ -19,6 +19,7 @@ enum Kind {
     Original,
     Dump,
     BaseBackup,
+    StoppedFiles,
 }
 
 /// The database, the flags of all commands, and how the hint begins that the operator follows. After `waljet copy`, the
@@ -35,19 +36,35 @@ const CASES: [(Kind, &str, &str); 6] = [
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL's programs for backups"]
 async fn no_command_works_in_a_possible_copy_until_its_hint_was_followed() -> Result<()> {
+    check_all("poll", &CASES).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL's programs for backups"]
+async fn no_command_works_in_a_possible_copy_of_a_database_with_a_slot() -> Result<()> {
+    check_all("wal", &CASES).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_of_a_stopped_server_are_a_possible_copy() -> Result<()> {
+    check_all("wal", &[(Kind::StoppedFiles, "", "waljet copy --yes")]).await
+}
+
+async fn check_all(source: &str, cases: &[(Kind, &str, &str)]) -> Result<()> {
     let original = newest().await?;
-    becomes_ready(&original, &shell(&original)?, PRODUCTION).await?;
+    becomes_ready(&original, &shell(&original, source)?, PRODUCTION).await?;
     until(&original, HAS_HAD_RELAY).await?;
     sql_on(&original, "SELECT waljet.schedule('order.overdue', '1', now())").await?;
-    for case @ (kind, ..) in CASES {
+    for case @ (kind, ..) in cases.iter().copied() {
         let copy = if kind == Kind::Original { None } else { Some(newest().await?) };
         let rig = copy.as_ref().unwrap_or(&original);
         match kind {
             Kind::Original => {}
             Kind::Dump => dump(&original, rig)?,
             Kind::BaseBackup => base_backup(&original, rig).await?,
+            Kind::StoppedFiles => stopped_files(&original, rig).await?,
         }
-        Box::pin(check(rig, case)).await.with_context(|| format!("{case:?}"))?;
+        Box::pin(check(rig, source, case)).await.with_context(|| format!("{case:?}"))?;
     }
     Ok(())
 }
@@ -55,7 +72,7 @@ async fn no_command_works_in_a_possible_copy_until_its_hint_was_followed() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn run_after_serve_continues_after_a_crash_until_serve_is_back() -> Result<()> {
     let rig = newest().await?;
-    let mut terminal = shell(&rig)?;
+    let mut terminal = shell(&rig, "poll")?;
     becomes_ready(&rig, &terminal, PRODUCTION).await?;
     until(&rig, HAS_HAD_RELAY).await?;
     ensure!(terminal.run("waljet check")?.contains("would take this database for a copy"));
@@ -74,8 +91,8 @@ async fn run_after_serve_continues_after_a_crash_until_serve_is_back() -> Result
     refusal(&terminal, "waljet run", "may-be-copy").await.map(drop)
 }
 
-async fn check(rig: &Rig, (kind, flags, answer): (Kind, &str, &str)) -> Result<()> {
-    let (mut terminal, url) = (shell(rig)?, rig.postgres.url());
+async fn check(rig: &Rig, source: &str, (kind, flags, answer): (Kind, &str, &str)) -> Result<()> {
+    let (mut terminal, url) = (shell(rig, source)?, rig.postgres.url());
     let of_dev = refusal(&terminal, "waljet dev", "other-installation").await?;
     if let Ok(declare) = hint(&of_dev, answer) {
         terminal.run(declare)?;
@@ -115,10 +132,10 @@ async fn check(rig: &Rig, (kind, flags, answer): (Kind, &str, &str)) -> Result<(
     Ok(())
 }
 
-/// Opens a terminal for an installation that polls, and sends webhooks.
-fn shell(rig: &Rig) -> Result<Terminal> {
+/// Opens a terminal for an installation that has this source, and sends webhooks.
+fn shell(rig: &Rig, source: &str) -> Result<Terminal> {
     let (mut terminal, key) = (Terminal::open(rig)?, "0123456789abcdef".repeat(4));
-    terminal.run(&format!("export DATABASE_URL={} WALJET_POSTGRES__SOURCE=poll", rig.postgres.url()))?;
+    terminal.run(&format!("export DATABASE_URL={} WALJET_POSTGRES__SOURCE={source}", rig.postgres.url()))?;
     terminal.run(&format!("export WALJET_SERVE__NAME=other WALJET_DELIVER__MASTER_KEY={key}"))?;
     Ok(terminal)
 }

@@ -37,6 +37,16 @@ async fn base_backup(original: &Rig, copy: &Rig) -> Result<()> {
     copy.postgres.start_again().await
 }
 
+/// Stops a rig's server, and gives its files to that of another rig.
+async fn stopped_files(original: &Rig, copy: &Rig) -> Result<()> {
+    original.postgres.stop_fast().await?;
+    copy.postgres.stop_immediate().await?;
+    std::fs::remove_dir_all(copy.postgres.data_dir())?;
+    let folders = [original, copy].map(|rig| rig.postgres.data_dir());
+    ensure!(Command::new("cp").arg("-a").args(folders).status()?.success());
+    copy.postgres.start_again().await
+}
+
 /// Commits an event of one aggregate, and returns its id. So an old event that came at all would come before it.
 async fn publish(rig: &Rig, event_type: &str) -> Result<String> {
     let sql =

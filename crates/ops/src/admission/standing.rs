@@ -46,6 +46,8 @@ pub(super) struct Facts {
     pub(super) is_declared_copy: bool,
     pub(super) is_being_restored: bool,
     pub(super) place: Option<Place>,
+    /// Whether no relay has worked since the server has started.
+    pub(super) is_unused_since_start: bool,
     /// What an installation other than `waljet dev` has left.
     pub(super) trace: Option<String>,
 }
@@ -62,6 +64,10 @@ impl Standing {
             Applicant::Other if facts.place.as_ref().is_some_and(|place| place.is_used_by_run) => None,
             // Only `waljet serve` has ever needed `serve.name`, so its absence is no sign of a copy.
             Applicant::Other if facts.lacks_only_the_name() => None,
+            // The files of a stopped server have its statistics, so these do not outweigh a name that the user has set.
+            Applicant::Other if facts.name.is_some() && facts.is_unused_since_start => {
+                facts.doubt().map(Self::MayBeCopy)
+            }
             // A migration or a shell often reaches the original by another address.
             Applicant::Other if facts.place.as_ref().is_some_and(|place| place.has_had_relay) => {
                 facts.doubt().map(Self::OwnForNow)
@@ -94,7 +100,7 @@ impl Facts {
     }
 
     /// Returns why the database may be a copy.
-    fn doubt(&self) -> Option<String> {
+    pub(super) fn doubt(&self) -> Option<String> {
         let place = self.place.as_ref()?;
         let (before, now) = (place.name.as_ref()?, self.name.as_ref().unwrap_or(&self.address));
         if place.is_restored {
@@ -118,13 +124,18 @@ mod tests {
         let served = |place| Facts { place: Some(place), ..used.clone() };
         let named = |place| Facts { name: Some("production".to_owned()), ..served(place) };
         let declared = Place { is_restored: true, ..Place::default() };
+        let worked = |name| Place { has_had_relay: true, ..at(name) };
+        let restarted = |facts| Facts { is_unused_since_start: true, ..facts };
         for (facts, expected) in [
             (new.clone(), ["New"; 3]),
             (used.clone(), ["Own", "Own", "OfAnother"]),
             (named(at("here/shop")), ["Own", "Own", "OfAnother"]),
             (named(at("production")), ["Own", "Own", "OfAnother"]),
             (served(at("production")), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
-            (served(Place { has_had_relay: true, ..at("pooler/shop") }), ["MayBeCopy", "OwnForNow", "OfAnother"]),
+            (served(worked("pooler/shop")), ["MayBeCopy", "OwnForNow", "OfAnother"]),
+            (restarted(served(worked("pooler/shop"))), ["MayBeCopy", "OwnForNow", "OfAnother"]),
+            (restarted(named(worked("production"))), ["Own", "Own", "OfAnother"]),
+            (restarted(named(worked("other"))), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (served(Place { is_used_by_run: true, ..at("old/shop") }), ["MayBeCopy", "Own", "OfAnother"]),
             (served(Place { is_of_slot: true, ..at("production") }), ["MayBeCopy", "Own", "OfAnother"]),
             (served(Place { is_of_slot: true, ..at("old/shop") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),

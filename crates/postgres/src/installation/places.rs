@@ -58,6 +58,15 @@ impl Installation {
         }))
     }
 
+    /// Returns whether no relay has stored a checkpoint since the server has started.
+    pub async fn is_unused_since_start(&self) -> Result<bool, Fault> {
+        // As above, the column itself is not compared.
+        let times = self.texts(&["checkpoint"], "SELECT updated_at FROM ONLY waljet.checkpoint").await?;
+        let times = times.iter().map(|time| quote_literal(time)).collect::<Vec<_>>().join(",");
+        let sql = format!("SELECT pg_postmaster_start_time() > ALL (ARRAY[{times}]::timestamptz[]) AS is_unused");
+        Ok(flag(&self.control.row("read when the server has started", &sql).await?, "is_unused"))
+    }
+
     /// Notes that `waljet run` takes the configured slot, if `waljet serve` has ever used the database.
     pub async fn note_run(&self) -> Result<(), Fault> {
         if self.place().await?.is_none() {
