@@ -10,7 +10,7 @@ use waljet_job::{Failure, halt};
 
 use super::folder::MASTER_KEY;
 use super::project::Project;
-use crate::machine::ports::{ADMIN_PORT, reserve, reserve_from};
+use crate::machine::ports::{ADMIN_PORT, candidates, reserve, reserve_from};
 
 /// The name of the checkpoint. It tells a developer's database from that of a server, in all releases.
 pub(crate) const CHECKPOINT: &str = "waljet_dev";
@@ -40,8 +40,6 @@ const DEFAULTS: [(&str, &str); 7] = [
 ];
 
 const NATS_PORT: u16 = 4222;
-/// The two ports after the relay's are the defaults of `deliver.listen` and `dispatch.listen`.
-const SECOND_ADMIN_PORT: u16 = ADMIN_PORT + 3;
 
 /// Reads what the developer has set, without the settings of another process in the folder. Faults are reported when
 /// the whole configuration is loaded.
@@ -61,7 +59,7 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
         set("postgres.url", url);
     }
     let listen = given.text_if("admin.listen").filter(|_| given.is_given("admin.listen"));
-    set("admin.listen", &listen.unwrap_or_else(|| format!("127.0.0.1:{}", admin_port())));
+    set("admin.listen", &listen.unwrap_or_else(|| format!("127.0.0.1:{}", free_port(ADMIN_PORT))));
     let (mut port, mut nats_url) = (None, given.urls("nats.url").join(","));
     if !given.is_given("nats.url") {
         let named = project.nats_url.as_deref();
@@ -92,10 +90,10 @@ pub(super) fn give_way(settings: &mut Settings, others: &[Settings]) -> Option<u
     // A process does not listen while it starts or resets.
     let unused = |first: u16, taken: &[String]| {
         let is_unused = |port: &u16| !taken.contains(&format!("127.0.0.1:{port}")) && reserve(*port).is_some();
-        (first..u16::MAX).find(is_unused).unwrap_or(first)
+        candidates(first).find(is_unused).unwrap_or(first)
     };
     if settings.values.get("admin.listen").is_some_and(|listen| listen != "off" && pages.contains(listen)) {
-        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(SECOND_ADMIN_PORT, &pages)));
+        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(ADMIN_PORT + 1, &pages)));
         settings.fixed.push("admin.listen".to_owned());
     }
     let is_shared = settings.nats_url.split(',').any(|url| brokers.contains(&nats_server(url)));
@@ -144,10 +142,6 @@ pub(super) fn check_nats_port(given: &Effective, port: u16) -> Result<(), Failur
         return Ok(());
     };
     Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint(hint)]))
-}
-
-fn admin_port() -> u16 {
-    if reserve(ADMIN_PORT).is_some() { ADMIN_PORT } else { free_port(SECOND_ADMIN_PORT) }
 }
 
 fn free_port(first: u16) -> u16 {
