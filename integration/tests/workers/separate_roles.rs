@@ -145,5 +145,11 @@ async fn check_requires_the_grants_of_a_part_only_from_the_role_that_runs_it() -
     wait_for("the dispatcher to be refused", LIMIT, is_refused).await?;
     follow(&rig, &found(&rig, "postgres-privilege").await?.says(&["cannot dispatch"]).hint).await?;
     ensure!(good(&rig).await?.contains("role \"waljet\" may dispatch"));
+
+    sql_on(&rig, "REVOKE DELETE ON waljet.consumer_job FROM waljet").await?;
+    let checked = good(&rig).await?;
+    let advice = checked.lines().skip_while(|line| !line.contains("cannot hand long jobs over")).nth(1);
+    follow(&rig, advice.context(checked.clone())?).await?;
+    ensure!(!good(&rig).await?.contains("long jobs"));
     Ok(())
 }
