@@ -1,5 +1,6 @@
 """What platforms and operators do around `waljet serve`."""
 
+import asyncio
 import contextlib
 import json
 import os
@@ -10,6 +11,7 @@ from collections.abc import Iterator
 
 import psycopg
 import pytest
+from nats import connect
 from rig.process import Process, free_port
 from rig.proxy import Mode, Proxy
 from rig.serve import WORKER, Installation, installed
@@ -65,6 +67,37 @@ def test_a_broken_server_is_replaced_beneath_the_running_command(shop: Installat
     events_flow(shop)
     assert serve.stored() == 30
     assert serve.stop() == 0
+
+
+@pytest.mark.long
+def test_a_server_that_breaks_in_a_refill_is_replaced(shop: Installation) -> None:
+    async def delete_stream() -> None:
+        async with await connect(serve.nats_url()) as client:
+            await client.jetstream().delete_stream("OUTBOX")
+
+    serve = shop.lead()
+    shop.place(100)
+    shop.check_effects()
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 100", 1)
+    [server] = serve.processes("nats-server")
+    # There is room for a new stream, but not for its messages.
+    resource.prlimit(server, resource.RLIMIT_FSIZE, (8192, 8192))
+    asyncio.run(delete_stream())
+    shop.place(10)
+    serve.wait_until("to replace its server", lambda: server not in serve.processes("nats-server"))
+    assert "the refill waits" in serve.log.read_text()
+    events_flow(shop)
+
+
+@pytest.mark.long
+def test_an_idle_standby_replaces_its_frozen_server(shop: Installation) -> None:
+    old, new = shop.lead(), shop.serve()
+    new.wait_until("to be ready", new.is_ready)
+    [server] = new.processes("nats-server")
+    os.kill(server, signal.SIGSTOP)
+    new.wait_until("to replace its server", lambda: server not in new.processes("nats-server"))
+    assert old.stop() == 0
+    events_flow(shop)
 
 
 def test_two_logins_take_turns(shop: Installation) -> None:

@@ -227,6 +227,9 @@ pub struct RelayStatus {
     dead_letters: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     refill: Option<Progress>,
+    /// The code of the fault after which that refill is tried again.
+    #[serde(skip)]
+    pub refill_fault: Option<Code>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     stands_by: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -286,7 +289,7 @@ impl CatchingUp {
 pub(crate) struct Refilling {
     pub(crate) progress: Progress,
     /// The fault after which it is tried again.
-    pub(crate) waits_for: Option<String>,
+    pub(crate) waits_for: Option<(Code, String)>,
     /// What fixes that fault.
     pub(crate) hint: Option<String>,
 }
@@ -295,7 +298,7 @@ impl Refilling {
     /// Shows it in a snapshot.
     fn show(self, status: &mut Status) {
         let state = match (self.waits_for, self.progress) {
-            (Some(fault), _) => format!("the refill waits: {fault}"),
+            (Some((_, fault)), _) => format!("the refill waits: {fault}"),
             (None, Progress { total: 0, .. }) => "comparing the stream with the journal".to_owned(),
             (None, Progress { done, total }) => {
                 format!("refilling the stream: {done} of {total} lost messages are done")
@@ -522,6 +525,7 @@ impl Views {
             nats: self.sink.borrow().clone(),
             dead_letters,
             refill: self.refilling().map(|refill| refill.progress),
+            refill_fault: self.refilling().and_then(|refill| Some(refill.waits_for?.0)),
             stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
             holes,
             clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),

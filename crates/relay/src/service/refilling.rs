@@ -64,7 +64,8 @@ impl Service<'_> {
             } else {
                 warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the refill starts again");
             }
-            views.refills(Refilling { waits_for: Some(fault.summary()), hint: fault.hint, ..Refilling::default() });
+            let waits_for = Some((fault.code, fault.summary()));
+            views.refills(Refilling { waits_for, hint: fault.hint, ..Refilling::default() });
             tokio::time::sleep(REFILL_AGAIN).await;
         }
     }

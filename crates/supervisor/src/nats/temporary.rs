@@ -2,17 +2,22 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 use waljet_config::Settings;
 use waljet_config::database_url::exported;
-use waljet_fault::Fault;
+use waljet_fault::{Code, Fault};
+use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::halt;
 use waljet_ops::error::SERVE;
+use waljet_relay::assemble::RelayStatus;
 
 use super::symptoms::{Room, Symptoms};
 use crate::machine::child::Ending;
@@ -72,10 +77,11 @@ impl<'a> Temporary<'a> {
                 if let Err(fault) = self.restart().await {
                     break fault.summary();
                 }
-            } else if let Some(relay) = probes.relay_status().map(|status| status.pipeline)
-                && symptoms.look(relay.code.as_deref(), Room { at_start: self.room, now: self.folder.room() })
-            {
-                break relay.reason.unwrap_or_default();
+            } else if let Some(relay) = probes.relay_status() {
+                let (code, reason) = self.symptom(&relay).await.unzip();
+                if symptoms.look(code, Room { at_start: self.room, now: self.folder.room() }) {
+                    break reason.unwrap_or_default().to_owned();
+                }
             }
         };
         warn!(code = %SERVE, reason, "the built-in NATS server is broken: a new one is filled from the database");
@@ -86,6 +92,17 @@ impl<'a> Temporary<'a> {
         if let Some(server) = self.server.take() {
             server.stop(Signal::KILL).await;
         }
+    }
+
+    /// Returns the code and the text of the fault that keeps the relay from working, if there is one.
+    async fn symptom<'r>(&self, relay: &'r RelayStatus) -> Option<(&'r str, &'r str)> {
+        // A standby uses its server only when the journal grows. A server speaks first on each new connection.
+        let greeting = async { TcpStream::connect((Ipv4Addr::LOCALHOST, self.login.port)).await?.read_u8().await };
+        if relay.is_standby() && !matches!(timeout(LOOK, greeting).await, Ok(Ok(_))) {
+            return Some((UNREACHABLE.name(), "it does not answer"));
+        }
+        let code = relay.refill_fault.map(Code::name).or(relay.pipeline.code.as_deref())?;
+        Some((code, relay.pipeline.reason.as_deref().unwrap_or_default()))
     }
 
     /// Tries twice: a platform that signals all processes may do so again while the server starts.
