@@ -225,6 +225,15 @@ def test_with_the_database_of_pghost_it_is_ready_only_with_a_worker_there(shop: 
     serve.wait_until("to be ready", serve.is_ready)
 
 
+def test_with_the_database_of_pghost_and_webhooks_only_a_consumer_needs_a_worker(shop: Installation) -> None:
+    assert shop.serve(["--", "true"]).wait() == 0
+    serve = shop.serve(["--", "sleep", "600"], **libpq_variables(shop), DATABASE_URL=shop.postgres.url())
+    serve.wait_until("to be ready", lambda: serve.leads() and serve.is_ready())
+    shop.sql("SELECT waljet.add_consumer('billing', '{order.*}')")
+    serve.wait_until("to miss the worker", lambda: "no worker uses" in str(serve.status().get("parts")))
+    assert not serve.is_ready()
+
+
 def test_dispatch_and_deliver_answer_probes_until_they_know_their_database(
     shop: Installation, cleanup: contextlib.ExitStack
 ) -> None:

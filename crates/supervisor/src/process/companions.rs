@@ -57,8 +57,10 @@ impl CompanionHandles {
 
     fn health_of_dispatcher(&self, monitor: &Monitor) -> Health {
         let health = dispatcher::health(monitor);
+        // Without any consumer, the installation may only send webhooks.
+        let needs_workers = || self.deliverer.is_none() || !monitor.status().consumers.is_empty();
         match &self.without_workers {
-            Some(reason) if health.not_ready.is_none() && !dispatcher::may_have_workers(monitor) => {
+            Some(reason) if health.not_ready.is_none() && needs_workers() && !dispatcher::may_have_workers(monitor) => {
                 Health { not_ready: Some(reason.clone()), code: Some(TWO_SERVERS.to_string()), ..health }
             }
             _ => health,

@@ -131,7 +131,7 @@ impl Base {
     /// Says so if the process has kept the database of `PGHOST`, while its command gets a `DATABASE_URL` of another one.
     /// That is right for a worker that reads `PGHOST`, too, and for an installation that only sends webhooks.
     pub(super) fn why_workers_may_be_elsewhere(&self) -> Option<String> {
-        if !self.inputs.kept.database || self.config.dispatch.names_databases || self.config.deliver.is_used() {
+        if !self.inputs.kept.database || self.config.dispatch.names_databases {
             return None;
         }
         let inputs = Inputs { kept: Kept { database: false, ..self.inputs.kept }, ..self.inputs.clone() };
