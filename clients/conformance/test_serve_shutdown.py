@@ -158,6 +158,15 @@ print("the subprocess has ended with", child.wait())
         serve.wait()
 
 
+@pytest.mark.slow
+def test_a_leftover_that_catches_the_signal_and_stays_is_killed(shop: Installation) -> None:
+    worker = "import socket, subprocess, sys; connection = socket.socket(); subprocess.run(sys.argv[1:])"
+    leftover = "import signal, time; signal.signal(signal.SIGTERM, lambda *_: None); print('started'); time.sleep(600)"
+    with serving(shop, sys.executable, "-c", worker, sys.executable, "-uc", leftover) as serve:
+        serve.wait_until("to start its command", serve.out.read_text)
+        assert serve.stop() == 0
+
+
 def test_the_command_gets_every_variable_but_that_of_systemd(shop: Installation, tmp_path: Path) -> None:
     given = {"app.mode": "a b", "my-key": "1", "2FA": "on", "IFS": ",", "PPID": "x"}
     with serving(shop, "env", NOTIFY_SOCKET=str(tmp_path / "none"), **given) as serve:

@@ -3,6 +3,7 @@
 pub(crate) mod child;
 pub(crate) mod command;
 mod family;
+mod leftovers;
 mod nats_program;
 pub(crate) mod nats_server;
 pub(crate) mod ports;

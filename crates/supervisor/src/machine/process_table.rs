@@ -1,6 +1,7 @@
 //! Lists the living processes of this machine.
 
 use std::fs;
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -49,6 +50,17 @@ pub(super) fn read() -> Vec<Process> {
     let columns = ["pid=", "ppid=", "pgid=", "stat=", "comm="].into_iter().flat_map(|column| ["-o", column]);
     let output = Command::new("/bin/ps").arg("-A").args(columns).output().map(|output| output.stdout);
     String::from_utf8_lossy(&output.unwrap_or_default()).lines().filter_map(from_ps).collect()
+}
+
+/// Returns whether a process has a socket, or is another user's. Its standard streams, as under systemd, do not count.
+pub(super) fn may_have_socket(id: RawPid) -> bool {
+    let is_hidden = |error: io::Error| error.kind() != io::ErrorKind::NotFound;
+    let is_socket = |link: &Path| {
+        !["0", "1", "2"].iter().any(|stream| link.ends_with(stream))
+            && fs::read_link(link).map_or_else(is_hidden, |target| target.to_string_lossy().starts_with("socket:"))
+    };
+    let files = fs::read_dir(format!("/proc/{id}/fd"));
+    files.map_or_else(is_hidden, |files| files.flatten().any(|file| is_socket(&file.path())))
 }
 
 fn from_proc(folder: &Path) -> Option<Process> {

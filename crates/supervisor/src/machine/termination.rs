@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, RawPid, Signal, kill_process};
 use tokio::time::{sleep, timeout};
-use tracing::info;
+use tracing::{info, warn};
 use waljet_job::Shutdown;
 
 use super::child::{Change, Child};
 use super::family::{Family, NOTICE};
+use super::leftovers::Leftovers;
+use super::process_table::may_have_socket;
 
 /// The pause between two looks at the processes. Only a parent is told when a process ends.
 const LOOK: Duration = Duration::from_millis(100);
@@ -39,27 +41,28 @@ pub(super) async fn wait_or_terminate(child: &mut Child, stop: &mut Shutdown) ->
     }
     tokio::select! {
         () = terminate(child, &mut family) => {}
-        () = stop.aborting() => {
-            family.update(child.process_table(), Instant::now());
-            family.awaited().for_each(|process| send(process.id, Signal::KILL));
-        }
+        () = stop.aborting() => family.update(child.process_table(), Instant::now()),
     }
+    family.awaited().for_each(|process| send(process.id, Signal::KILL));
     child.ended().await
 }
 
 async fn terminate(child: &mut Child, family: &mut Family) {
-    let (mut reported, mut pause) = (Instant::now(), LOOK);
+    let (mut reported, mut pause, mut leftovers) = (Instant::now(), LOOK, Leftovers::new(child.id()));
     loop {
         let now = Instant::now();
         family.update(child.process_table(), now);
-        if family.awaited().next().is_none() {
+        let awaited: Vec<_> = family.awaited().map(|process| process.id).collect();
+        if awaited.is_empty() {
             return;
+        }
+        if leftovers.are_overdue(&awaited, may_have_socket, now) {
+            return warn!(processes = names(family), "killing the processes that the worker has left behind");
         }
         family.take_due(now).into_iter().for_each(|id| send(id, Signal::TERM));
         if now >= reported + REPORT_EVERY {
             (reported, pause) = (now, RARE_LOOK);
-            let names: Vec<_> = family.awaited().map(|process| format!("{} ({})", process.name, process.id)).collect();
-            info!(processes = names.join(", "), "waiting for the command to end");
+            info!(processes = names(family), "waiting for the command to end");
         }
         tokio::select! {
             biased;
@@ -69,6 +72,10 @@ async fn terminate(child: &mut Child, family: &mut Family) {
             () = sleep(pause) => {}
         }
     }
+}
+
+fn names(family: &Family) -> String {
+    family.awaited().map(|process| format!("{} ({})", process.name, process.id)).collect::<Vec<_>>().join(", ")
 }
 
 fn note_signal_to_all(child: &Child, family: &mut Family) {

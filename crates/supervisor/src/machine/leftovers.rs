@@ -1,0 +1,60 @@
+//! Decides when a shutdown no longer waits for the processes that a worker has left behind. It has no I/O.
+//!
+//! In the process table, a leftover that catches SIGTERM and stays looks like a worker that finishes a long job after its
+//! wrapper has ended. But a worker has sockets.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use rustix::process::RawPid;
+
+/// How long leftovers may take after the end of the command and of the last worker.
+const GRACE: Duration = Duration::from_secs(10);
+
+pub(super) struct Leftovers {
+    command: RawPid,
+    /// The processes that have had a socket. A worker may be without one while it reconnects.
+    workers: BTreeSet<RawPid>,
+    alone_since: Option<Instant>,
+}
+
+impl Leftovers {
+    pub(super) fn new(command: RawPid) -> Self {
+        Self { command, workers: BTreeSet::new(), alone_since: None }
+    }
+
+    /// Takes the processes that have yet to end. Returns whether they are all leftovers that have had their time.
+    pub(super) fn are_overdue(
+        &mut self,
+        awaited: &[RawPid],
+        has_socket: impl Fn(RawPid) -> bool,
+        now: Instant,
+    ) -> bool {
+        self.workers.extend(awaited.iter().filter(|id| has_socket(**id)));
+        // If no worker was recognized, each process may be one.
+        let is_needed = |id: &RawPid| *id == self.command || self.workers.is_empty() || self.workers.contains(id);
+        self.alone_since = if awaited.iter().any(is_needed) { None } else { self.alone_since.or(Some(now)) };
+        self.alone_since.is_some_and(|since| now >= since + GRACE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn their_time_begins_when_the_command_and_a_recognized_worker_have_ended() {
+        let [command, worker, other] = [10, 11, 12];
+        for (with_socket, rest, expected) in [
+            (Some(worker), vec![other], true),
+            (Some(worker), vec![worker, other], false),
+            (Some(worker), vec![command, other], false),
+            (None, vec![other], false),
+        ] {
+            let (mut leftovers, start) = (Leftovers::new(command), Instant::now());
+            assert!(!leftovers.are_overdue(&[command, worker, other], |id| Some(id) == with_socket, start));
+            assert!(!leftovers.are_overdue(&rest, |_| false, start + GRACE));
+            assert_eq!(leftovers.are_overdue(&rest, |_| false, start + 2 * GRACE), expected, "{rest:?}");
+        }
+    }
+}
