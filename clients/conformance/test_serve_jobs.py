@@ -1,6 +1,7 @@
 """Long jobs in a deployment of `waljet serve`, and events that end it."""
 
 import json
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -8,12 +9,15 @@ from pathlib import Path
 
 import pytest
 from rig.process import wait_for
+from rig.programs import registered
 from rig.serve import Installation, Instance, installed
 
 pytestmark = [pytest.mark.independent, pytest.mark.slow]
 
 COMMAND = ("--", sys.executable, str(Path(__file__).with_name("rig") / "job_worker.py"))
 DEAD_LETTERS = "waljet.consumer_event WHERE dead"
+# Without the reports of the old process, the new one would have given these jobs up.
+REPORTED_FOR_LONG = "waljet.consumer_job WHERE reported_at > (SELECT min(at) FROM effect) + interval '8 s'"
 
 
 @pytest.fixture
@@ -55,8 +59,7 @@ def test_long_jobs_end_in_the_old_process_while_the_new_one_leads(shop: Installa
     for event_type, order in ("paid", 1), ("exported", 3), ("paid", 4):
         publish(shop, event_type, order)
     shop.wait_for_rows("effect", 1)
-    # Without the reports of the old process, the new one would have given the jobs up by then.
-    shop.wait_for_rows("waljet.consumer_job WHERE reported_at > (SELECT min(at) FROM effect) + interval '8 s'", 2)
+    shop.wait_for_rows(REPORTED_FOR_LONG, 2)
     assert calls(shop) == [1, 2] and shop.sql("SELECT aggregate FROM effect") == [(4,)]
 
     (shop.folder / "finish").touch()
@@ -66,6 +69,37 @@ def test_long_jobs_end_in_the_old_process_while_the_new_one_leads(shop: Installa
     assert calls(shop) == [1, 2, 3]
     of_first = shop.sql("SELECT consumer FROM effect WHERE aggregate = 1 ORDER BY n")
     assert of_first == [("order.exported",), ("order.paid",)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("adapter", ["pg", "go-pgx", "sqlx"])
+def test_a_long_job_survives_a_handover_in_each_language(shop: Installation, adapter: str) -> None:
+    program, gate = registered()[adapter], shop.folder / "finish"
+    if obstacle := program.obstacle():
+        pytest.skip(obstacle)
+    shop.sql("ALTER TABLE effect ADD event_id text, ADD worker text, ADD attempt int, ADD batch int, ADD seen text")
+    handlers = [{"on": "order.paid"}, {"on": "order.exported", "transaction": False, "timeout": 600}]
+    shop.variables["PATH"] += os.pathsep + os.environ["PATH"]
+    shop.variables |= {"WORKER_CONSUMER": "billing", "WORKER_OPTIONS": "{}", "WORKER_HANDLERS": json.dumps(handlers)}
+    command = ["--", "sh", "-c", 'cd "$0" && exec "$@"', str(program.folder), *program.command]
+    old = shop.serve(command, WORKER_NAME="old")
+    old.wait_until("to lead", old.leads)
+    publish(shop, "exported", 1, hold=str(gate), answer=True)
+    old.wait_until("to start the job", lambda: "call " in old.out.read_text())
+    new = shop.serve(command, WORKER_NAME="new")
+    new.wait_until("to stand by", new.is_ready)
+    old.signal(signal.SIGTERM)
+    new.wait_until("to lead", new.leads)
+    publish(shop, "paid", 1)
+    publish(shop, "paid", 2)
+    shop.wait_for_rows(REPORTED_FOR_LONG, 1)
+
+    gate.touch()
+    assert old.wait() == 0
+    shop.wait_for_rows("effect", 3)
+    effects = "SELECT event_type, aggregate_id, worker FROM effect JOIN outbox ON id::text = event_id ORDER BY n"
+    assert shop.sql(effects) == [("paid", "2", "new"), ("exported", "1", "old"), ("paid", "1", "new")]
+    assert [serve.out.read_text().count("call ") for serve in (old, new)] == [1, 2]
 
 
 @pytest.mark.parametrize(("kills", "deaths"), [("worker", 3), ("container", 4)])

@@ -1,6 +1,7 @@
 """The graceful shutdown of `waljet serve`: through any wrapper, whoever gets SIGTERM, and however often."""
 
 import contextlib
+import dataclasses
 import itertools
 import json
 import os
@@ -14,8 +15,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from rig import releases
 from rig.process import wait_for
-from rig.programs import UV, registered
+from rig.programs import CLIENTS, UV, registered
 from rig.serve import Installation, Instance, installed
 
 INSERT = "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload) VALUES (%s, %s, %s, %s, %s)"
@@ -32,11 +34,14 @@ LANGUAGES = {"python": "psycopg", "node": "pg", "go": "go-pgx"}
 AS_OLDER_LIBRARY = ["env", "-u", "SUPERVISED_BY_WALJET"]
 # For so many seconds, a handler continues after the last signal. A signal that must not come would come in this time.
 REMAINING_WORK = 0.7
+# The libraries of 0.4.0 do not show that they have the signal. So their handlers stay until it has passed all wrappers.
+REMAINING_WORK_OF_RELEASE = 3
+RELEASED = [f"0.4.0-{language}" for language in LANGUAGES]
 
 TABLE = [
     *itertools.product(WRAPPERS, ["main", "all"], [1, 2], LANGUAGES),
-    *itertools.product(WRAPPERS, ["main"], [2], ["older-python", "older-node"]),
-    *itertools.product(["none", "sh"], ["all"], [1], ["older-python", "older-node"]),
+    *itertools.product(WRAPPERS, ["main"], [2], ["older-python", "older-node", *RELEASED]),
+    *itertools.product(["none", "sh"], ["all"], [1], ["older-python", "older-node", *RELEASED]),
 ]
 FIRST_TIER = [("sh", "all", 2, "python"), ("sh", "main", 2, "go")]
 SECOND_TIER = [("npm", "all", 2, "node"), ("trap", "main", 1, "go"), ("none", "all", 1, "older-python")]
@@ -72,10 +77,14 @@ def serving(shop: Installation, *command: str, **variables: str) -> Iterator[Ins
 
 
 def command_of(wrapper: str, language: str, folder: Path) -> list[str]:
-    program = registered()[LANGUAGES[language.removeprefix("older-")]]
+    age, _, name = language.rpartition("-")
+    program = registered()[LANGUAGES[name]]
+    if language in RELEASED:
+        folder_then = releases.sources(age) / program.folder.relative_to(CLIENTS.parent)
+        program = dataclasses.replace(program, folder=folder_then)
     if obstacle := program.obstacle() or (wrapper == "npm" and registered()["pg"].obstacle()):
         pytest.skip(obstacle)
-    older = AS_OLDER_LIBRARY if language.startswith("older-") else []
+    older = AS_OLDER_LIBRARY if age == "older" else []
     script = folder / "worker"
     script.write_text(
         f"#!/bin/sh\ncd {shlex.quote(str(program.folder))}\nexec {shlex.join([*older, *program.command])}\n"
@@ -131,7 +140,7 @@ def test_running_handlers_finish_and_no_process_is_left(
         serve.wait_until("to stop its worker", effects)
         if times == 2:
             terminate(serve, whom)
-        time.sleep(REMAINING_WORK)
+        time.sleep(REMAINING_WORK_OF_RELEASE if language in RELEASED else REMAINING_WORK)
         assert serve.exit_code is None
         gate.touch()
         assert serve.wait() == 0

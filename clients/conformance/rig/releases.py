@@ -21,13 +21,19 @@ class Release:
     clients: Path
 
 
-def built(version: str) -> Release:
-    """A variable such as WALJET_PROGRAM_0_2_0 can name the program. Without the commit, the test is skipped."""
+def sources(version: str) -> Path:
+    """Without the commit, the test is skipped."""
     root, commit = CLIENTS.parent, COMMITS[version]
     if not _is_in_history(commit):
         pytest.skip(f"the history of this repository does not have {commit}")
     tree = root / os.environ.get("CARGO_TARGET_DIR", "target") / f"waljet-{commit}"
     _unpack(commit, tree)
+    return tree
+
+
+def built(version: str) -> Release:
+    """A variable such as WALJET_PROGRAM_0_2_0 can name the program."""
+    tree = sources(version)
     if given := os.environ.get(f"WALJET_PROGRAM_{version.replace('.', '_')}"):
         return Release(Path(given).absolute(), tree / "clients")
     build = ["cargo", "build", "--locked", "--package=waljet", "--bin=waljet", "--target-dir=target"]
