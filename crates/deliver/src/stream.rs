@@ -55,6 +55,12 @@ impl Source {
         Self { requests: self.requests.with_journal(journal), ..self }
     }
 
+    /// Lets its readers take from an archive what the store has evicted.
+    #[must_use]
+    pub fn with_archive(self, archive: Option<Arc<dyn waljet_stream::Archive>>) -> Self {
+        Self { requests: self.requests.with_archive(archive), ..self }
+    }
+
     /// Finds the stream, to read several messages of it.
     pub async fn open(&self) -> Result<Stream, Fault> {
         Stream::open(self.requests.clone(), &self.stream, &self.subjects).await.map_err(stream_fault)
@@ -98,10 +104,7 @@ impl Source {
 
     /// Returns the sequences of the messages that the stream has now.
     pub(crate) async fn sequences(&self) -> Result<std::ops::Range<u64>, Fault> {
-        let failed = |error| Fault::new(STREAM, format!("could not look at stream {:?}", self.stream)).cause(error);
-        let stream = self.context.get_stream(&self.stream).await.map_err(failed)?;
-        let state = &stream.cached_info().state;
-        Ok(state.first_sequence.max(1)..state.last_sequence + 1)
+        self.open().await?.sequences().await.map_err(stream_fault)
     }
 
     pub(crate) fn gap_fault(&self, gap: Gap) -> Fault {

@@ -30,6 +30,7 @@ pub mod store;
 mod streams;
 mod supervisor;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -40,6 +41,7 @@ use waljet_fault::Fault;
 use waljet_jetstream::NatsOptions;
 use waljet_job::{Job, Shutdown};
 use waljet_postgres::ConnectOptions;
+use waljet_stream::Archive;
 
 pub use self::dispatcher::UNSURE_TYPE_GAP;
 #[cfg(feature = "fuzzing")]
@@ -56,6 +58,8 @@ pub struct Options {
     pub databases: Vec<ConnectOptions>,
     /// The database of the outbox, if its relay may have a journal. That knows the stream at any time of the past.
     pub journal: Option<ConnectOptions>,
+    /// Gives the events that the store of `stream` has evicted, if that is a cache.
+    pub archive: Option<Arc<dyn Archive>>,
     /// The server with the stream and the workers.
     pub nats: NatsOptions,
     /// The stream of the consumers whose workers name none.
@@ -80,7 +84,7 @@ pub fn run<'a>(options: &'a Options, monitor: &'a Monitor, mut shutdown: Shutdow
         let mut tasks = JoinSet::new();
         tasks.spawn(monitor.clone().show_life());
         let nats = tokio::select! {
-            nats = Nats::connect(&options.nats, options.journal_for_readers(), monitor, &mut tasks) => nats?,
+            nats = Nats::connect(options, monitor, &mut tasks) => nats?,
             () = shutdown.draining() => return Ok(()),
         };
         let supervise = |database| Supervisor::new(options, database, &nats, monitor).run(shutdown.clone());

@@ -1,6 +1,5 @@
 //! The connection to NATS, which all consumers share.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -8,8 +7,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::NatsOptions;
-use waljet_stream::{Journal, Requests};
+use waljet_stream::Requests;
 
+use crate::Options;
 use crate::status::Monitor;
 
 /// The pause before the NATS server is tried again at the start.
@@ -27,12 +27,8 @@ pub(crate) struct Nats {
 
 impl Nats {
     /// Waits until the server answers. One of the `tasks` then keeps `max_payload` up to date.
-    pub(crate) async fn connect(
-        options: &NatsOptions,
-        journal: Option<Arc<dyn Journal>>,
-        monitor: &Monitor,
-        tasks: &mut JoinSet<()>,
-    ) -> Result<Self, Fault> {
+    pub(crate) async fn connect(options: &Options, monitor: &Monitor, tasks: &mut JoinSet<()>) -> Result<Self, Fault> {
+        let (journal, archive, options) = (options.journal_for_readers(), options.archive.clone(), &options.nats);
         let client = loop {
             match Box::pin(waljet_jetstream::connect(options)).await {
                 Ok(client) => break client,
@@ -44,7 +40,10 @@ impl Nats {
         monitor.connected(client.clone());
         let (limit, max_payload) = watch::channel(read_limit(options, &client).await);
         tasks.spawn(follow_limit(options.clone(), client.clone(), limit));
-        Ok(Self { requests: Requests::new(client, &options.js_prefix()).with_journal(journal), max_payload })
+        Ok(Self {
+            requests: Requests::new(client, &options.js_prefix()).with_journal(journal).with_archive(archive),
+            max_payload,
+        })
     }
 }
 

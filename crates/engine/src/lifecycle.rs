@@ -98,7 +98,7 @@ impl Service {
     }
 
     async fn add(&self) -> Result<(), Fault> {
-        let seen = self.look(Position::default()).await?;
+        let seen = self.until_answered(|| self.broker.inspect_for_new_reader()).await?;
         let beginning = Position::new(seen.first - 1, 0);
         let position = match self.start {
             Start::First => beginning,
@@ -150,10 +150,6 @@ impl Service {
         let time = Position::new(0, time);
         let found = self.until_answered(|| self.broker.position_at(time)).await?;
         Ok((found.stored_at < time.stored_at).then_some(found))
-    }
-
-    async fn look(&self, position: Position) -> Result<Seen, Fault> {
-        self.until_answered(|| self.broker.inspect(position)).await
     }
 
     /// Asks the stream until it answers.
@@ -265,6 +261,7 @@ impl Service {
         match Box::pin(session.run(self)).await? {
             End::Gap(gap) => Err(self.halt(gap, None)),
             End::Removed { from, to } => {
+                let to = self.broker.end_of_loss(to).await;
                 Err(self.halt(Gap::Expired { from, to }, Some(removed_id(takeover.created, to))))
             }
             end => Ok(end),

@@ -134,7 +134,7 @@ impl<O: Outlet> Session<O> {
         let (sender, messages) = mpsc::channel(READ_AHEAD);
         // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any
         // more.
-        let broker = service.broker.clone();
+        let broker = service.broker.clone().with_only_ids_to(takeover.position.sequence);
         let after = takeover.position.sequence.saturating_sub(REMEMBERED);
         let stream = broker.stream.clone();
         let convert = move |message: Message| (message.position, Event::new(message, &stream).detached());

@@ -16,9 +16,10 @@ pub fn source(config: &Config) -> impl Future<Output = Result<Source, Fault>> + 
     let (nats, stream) = (config.relay.nats.clone(), &config.relay.stream);
     let (name, subjects) = (stream.stream.clone(), stream.subject_space.clone());
     let journal = config.dispatch.options.journal_for_readers();
+    let archive = waljet_relay::journal::archive(&config.relay);
     async move {
         let client = Box::pin(waljet_jetstream::connect(&nats)).await?;
-        Ok(Source::new(client, &nats.js_prefix(), (&name, &subjects)).with_journal(journal))
+        Ok(Source::new(client, &nats.js_prefix(), (&name, &subjects)).with_journal(journal).with_archive(archive))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The journal of a relay, on real servers. Its rules are in [`waljet_pipeline::journal`].
 
+mod archive;
 mod checks;
 mod originals;
 pub(crate) mod refill;
@@ -11,6 +12,7 @@ use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
 use waljet_pipeline::journal::{Change, Head, Holes, IdRule, Journal, Recorder, find_holes, upkeep};
 use waljet_postgres::{JournalTable, SharedConnection};
 
+pub use self::archive::{OutboxArchive, archive};
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
 pub(crate) use self::originals::Outbox;

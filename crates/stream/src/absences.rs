@@ -45,3 +45,13 @@ pub(crate) fn within(ranges: &[RangeInclusive<u64>], (from, to): (u64, u64)) -> 
     let later = ranges.iter().skip(ranges.partition_point(|range| *range.end() < from));
     later.map(move |range| (from.max(*range.start()), to.min(*range.end()))).take_while(|(first, last)| first <= last)
 }
+
+/// Returns the parts of `from..=to` that are in none of the ranges.
+pub(crate) fn outside(ranges: &[RangeInclusive<u64>], (mut from, to): (u64, u64)) -> Vec<(u64, u64)> {
+    let mut parts = Vec::new();
+    for (first, last) in within(ranges, (from, to)).chain([(to + 1, to)]) {
+        parts.extend((from < first).then(|| (from, first - 1)));
+        from = last + 1;
+    }
+    parts
+}

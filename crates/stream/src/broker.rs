@@ -1,9 +1,13 @@
 //! The stream: what it looks like, and single messages.
 
+mod evicted;
 mod removed;
+#[cfg(test)]
+mod simulation;
+mod store;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -13,10 +17,15 @@ use waljet_event::filter::{of_destination, overlap};
 use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
 
+use self::store::{EmptyStore, Store};
+use crate::archive::SharedArchive;
 use crate::gap::Seen;
 use crate::refill::{is_refilled, may_be_older_than};
 use crate::requests::micros;
-use crate::{Message, Part, RefillNote, Refused, Requests, STREAM, Selection, StreamPosition};
+use crate::trail::Trail;
+use crate::{
+    Archive, Cursor, Journal, Message, Part, RefillNote, Refused, Requests, STREAM, Selection, StreamPosition,
+};
 
 /// A server of a cluster that has just started may not know a stream yet. So it is asked again after this pause.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
@@ -24,15 +33,17 @@ const ASK_AGAIN: Duration = Duration::from_millis(500);
 /// A stream, and the subjects that are read.
 #[derive(Clone, Debug)]
 pub struct Broker {
-    pub(crate) requests: Requests,
+    store: Arc<dyn Store>,
+    journal: Option<Arc<dyn Journal>>,
+    archive: Option<Arc<SharedArchive>>,
     /// The name of the stream.
     pub stream: String,
     /// Filters for the subjects.
     pub subjects: Vec<String>,
     /// The replays whose copies the reader wants. It misses nothing if a refill leaves the others out.
     replays: Vec<String>,
-    /// The sequences that were empty when the reader passed them. A repair may fill them before they are checked.
-    passed_over: Arc<Mutex<Vec<(u64, u64)>>>,
+    pub(crate) only_ids_to: u64,
+    trail: Arc<Mutex<Trail>>,
     /// Why readers cannot read. Each keeps its own text alive while it is stuck.
     obstacles: Arc<Mutex<Vec<Weak<String>>>>,
     /// Whether the stream had a [`RefillNote`] when it was last seen. Then it comes back after it was lost.
@@ -46,7 +57,7 @@ struct Info {
     state: State,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 struct Config {
     #[serde(default)]
     retention: String,
@@ -73,7 +84,7 @@ struct Transform {
     dest: String,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 struct State {
     messages: u64,
     bytes: u64,
@@ -86,6 +97,11 @@ struct State {
 }
 
 impl Info {
+    /// Returns the sequence of the store's first message, or of its next one. A store that never had one says 0.
+    fn first(&self) -> u64 {
+        self.state.first_seq.max(1)
+    }
+
     fn note(&self) -> Option<RefillNote> {
         RefillNote::find(&self.config.metadata, &self.config.description)
     }
@@ -141,20 +157,10 @@ impl Broker {
     ///
     /// There is none, or it cannot be read by position.
     pub async fn find(requests: Requests, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
-        let (stream, obstacles, can_be_refilled) = (stream.unwrap_or_default(), Arc::default(), Arc::default());
-        let mut broker = Self {
-            requests,
-            stream,
-            subjects,
-            replays: Vec::new(),
-            passed_over: Arc::default(),
-            obstacles,
-            can_be_refilled,
-        };
+        let mut broker = Self::new(Arc::new(requests.clone()), stream.unwrap_or_default(), subjects);
         if broker.stream.is_empty() {
             let subject = broker.subjects.first().map_or(">", String::as_str);
-            let names: Names = broker
-                .requests
+            let names: Names = requests
                 .send("STREAM.NAMES", &json!({ "subject": subject }))
                 .await
                 .map_err(|refused| refused.fault("ask for the stream's name"))?;
@@ -186,13 +192,51 @@ impl Broker {
             );
         }
         broker.check_transform(&info.config)?;
-        Ok(broker)
+        let archive = requests.archive.filter(|shared| shared.archive.stream() == broker.stream);
+        Ok(Self { journal: requests.journal, archive, ..broker })
+    }
+
+    /// Takes the stream of an archive, for a reader without a connection to NATS. It ends where the archive does.
+    #[must_use]
+    pub fn archived(archive: Arc<dyn Archive>, subjects: Vec<String>) -> Self {
+        let broker = Self::new(Arc::new(EmptyStore(Arc::clone(&archive))), archive.stream().to_owned(), subjects);
+        Self { archive: Some(SharedArchive::new(archive)), ..broker }
+    }
+
+    fn new(store: Arc<dyn Store>, stream: String, subjects: Vec<String>) -> Self {
+        Self {
+            store,
+            journal: None,
+            archive: None,
+            stream,
+            subjects,
+            replays: Vec::new(),
+            only_ids_to: 0,
+            trail: Arc::default(),
+            obstacles: Arc::default(),
+            can_be_refilled: Arc::default(),
+        }
     }
 
     /// Returns the same stream for one more reader, which wants the copies of these replays.
     #[must_use]
     pub fn for_reader(&self, replays: &[String]) -> Self {
-        Self { replays: replays.to_vec(), passed_over: Arc::default(), ..self.clone() }
+        Self { replays: replays.to_vec(), trail: Arc::default(), ..self.clone() }
+    }
+
+    /// Lets [`read`](Self::read) send only position and id of the evicted messages up to a sequence, whatever their
+    /// subjects are. That needs no rows.
+    #[must_use]
+    pub fn with_only_ids_to(self, sequence: u64) -> Self {
+        Self { only_ids_to: sequence, ..self }
+    }
+
+    pub(crate) fn has_archive(&self) -> bool {
+        self.archive.is_some()
+    }
+
+    pub(crate) fn trail(&self) -> MutexGuard<'_, Trail> {
+        self.trail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages
@@ -230,11 +274,10 @@ impl Broker {
     }
 
     async fn info(&self) -> Result<Info, Refused> {
-        let (subject, body) = (format!("STREAM.INFO.{}", self.stream), json!({}));
-        let mut answer = self.requests.send::<Info>(&subject, &body).await;
+        let mut answer = self.store.info(&self.stream, json!({})).await;
         if matches!(answer, Err(Refused::NotFound)) {
             sleep(ASK_AGAIN).await;
-            answer = self.requests.send(&subject, &body).await;
+            answer = self.store.info(&self.stream, json!({})).await;
         }
         let info = answer.map_err(|refused| self.unless_it_comes_back(refused))?;
         self.can_be_refilled.store(info.note().is_some(), Ordering::Relaxed);
@@ -257,22 +300,34 @@ impl Broker {
         self.can_be_refilled.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn selection(&self, from: u64, part: Part) -> Selection<'_> {
+    fn selection(&self, from: u64, part: Part) -> Selection<'_> {
         Selection { stream: &self.stream, filters: &self.subjects, from, part }
     }
 
+    pub(crate) async fn cursor(&self, from: u64, batch: u64) -> Result<Cursor, Refused> {
+        self.store.cursor(self.selection(from, Part::Whole), batch).await
+    }
+
+    /// Reads the reader's first message in the store, at or after a sequence.
     pub(crate) async fn first(&self, from: u64, part: Part) -> Result<Option<Message>, Refused> {
-        self.requests.first(self.selection(from, part)).await.map_err(|refused| self.unless_it_comes_back(refused))
+        self.store.first(self.selection(from, part)).await.map_err(|refused| self.unless_it_comes_back(refused))
     }
 
     /// Like [`first`](Self::first), whatever the subject is.
     async fn first_of_all(&self, from: u64, part: Part) -> Result<Option<Message>, Refused> {
         let selection = Selection { filters: &[">".to_owned()], ..self.selection(from, part) };
-        self.requests.first(selection).await.map_err(|refused| self.unless_it_comes_back(refused))
+        self.store.first(selection).await.map_err(|refused| self.unless_it_comes_back(refused))
     }
 
     /// Reads the message with a sequence, whatever its subject is.
     pub async fn message(&self, sequence: u64, part: Part) -> Result<Option<Message>, Refused> {
+        match self.stored_message(sequence, part).await? {
+            None => Box::pin(self.evicted_message(sequence)).await,
+            stored => Ok(stored),
+        }
+    }
+
+    async fn stored_message(&self, sequence: u64, part: Part) -> Result<Option<Message>, Refused> {
         Ok(self.message_or_filler(sequence, part).await?.filter(|message| !message.is_filler()))
     }
 
@@ -300,17 +355,28 @@ impl Broker {
     ///
     /// [`Refused::NotRefilled`] if the stream may yet get this message back, or any fault of a request.
     pub async fn inspect(&self, position: StreamPosition) -> Result<Seen, Refused> {
-        let mut seen = self.describe(&self.refilled_info(position).await?, position).await?;
-        self.identify_last(&mut seen).await?;
-        Ok(seen)
+        let (info, seen) = self.look_at(position).await?;
+        Ok(Seen { first: self.floor(&info, position.sequence).await?, ..seen })
     }
 
     /// The same for a reader that is to begin there. Unwanted copies before the first message count as present.
     pub async fn inspect_to_begin(&self, position: StreamPosition) -> Result<Seen, Refused> {
+        let (info, seen) = self.look_at(position).await?;
+        Ok(Seen { first: Box::pin(self.before_store(&info, position.sequence)).await?.0, ..seen })
+    }
+
+    /// The same for a reader that has no position yet. The stream begins at the first message that can be read.
+    pub async fn inspect_for_new_reader(&self) -> Result<Seen, Refused> {
+        let (info, seen) = self.look_at(StreamPosition::default()).await?;
+        Ok(Seen { first: self.beginning(&info).await?, ..seen })
+    }
+
+    async fn look_at(&self, position: StreamPosition) -> Result<(Info, Seen), Refused> {
         let info = self.refilled_info(position).await?;
         let mut seen = self.describe(&info, position).await?;
+        self.identify_evicted(position, &mut seen).await?;
         self.identify_last(&mut seen).await?;
-        Ok(Seen { first: Box::pin(self.first_kept(&info, position.sequence)).await, ..seen })
+        Ok((info, seen))
     }
 
     /// Reads the stream's information, unless a reader at this position has to wait for a refill.
@@ -344,12 +410,10 @@ impl Broker {
         let message = if position.fingerprint != 0 && position.is_same_message(last) {
             Some(position)
         } else {
-            self.message(position.sequence, Part::Headers).await?.map(|message| message.position)
+            self.stored_message(position.sequence, Part::Headers).await?.map(|message| message.position)
         };
         let last = message.filter(|message| message.sequence == last.sequence).unwrap_or(last);
-        // An empty stream that never had a message says 0.
-        let first = info.state.first_seq.max(1);
-        Ok(Seen { created: micros(&info.history()), first, last, message, ..Seen::default() })
+        Ok(Seen { created: micros(&info.history()), first: info.first(), last, message, ..Seen::default() })
     }
 
     /// Adds the fingerprint to the last position. A reader that moves there needs it after a refill.
@@ -359,7 +423,10 @@ impl Broker {
                 // It is deleted in a moment. A reader that had passed it would not notice that an event is missing.
                 Some(last) if last.is_filler() => return Err(Refused::NotRefilled(seen.last.sequence)),
                 Some(last) => seen.last = last.position,
-                None => {}
+                None => {
+                    let evicted = self.evicted_position(seen.last.sequence).await?;
+                    seen.last = evicted.filter(|found| found.sequence == seen.last.sequence).unwrap_or(seen.last);
+                }
             }
         }
         Ok(())
@@ -388,20 +455,30 @@ impl Broker {
         }
         let removed = Box::pin(self.removed(&info, checked)).await;
         let mut removed = removed.map_err(|refused| self.unless_it_comes_back(refused))?;
-        removed.extend(self.passed_over_after(checked));
-        Ok(Seen { first: Box::pin(self.first_kept(&info, checked)).await, removed, ..seen })
+        if self.has_archive() && info.state.num_deleted > 0 {
+            // The store may have evicted some of them before it has listed them.
+            info = self.info().await?;
+        }
+        // Before the floor is read: what the reader has passed because it was below that must show as a gap.
+        let has_examined_evicted = self.trail().has_nothing_between(read, info.first());
+        let (first, deleted) = Box::pin(self.before_store(&info, checked)).await?;
+        if self.has_archive() && first.max(read.saturating_add(1)) < info.first() && !has_examined_evicted {
+            seen.unread = Some(read + 1);
+        }
+        removed.extend(deleted.into_iter().chain(self.trail().empty_after(checked)));
+        Ok(Seen { first, removed, ..seen })
     }
 
     /// Returns the position after which the messages are that were stored after this one.
     pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
         // Not with a consumer that starts at a time: its replica may be behind, and an account may allow none.
-        let state = self.refilled_info(StreamPosition::default()).await?.state;
-        let mut low = StreamPosition::new(state.first_seq.max(1) - 1, position.stored_at);
-        let mut high = state.last_seq;
+        let info = self.refilled_info(StreamPosition::default()).await?;
+        let mut low = StreamPosition::new(self.beginning(&info).await? - 1, position.stored_at);
+        let mut high = info.state.last_seq;
         while low.sequence < high {
             let middle = low.sequence + (high - low.sequence).div_ceil(2);
-            match self.first_of_all(middle, Part::Headers).await? {
-                Some(found) if found.position.stored_at <= position.stored_at => low = found.position,
+            match self.position_from(middle).await? {
+                Some(found) if found.stored_at <= position.stored_at => low = found,
                 _ => high = middle - 1,
             }
         }

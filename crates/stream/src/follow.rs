@@ -1,4 +1,7 @@
 //! Reads the messages of the stream in order, through all faults of the connection.
+//!
+//! With an archive, each round first reads what the store has evicted. A store passes over evicted messages without a
+//! word. So the follower then reads all subjects, and a jump in the sequences shows when it has fallen behind again.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
@@ -6,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
+use waljet_event::filter::covers;
 use waljet_fault::Repeats;
 
 use crate::gap::{Gap, same_stream};
@@ -24,6 +28,8 @@ const FOR_REFILL: Duration = Duration::from_secs(1);
 
 struct Follower<T, F> {
     broker: Broker,
+    /// The filters of the reader, if the broker reads all subjects.
+    filters: Option<Vec<String>>,
     created: i64,
     /// The last message that was read for certain.
     last: StreamPosition,
@@ -44,7 +50,7 @@ impl Broker {
     /// `last` is the last message that was read for certain. If the stream has another one there when reading begins
     /// again, the messages after it are others, too, and what is sent last is this gap.
     pub async fn read<T: Send>(
-        self,
+        mut self,
         created: i64,
         last: StreamPosition,
         after: u64,
@@ -52,6 +58,7 @@ impl Broker {
         convert: impl Fn(Message) -> T + Send + Sync,
     ) {
         let mut follower = Follower {
+            filters: self.has_archive().then(|| std::mem::replace(&mut self.subjects, vec![">".to_owned()])),
             broker: self,
             created,
             last,
@@ -94,11 +101,10 @@ impl Broker {
 impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
     /// Reads as far as one consumer gets, and then some messages without it.
     async fn round(&mut self) -> Result<ControlFlow<()>, Refused> {
-        if self.check().await?.is_break() {
+        if self.check().await?.is_break() || self.read_evicted().await?.is_break() {
             return Ok(Break(()));
         }
-        let selection = self.broker.selection(self.after + 1, Part::Whole);
-        match Cursor::open(&self.broker.requests, selection, self.batch() as u64).await {
+        match self.broker.cursor(self.after + 1, self.batch() as u64).await {
             Ok(mut cursor) => {
                 cursor.limit_bytes(BATCH_BYTES);
                 // Otherwise it gets a few dozen messages in each turn, among thousands of tasks. The channel limits it.
@@ -117,12 +123,48 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
         }
         for _ in 0..self.singly {
             let Some(message) = self.broker.first(self.after + 1, Part::Whole).await? else { break };
-            if self.send(message).await.is_break() {
-                return Ok(Break(()));
+            if self.send_stored(message).await?.is_break() {
+                return Ok(self.unless_closed());
             }
         }
         self.singly = (self.singly * 2).min(SINGLY);
         Ok(Continue(()))
+    }
+
+    /// Reads from the archive until the store has the next message.
+    async fn read_evicted(&mut self) -> Result<ControlFlow<()>, Refused> {
+        while let Some(mut evicted) = self.broker.evicted_after(self.after).await? {
+            while let Some(excerpt) = evicted.next(self.broker.only_ids_to).await? {
+                self.broker.trail().pass_over(excerpt.lost);
+                for message in excerpt.messages {
+                    if self.send(message).await.is_break() {
+                        return Ok(Break(()));
+                    }
+                }
+                if self.move_to(excerpt.last).is_break() {
+                    return Ok(Break(()));
+                }
+            }
+            if self.move_to(evicted.last()).is_break() {
+                return Ok(Break(()));
+            }
+        }
+        Ok(Continue(()))
+    }
+
+    async fn is_next_evicted(&self) -> Result<bool, Refused> {
+        Ok(self.broker.evicted_after(self.after).await?.is_some())
+    }
+
+    /// Notes that all messages up to a sequence are sent, or are not for this reader.
+    fn move_to(&mut self, sequence: u64) -> ControlFlow<()> {
+        self.after = sequence;
+        self.broker.trail().note_examined(sequence);
+        self.unless_closed()
+    }
+
+    fn unless_closed(&self) -> ControlFlow<()> {
+        if self.messages.is_closed() { Break(()) } else { Continue(()) }
     }
 
     fn batch(&self) -> usize {
@@ -137,8 +179,8 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             Err(refused) => return Err(refused),
         };
         let Some(gap) = gap else {
-            // Only a restart leaves holes that a repair can fill, and each restart leads here.
-            if self.broker.can_be_refilled() {
+            // Only a restart leaves holes that a repair can fill, and each restart leads here. A cache is replaced.
+            if self.broker.can_be_refilled() && !self.broker.has_archive() {
                 self.empty = Box::pin(self.broker.empty_after(self.after.max(self.last.sequence))).await?;
             }
             return Ok(Continue(()));
@@ -148,7 +190,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
         Ok(Break(()))
     }
 
-    /// Reads until nobody takes the messages, or the consumer does not send what the leader has.
+    /// Reads until nobody takes the messages, the next one is evicted, or the consumer does not send what the leader has.
     async fn follow(&mut self, cursor: &mut Cursor) -> Result<(), Refused> {
         let mut is_behind = false;
         if cursor.pending() == 0 && self.broker.first(self.after + 1, Part::Headers).await?.is_none() {
@@ -167,35 +209,49 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             match message {
                 Some(message) => {
                     (self.singly, is_behind) = (1, false);
-                    if self.send(message).await.is_break() {
+                    if self.send_stored(message).await?.is_break() {
                         return Ok(());
                     }
                 }
+                None if self.is_next_evicted().await? => return Ok(()),
                 None if is_behind => return Err(Refused::failed("it does not send the messages that the leader has")),
                 None => is_behind = self.broker.first(self.after + 1, Part::Headers).await?.is_some(),
             }
         }
     }
 
+    /// Sends a message of the store, unless earlier ones have to come from the archive.
+    async fn send_stored(&mut self, message: Message) -> Result<ControlFlow<()>, Refused> {
+        if message.position.sequence > self.after + 1 && self.is_next_evicted().await? {
+            return Ok(Break(()));
+        }
+        Ok(self.send(message).await)
+    }
+
     async fn send(&mut self, message: Message) -> ControlFlow<()> {
         let position = message.position;
         self.obstacle = None;
         while let Some(empty) = self.empty.pop_if(|(first, _)| *first < position.sequence) {
-            self.broker.pass_over(empty);
+            self.broker.trail().pass_over([empty]);
         }
-        if message.is_filler() {
-            // For the receiver, this is a hole like that of any deleted message.
-            self.after = position.sequence;
-            return Continue(());
+        // For the receiver, a filler is a hole like that of any deleted message.
+        if message.is_filler() || !self.wants(&message.subject) {
+            return self.move_to(position.sequence);
         }
-        let may_wait = CHANNEL_BYTES / (1 + message.headers.bytes() + message.payload.len());
+        let may_wait = CHANNEL_BYTES / (1 + message.size());
         let free = self.messages.max_capacity().saturating_sub(may_wait).max(1);
         let Some(place) = self.messages.reserve_many(free).await.ok().and_then(|mut places| places.next()) else {
             return Break(());
         };
         place.send(Ok((self.convert)(message)));
-        self.after = position.sequence;
         self.last = if position.sequence > self.last.sequence { position } else { self.last };
-        Continue(())
+        self.broker.trail().note_sent(position.sequence);
+        self.move_to(position.sequence)
+    }
+
+    /// The subject is empty if only the id was read.
+    fn wants(&self, subject: &str) -> bool {
+        let has_filter = |filters: &Vec<String>| filters.iter().any(|filter| covers(filter, subject));
+        subject.is_empty() || self.filters.as_ref().is_none_or(has_filter)
     }
 }

@@ -12,6 +12,9 @@
 //! So a [`Broker`] reads with a consumer, and asks the leader when that brings nothing. Only the leader decides that
 //! nothing is left. Behind a leaf node, single messages come from a consumer, too.
 //!
+//! The built-in store of `waljet serve` keeps only the newest messages. With an [`Archive`], a broker takes the older
+//! ones from PostgreSQL, and its readers see one stream.
+//!
 //! All readers see a message as an [`Event`], keep the order of its [`EventKey`], and put it into a database as a
 //! [`StoredHead`] and a payload. The [`reader`] gives the events in pages.
 
@@ -19,6 +22,7 @@
 
 mod absences;
 pub mod answer;
+mod archive;
 mod broker;
 mod copies;
 mod cursor;
@@ -34,8 +38,10 @@ pub mod reader;
 mod refill;
 mod requests;
 mod selection;
+mod trail;
 
 pub use absences::{Absences, Journal};
+pub use archive::{Archive, Excerpt, Extent};
 pub use broker::Broker;
 pub use copies::{Copies, note_copies};
 pub use cursor::Cursor;

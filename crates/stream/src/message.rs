@@ -78,6 +78,11 @@ impl Message {
         Self { position: reported.with_headers(|name| headers.get(name)), subject, headers, payload }
     }
 
+    /// Returns the bytes of its headers and its payload.
+    pub(crate) fn size(&self) -> usize {
+        self.headers.bytes() + self.payload.len()
+    }
+
     /// Returns whether it only uses up the sequence of an event that a refill cannot bring back.
     #[must_use]
     pub fn is_filler(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! A [`Stream`] answers single questions. Its [`Pages`] follow the stream, and check that nothing is missing.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::absences::within;
 pub use crate::gap::Gap;
 use crate::gap::{Reading, Seen, can_begin, same_stream};
 use crate::refill::may_be_older_than;
-use crate::{Broker, Event, Message, Part, Refused};
+use crate::{Archive, Broker, Event, Message, Part, Refused};
 pub use crate::{Requests, StreamPosition as Position};
 
 /// The most messages of a page, and their bytes, as large as those of the stream are on average.
@@ -47,9 +48,27 @@ impl Stream {
     ///
     /// There is none, or it cannot be read by position.
     pub async fn open(requests: Requests, name: &str, subjects: &str) -> Result<Self, Fault> {
-        let broker = Broker::find(requests, Some(name.to_owned()), vec![subjects.to_owned()]).await?;
+        Self::inspecting(Broker::find(requests, Some(name.to_owned()), vec![subjects.to_owned()]).await?).await
+    }
+
+    /// Takes the stream of an archive, without a connection to NATS. It ends where the archive does.
+    ///
+    /// # Errors
+    ///
+    /// There is no journal yet, or it cannot be read.
+    pub async fn archived(archive: Arc<dyn Archive>, subjects: &str) -> Result<Self, Fault> {
+        Self::inspecting(Broker::archived(archive, vec![subjects.to_owned()])).await
+    }
+
+    pub(crate) async fn inspecting(broker: Broker) -> Result<Self, Fault> {
         let created = broker.inspect(Position::default()).await.map_err(not_seen)?.created;
-        Ok(Self { broker, created, furthest: Arc::default(), replays: Arc::default(), waits_at_holes: false })
+        Ok(Self::of(broker, created))
+    }
+
+    /// Takes the stream of a broker, which was created at this time.
+    #[must_use]
+    pub fn of(broker: Broker, created: i64) -> Self {
+        Self { broker, created, furthest: Arc::default(), replays: Arc::default(), waits_at_holes: false }
     }
 
     /// Makes it the stream of a reader that must miss no event, and no copy of these replays. Such a reader passes an
@@ -80,6 +99,11 @@ impl Stream {
     /// Returns the position of the last message that the stream ever had.
     pub async fn last(&self) -> Result<Position, Fault> {
         Ok(self.broker.inspect(Position::default()).await.map_err(not_seen)?.last)
+    }
+
+    /// Returns the sequences that are kept.
+    pub async fn sequences(&self) -> Result<Range<u64>, Fault> {
+        self.broker.sequences().await.map_err(not_seen)
     }
 
     /// Reads one event. `None` if the stream does not have it any more.

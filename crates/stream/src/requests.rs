@@ -13,7 +13,8 @@ use waljet_event::headers::parse_commit_time;
 use waljet_fault::{Code, Fault, command};
 
 use crate::answer::{self, AnswerError, NO_STREAM};
-use crate::{Journal, Message, PackedHeaders, Selection, StreamPosition, headers};
+use crate::archive::SharedArchive;
+use crate::{Archive, Journal, Message, PackedHeaders, Selection, StreamPosition, headers};
 
 /// The NATS server could not be reached at the start, or gave an unexpected answer.
 pub const BROKER: Code = Code::halt("consumer-nats");
@@ -59,6 +60,11 @@ impl Refused {
     pub(crate) fn failed(cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         Self::Failed(cause.into())
     }
+
+    pub(crate) fn of_archive(fault: Fault) -> Self {
+        let what = format!("could not read kept events from PostgreSQL: {}", fault.summary());
+        Self::failed(fault.hint.into_iter().fold(what, |what, hint| format!("{what}; {hint}")))
+    }
 }
 
 impl From<AnswerError> for Refused {
@@ -82,19 +88,26 @@ pub struct Requests {
     pub(crate) client: Client,
     pub(crate) prefix: String,
     pub(crate) journal: Option<Arc<dyn Journal>>,
+    pub(crate) archive: Option<Arc<SharedArchive>>,
 }
 
 impl Requests {
     /// Takes a connection. The prefix is usually `$JS.API`.
     #[must_use]
     pub fn new(client: Client, prefix: &str) -> Self {
-        Self { client, prefix: prefix.trim_end_matches('.').to_owned(), journal: None }
+        Self { client, prefix: prefix.trim_end_matches('.').to_owned(), journal: None, archive: None }
     }
 
     /// Lets its readers ask a journal why a sequence is empty.
     #[must_use]
     pub fn with_journal(self, journal: Option<Arc<dyn Journal>>) -> Self {
         Self { journal, ..self }
+    }
+
+    /// Lets the readers of the archive's stream take from it what the store has evicted.
+    #[must_use]
+    pub fn with_archive(self, archive: Option<Arc<dyn Archive>>) -> Self {
+        Self { archive: archive.map(SharedArchive::new), ..self }
     }
 
     /// Returns the connection.

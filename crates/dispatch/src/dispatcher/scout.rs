@@ -37,7 +37,7 @@ impl Scout {
             let stream = self.broker.stream.clone();
             let convert = move |message| sighting(message, &stream);
             // It ends when nobody takes its messages any more. The flow's own reader looks for gaps.
-            tokio::spawn(self.broker.clone().read(self.created, known, after, sender, convert));
+            tokio::spawn(self.broker.for_reader(&[]).read(self.created, known, after, sender, convert));
             self.sightings = Some(sightings);
         }
     }

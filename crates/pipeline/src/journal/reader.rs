@@ -16,7 +16,8 @@ const STREAM_STEP: u64 = 8192;
 
 /// Reads the events of a range of sequences, in the stream's order and in bounded memory.
 ///
-/// It also returns the events whose messages were [deleted](super::Head::deleted). No call may be cancelled.
+/// It also returns the events whose messages were [deleted](super::Head::deleted), since a replay repairs that. No call
+/// may be cancelled.
 #[derive(Debug)]
 pub struct Reader<'a> {
     journal: &'a dyn Journal,
@@ -74,7 +75,7 @@ impl<'a> Reader<'a> {
         // A reader of a few sequences needs only a few pages. An entry has fewer bytes than this, unless its id is long.
         let bytes = usize::try_from((self.last - self.next).saturating_mul(64)).unwrap_or(usize::MAX);
         let (pages, mut entries) = (self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?, Vec::new());
-        for page in &pages {
+        for page in pages.iter().take_while(|page| page.first() <= *range.end()) {
             let Some(all) = page.range.contains(&self.next).then(|| page.entries()).flatten() else { break };
             self.unknown += page.dropped(&all, &range);
             entries.extend(all);

@@ -1,13 +1,12 @@
 //! The empty sequences ahead of a reader, and which of them it has to care about.
 
 use std::ops::RangeInclusive;
-use std::sync::PoisonError;
 
 use serde_json::json;
 
 use super::{Broker, Info};
-use crate::absences::{around, within};
-use crate::{Absences, Copies, Cursor, Part, Refused, Selection, copies};
+use crate::absences::{around, outside, within};
+use crate::{Absences, Copies, Extent, Part, Refused, Selection, copies};
 
 /// The server lists removed sequences in one answer, which must stay below `max_payload`.
 const LISTED: u64 = 50_000;
@@ -15,16 +14,28 @@ const LISTED: u64 = 50_000;
 const BATCH: u64 = 1000;
 
 impl Broker {
-    /// Returns the stream's first sequence, or that of the unwanted copies just before it, for a reader at `after`.
-    pub(super) async fn first_kept(&self, info: &Info, after: u64) -> u64 {
-        let mut first = info.state.first_seq.max(1);
-        if first > after + 1 {
-            let copies = self.unwanted_copies(info).await;
-            while let Some(range) = copies.values().find_map(|ranges| around(ranges, first - 1)).filter(|_| first > 1) {
-                first = (*range.start()).max(1);
-            }
+    /// Returns what a reader at `after` has to know of the sequences before the store: the first kept one, or that of
+    /// the unwanted copies just before it; and the ranges whose messages were removed before they were evicted.
+    pub(super) async fn before_store(&self, info: &Info, after: u64) -> Result<(u64, Vec<(u64, u64)>), Refused> {
+        let (mut first, mut removed) = (info.first(), Vec::new());
+        if first <= after + 1 {
+            return Ok((first, removed));
         }
-        first
+        let copies = match self.extent(info).await? {
+            Some(Extent { absences, .. }) => {
+                removed.extend(within(&absences.deleted, (after + 1, first - 1)));
+                first = first.min(absences.floor);
+                self.unwanted(info, absences.copies)
+            }
+            None => self.unwanted_copies(info).await,
+        };
+        while let Some(range) = copies.values().find_map(|ranges| around(ranges, first - 1)).filter(|_| first > 1) {
+            first = (*range.start()).max(1);
+        }
+        for ranges in copies.values() {
+            removed = removed.into_iter().flat_map(|range| outside(ranges, range)).collect();
+        }
+        Ok((first, removed))
     }
 
     /// Returns the ranges after a sequence in which messages were removed behind an older one that stays. If the server
@@ -37,8 +48,7 @@ impl Broker {
         if info.state.num_deleted > LISTED {
             return Ok(Vec::from_iter(self.lacks_any(info, (from, to)).await?.then_some((from, to))));
         }
-        let subject = format!("STREAM.INFO.{}", self.stream);
-        let details: Info = self.requests.send(&subject, &json!({ "deleted_details": true })).await?;
+        let details = self.store.info(&self.stream, json!({ "deleted_details": true })).await?;
         let mut listed = match details.state.complete_list() {
             Some(listed) => listed,
             None => Box::pin(self.read_for_empty((from, to))).await?,
@@ -55,7 +65,7 @@ impl Broker {
     async fn read_for_empty(&self, (mut next, to): (u64, u64)) -> Result<Vec<u64>, Refused> {
         let (all, mut empty) = ([">".to_owned()], Vec::new());
         let selection = Selection { filters: &all, ..self.selection(next, Part::Headers) };
-        let mut cursor = Cursor::open(&self.requests, selection, BATCH).await?;
+        let mut cursor = self.store.cursor(selection, BATCH).await?;
         while next <= to {
             let found = match cursor.next().await? {
                 None => self.first_of_all(next, Part::Headers).await?,
@@ -74,7 +84,7 @@ impl Broker {
         // A new consumer tells how many messages there are from its start on.
         let all = [">".to_owned()];
         let selection = Selection { filters: &all, ..self.selection(from, Part::Headers) };
-        let mut explained = match Cursor::open(&self.requests, selection, 1).await {
+        let mut explained = match self.store.cursor(selection, 1).await {
             Ok(cursor) => {
                 let present = cursor.pending();
                 cursor.close().await;
@@ -99,7 +109,7 @@ impl Broker {
         while low < high {
             let next = within(copies, (tried, high - 1)).next();
             match next {
-                Some((copy, _)) if self.message(copy, Part::Headers).await?.is_some() => low = copy + 1,
+                Some((copy, _)) if self.stored_message(copy, Part::Headers).await?.is_some() => low = copy + 1,
                 _ => high = tried,
             }
             tried = low.midpoint(high);
@@ -109,8 +119,12 @@ impl Broker {
 
     async fn unwanted_copies(&self, info: &Info) -> Copies {
         // A database that never answers must not keep a reader from reporting its gap.
+        self.unwanted(info, self.ask_journal(info).await.ok().flatten().unwrap_or_default().copies)
+    }
+
+    fn unwanted(&self, info: &Info, in_journal: Copies) -> Copies {
         let mut all = copies::noted(&info.config.metadata, &info.config.description);
-        all.extend(self.ask_journal(info).await.ok().flatten().unwrap_or_default().copies);
+        all.extend(in_journal);
         all.retain(
             |replay, _| if replay.is_empty() { self.replays.is_empty() } else { !self.replays.contains(replay) },
         );
@@ -128,28 +142,21 @@ impl Broker {
     }
 
     async fn ask_journal(&self, info: &Info) -> Result<Option<Absences>, Refused> {
-        let Some(journal) = &self.requests.journal else { return Ok(None) };
+        if let Some(Extent { absences, .. }) = self.extent(info).await? {
+            // No repair brings back what the store has evicted and the archive lacks.
+            return Ok(Some(Absences { floor: absences.floor.max(info.first()), ..absences }));
+        }
+        let Some(journal) = &self.journal else { return Ok(None) };
         journal.absences(&self.stream, &info.history()).await.map_err(|fault| Refused::failed(fault.summary()))
     }
 
     /// Returns the ranges after a sequence that the stream lacks now, the last one first.
     pub(crate) async fn empty_after(&self, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let info = self.info().await?;
-        let (first, mut empty) = (self.first_kept(&info, after).await, self.removed(&info, after).await?);
+        let (first, mut empty) = (self.before_store(&info, after).await?.0, self.removed(&info, after).await?);
         // The last one stands for all before the first message, since it is the last to expire.
         empty.extend((first > after + 1).then(|| (first - 1, first - 1)));
         empty.sort_unstable_by(|one, other| other.cmp(one));
         Ok(empty)
-    }
-
-    /// Notes that the reader has passed one of those.
-    pub(crate) fn pass_over(&self, empty: (u64, u64)) {
-        self.passed_over.lock().unwrap_or_else(PoisonError::into_inner).push(empty);
-    }
-
-    pub(super) fn passed_over_after(&self, checked: u64) -> Vec<(u64, u64)> {
-        let mut passed_over = self.passed_over.lock().unwrap_or_else(PoisonError::into_inner);
-        passed_over.retain(|(_, last)| *last > checked);
-        passed_over.clone()
     }
 }

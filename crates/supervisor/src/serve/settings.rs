@@ -172,6 +172,7 @@ impl Base {
         }
         config.relay.source.connect.fence = installed.fence;
         config.relay.source.connect.use_common_connection();
+        config.dispatch.options.archive = waljet_relay::journal::archive(&config.relay);
         if !config.dispatch.names_databases {
             config.dispatch.options.databases = vec![config.relay.source.connect.direct()];
         }

@@ -1,0 +1,182 @@
+//! The journal and the outbox as the [`Archive`] of the stream's readers.
+
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use waljet_event::headers::{FIRST_STORED, MSG_ID, POSITION, commit_time, encoded};
+use waljet_fault::Fault;
+use waljet_pipeline::OutboundMessage;
+use waljet_pipeline::error::JOURNAL;
+use waljet_pipeline::journal::{Call, Entry, Head, Journal, Reader};
+use waljet_postgres::JournalTable;
+use waljet_stream::{Absences, Archive, Excerpt, Extent, Message, PackedHeaders, StreamPosition};
+
+use super::originals::Outbox;
+use crate::RelayOptions;
+
+/// The most rows of an excerpt, and the bytes after which it ends. Readers take turns, so each turn has to be short.
+const MOST_ROWS: u64 = 1024;
+const MOST_BYTES: usize = 4 << 20;
+/// The most sequences of an excerpt without rows.
+const MOST_IDS: u64 = 4096;
+/// How long the connection for rows stays open without a request.
+const IDLE: Duration = Duration::from_secs(3);
+/// How long an excerpt may take. Without an index on the id, the whole table is read for it.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+type Request = (RangeInclusive<u64>, oneshot::Sender<Result<Excerpt, Fault>>);
+
+/// Returns the archive, if the stream is in the built-in store of `waljet serve`.
+#[must_use]
+pub fn archive(config: &RelayOptions) -> Option<Arc<dyn Archive>> {
+    let is_cache = config.has_own_broker && config.against_journal().is_none();
+    is_cache.then(|| Arc::new(OutboxArchive::new(config)) as Arc<dyn Archive>)
+}
+
+/// The kept events of a relay. All its readers share one connection for rows.
+#[derive(Debug)]
+pub struct OutboxArchive {
+    database: Arc<Database>,
+    /// The queue of the task that has this connection. The task ends with the archive, or with its runtime.
+    requests: Mutex<Option<mpsc::Sender<Request>>>,
+}
+
+#[derive(Debug)]
+struct Database {
+    config: RelayOptions,
+    journal: JournalTable,
+}
+
+impl OutboxArchive {
+    /// Connects to nothing.
+    #[must_use]
+    pub fn new(config: &RelayOptions) -> Self {
+        let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None);
+        Self { database: Arc::new(Database { config: config.clone(), journal }), requests: Mutex::default() }
+    }
+
+    fn queue(&self) -> mpsc::Sender<Request> {
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        requests.take_if(|queue| queue.is_closed());
+        let start = || {
+            let (queue, requests) = mpsc::channel(1);
+            tokio::spawn(Arc::clone(&self.database).serve(requests));
+            queue
+        };
+        requests.get_or_insert_with(start).clone()
+    }
+}
+
+impl Archive for OutboxArchive {
+    fn stream(&self) -> &str {
+        &self.database.config.stream.stream
+    }
+
+    fn extent(&self) -> Call<'_, Option<Extent>> {
+        let extent = |Head { history, end, floor, deleted, holes, copies, .. }| Extent {
+            history,
+            end,
+            absences: Absences { floor, deleted, holes, copies },
+        };
+        Box::pin(async move { Ok(self.database.head().await?.map(extent)) })
+    }
+
+    fn read(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
+        Box::pin(async move {
+            let (sender, answer) = oneshot::channel();
+            // If the task has ended, the answer fails, too.
+            let _ = self.queue().send((range, sender)).await;
+            answer.await.map_err(|_| Fault::new(JOURNAL, "the task that reads the outbox has ended"))?
+        })
+    }
+
+    fn ids(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
+        Box::pin(async move {
+            let (head, range) = self.database.kept_part(range, MOST_IDS).await?;
+            let (mut reader, mut messages) = (Reader::new(&self.database.journal, None, range.clone()), Vec::new());
+            while let Some(entries) = reader.next_entries().await? {
+                messages.extend(entries.iter().filter(|entry| !head.is_deleted(entry.sequence)).map(only_id));
+            }
+            Ok(excerpt(&head, range, messages))
+        })
+    }
+}
+
+impl Database {
+    async fn head(&self) -> Result<Option<Head>, Fault> {
+        Ok(self.journal.head().await?.filter(|head| head.stream == self.config.stream.stream))
+    }
+
+    /// Returns the first sequences of a range that are between the journal's floor and its end.
+    async fn kept_part(&self, range: RangeInclusive<u64>, most: u64) -> Result<(Head, RangeInclusive<u64>), Fault> {
+        let head = self.head().await?.unwrap_or_default();
+        let first = head.floor.max(*range.start()).max(1);
+        let last = head.end.min(*range.end()).min(first.saturating_add(most - 1));
+        Ok((head, first..=last))
+    }
+
+    /// Answers requests in their order. It never waits for a reader, so a slow one keeps no snapshot open.
+    async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<Request>) {
+        while let Some(first) = requests.recv().await {
+            let (mut outbox, mut next) = (Outbox::new(&self.config), Some(first));
+            while let Some((range, answer)) = next {
+                let late = |_| Err(Fault::new(JOURNAL, format!("the outbox was not read within {TIMEOUT:?}")));
+                let read = timeout(TIMEOUT, Box::pin(self.read(range, &mut outbox))).await.unwrap_or_else(late);
+                if read.is_err() {
+                    outbox = Outbox::new(&self.config);
+                }
+                // The reader may have gone.
+                let _ = answer.send(read);
+                next = timeout(IDLE, requests.recv()).await.ok().flatten();
+            }
+        }
+    }
+
+    async fn read<'a>(&'a self, range: RangeInclusive<u64>, outbox: &mut Outbox<'a>) -> Result<Excerpt, Fault> {
+        let (head, mut range) = self.kept_part(range, MOST_ROWS).await?;
+        let (mut reader, mut messages, mut bytes) = (Reader::new(&self.journal, None, range.clone()), Vec::new(), 0);
+        let is_kept = |entry: &Entry| !head.is_deleted(entry.sequence);
+        while let Some((entry, original)) = reader.next_message(outbox, &is_kept).await? {
+            let Some(original) = original else { continue };
+            bytes += original.size();
+            messages.push(message(&entry, &original));
+            if bytes >= MOST_BYTES && entry.sequence < *range.end() {
+                // Only the end of the connection keeps the server from sending the other rows.
+                *outbox = Outbox::new(&self.config);
+                range = *range.start()..=entry.sequence;
+                break;
+            }
+        }
+        Ok(excerpt(&head, range, messages))
+    }
+}
+
+fn excerpt(head: &Head, range: RangeInclusive<u64>, messages: Vec<Message>) -> Excerpt {
+    let (last, mut lost) = (*range.end(), Vec::<(u64, u64)>::new());
+    let mut present = messages.iter().map(|message| message.position.sequence).peekable();
+    for sequence in range.filter(|at| present.next_if_eq(at).is_none() && !head.is_deleted(*at)) {
+        let first = lost.pop_if(|(_, before)| *before + 1 == sequence).map_or(sequence, |(first, _)| first);
+        lost.push((first, sequence));
+    }
+    Excerpt { messages, lost, last }
+}
+
+fn message(entry: &Entry, original: &OutboundMessage) -> Message {
+    let stored_at = commit_time(entry.stored_at).unwrap_or_default();
+    let headers: Vec<_> = original.headers.iter().chain([(FIRST_STORED, &*stored_at)]).collect();
+    let subject = original.subject.as_str().to_owned();
+    Message::new(position(entry), subject, PackedHeaders::new(&headers), original.payload.clone())
+}
+
+fn only_id(entry: &Entry) -> Message {
+    let headers = PackedHeaders::new(&[(MSG_ID, &*encoded(&entry.id)), (POSITION, &*entry.position.to_string())]);
+    Message::new(position(entry), String::new(), headers, Bytes::new())
+}
+
+fn position(entry: &Entry) -> StreamPosition {
+    StreamPosition::new(entry.sequence, entry.stored_at.0)
+}

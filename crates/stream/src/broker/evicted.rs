@@ -1,0 +1,161 @@
+//! The messages that the store has evicted, and that the [`Archive`] gives back.
+//!
+//! The store can evict between any two requests. So it is asked for a message first, and for its beginning afterwards.
+//! If a missing message is not before that beginning, eviction cannot be the reason.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::{Broker, Info};
+use crate::gap::Seen;
+use crate::requests::micros;
+use crate::{Archive, Excerpt, Extent, Message, Part, Refused, StreamPosition};
+
+/// The bytes that an excerpt should have.
+const EXCERPT_BYTES: u64 = 1 << 20;
+/// The sequences of a first excerpt, and how many times longer the next one may be. Only the rows show their sizes.
+const GROWTH: u64 = 4;
+
+/// Reads evicted sequences in order.
+#[derive(Debug)]
+pub(crate) struct Evicted {
+    archive: Arc<dyn Archive>,
+    unread: Range<u64>,
+    length: u64,
+}
+
+impl Evicted {
+    /// Returns the last sequence.
+    pub(crate) fn last(&self) -> u64 {
+        self.unread.end - 1
+    }
+
+    /// Reads the next sequences. Up to `only_ids_to`, it reads [only the ids](Archive::ids).
+    pub(crate) async fn next(&mut self, only_ids_to: u64) -> Result<Option<Excerpt>, Refused> {
+        if self.unread.is_empty() {
+            return Ok(None);
+        }
+        let (first, last) = (self.unread.start, self.last());
+        let reading = if first <= only_ids_to {
+            self.archive.ids(first..=last.min(only_ids_to))
+        } else {
+            self.archive.read(first..=last.min(first + self.length - 1))
+        };
+        let excerpt = reading.await.map_err(Refused::of_archive)?;
+        if excerpt.last < first {
+            return Err(Refused::failed(format!("message {first} has left the store, and is not yet in the journal")));
+        }
+        if first > only_ids_to {
+            let (length, bytes) = (excerpt.last + 1 - first, excerpt.messages.iter().map(Message::size).sum::<usize>());
+            self.length = (length * EXCERPT_BYTES / (1 + bytes as u64)).clamp(1, length * GROWTH);
+        }
+        self.unread.start = excerpt.last + 1;
+        Ok(Some(excerpt))
+    }
+}
+
+impl Broker {
+    /// Returns the sequences that the store or the archive has.
+    pub async fn sequences(&self) -> Result<Range<u64>, Refused> {
+        let info = self.info().await?;
+        Ok(self.floor(&info, 0).await?..info.state.last_seq + 1)
+    }
+
+    /// Returns the position of the first message at or after a sequence, whatever its subject is. It reads no row.
+    pub async fn position_from(&self, sequence: u64) -> Result<Option<StreamPosition>, Refused> {
+        let stored = self.first_of_all(sequence, Part::Headers).await?.map(|message| message.position);
+        if stored.is_some_and(|stored| stored.sequence == sequence) {
+            return Ok(stored);
+        }
+        Ok(self.evicted_position(sequence).await?.into_iter().chain(stored).min())
+    }
+
+    /// Returns the evicted ranges after a sequence whose rows are gone. It has to read the rows of all others.
+    pub async fn lost_after(&self, sequence: u64) -> Result<Vec<(u64, u64)>, Refused> {
+        let Some(mut evicted) = self.evicted_after(sequence).await? else { return Ok(Vec::new()) };
+        let mut lost = Vec::new();
+        while let Some(excerpt) = evicted.next(0).await? {
+            lost.extend(excerpt.lost);
+        }
+        Ok(lost)
+    }
+
+    /// Returns where a loss ends that a reader has found at a sequence, so that an operator has to decide only once.
+    pub async fn end_of_loss(&self, found: u64) -> u64 {
+        let Some(shared) = &self.archive else { return found };
+        // The reader finds the same loss again every few seconds.
+        if shared.last_lost.load(Relaxed) < found
+            && let Ok(lost) = self.lost_after(found).await
+        {
+            shared.last_lost.fetch_max(lost.last().map_or(found, |(_, last)| *last), Relaxed);
+        }
+        found.max(shared.last_lost.load(Relaxed))
+    }
+
+    /// Returns the evicted sequences after this one, if there are any. It has nothing to read if all are below the floor.
+    pub(crate) async fn evicted_after(&self, after: u64) -> Result<Option<Evicted>, Refused> {
+        let Some(shared) = &self.archive else { return Ok(None) };
+        let info = Box::pin(self.info()).await?;
+        let unread = self.floor(&info, after).await?.max(after + 1)..info.first();
+        Ok((after + 1 < unread.end).then(|| Evicted { archive: Arc::clone(&shared.archive), unread, length: GROWTH }))
+    }
+
+    /// Reads a message that the store has just lacked.
+    pub(super) async fn evicted_message(&self, sequence: u64) -> Result<Option<Message>, Refused> {
+        let Some(mut evicted) = self.evicted_after(sequence.saturating_sub(1)).await? else { return Ok(None) };
+        evicted.unread.end = evicted.unread.end.min(sequence + 1);
+        Ok(evicted.next(0).await?.and_then(|mut excerpt| excerpt.messages.pop()))
+    }
+
+    /// Finds the first evicted event at or after a sequence.
+    pub(super) async fn evicted_position(&self, sequence: u64) -> Result<Option<StreamPosition>, Refused> {
+        let evicted = self.evicted_after(sequence.saturating_sub(1)).await?;
+        let Some(evicted) = evicted.filter(|evicted| !evicted.unread.is_empty()) else { return Ok(None) };
+        let found = evicted.archive.position_from(evicted.unread.start).await.map_err(Refused::of_archive)?;
+        Ok(found.filter(|found| evicted.unread.contains(&found.sequence)))
+    }
+
+    /// Adds the event at a reader's position, if the store has evicted it.
+    pub(super) async fn identify_evicted(&self, position: StreamPosition, seen: &mut Seen) -> Result<(), Refused> {
+        if seen.message.is_none() && position.sequence > 0 {
+            // The journal's time is not quite the store's, so only a fingerprint shows that it is another event.
+            let counts = |found: &StreamPosition| {
+                found.sequence == position.sequence && (position.fingerprint != 0 || found.is_same_message(position))
+            };
+            seen.message = self.evicted_position(position.sequence).await?.filter(counts);
+        }
+        Ok(())
+    }
+
+    /// Returns the first sequence that can be read. The floor is before it until the clean-up has passed the events
+    /// whose rows are gone.
+    pub(super) async fn beginning(&self, info: &Info) -> Result<u64, Refused> {
+        let Some(mut evicted) = self.evicted_after(0).await? else { return Ok(info.first()) };
+        while let Some(excerpt) = evicted.next(0).await? {
+            if let Some(message) = excerpt.messages.first() {
+                return Ok(message.position.sequence);
+            }
+        }
+        Ok(evicted.unread.end)
+    }
+
+    /// Returns the first kept sequence, as far as that matters for a reader at `after`. One that keeps up never waits for
+    /// the archive.
+    pub(super) async fn floor(&self, info: &Info, after: u64) -> Result<u64, Refused> {
+        let first = info.first();
+        if self.archive.as_ref().is_none_or(|shared| shared.floor.load(Relaxed).max(after + 1) >= first) {
+            return Ok(first);
+        }
+        Ok(self.extent(info).await?.map_or(first, |extent| extent.absences.floor.min(first)))
+    }
+
+    /// Reads the extent, if there is an archive with the sequences of this stream.
+    pub(super) async fn extent(&self, info: &Info) -> Result<Option<Extent>, Refused> {
+        let Some(shared) = &self.archive else { return Ok(None) };
+        let extent = shared.archive.extent().await.map_err(Refused::of_archive)?;
+        let extent = extent.filter(|extent| micros(&extent.history) == micros(&info.history()));
+        shared.floor.fetch_max(extent.as_ref().map_or(0, |extent| extent.absences.floor), Relaxed);
+        Ok(extent)
+    }
+}
