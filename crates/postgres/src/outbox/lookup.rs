@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
+use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Value};
 use waljet_pipeline::journal::{Entry, IdRule, TableIds};
@@ -19,7 +20,7 @@ use super::layout;
 use crate::connect::control::{Control, flag, parsed, text};
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, SourceTable, TableName};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::{quote_ident, quote_literal, timestamptz};
 
 const CONTEXT: &str = "read the rows of the events";
 
@@ -28,6 +29,9 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The server waits while the stream is slow. An index is always the right way, whatever the statistics say.
 const SETTINGS: &[(&str, &str)] = &[("statement_timeout", "0"), ("enable_seqscan", "off"), ("jit", "off")];
+
+/// By how many microseconds the time in a row differs from that of its commit, except in rare cases.
+const NEAR_COMMIT: i64 = 600_000_000;
 
 /// A session that reads outbox rows by their ids.
 pub struct RowLookup {
@@ -58,6 +62,8 @@ struct Table {
     name: TableName,
     layout: TableLayout,
     id: IdColumn,
+    /// The column of the time by which it is partitioned, as SQL.
+    partitioned_by: Option<String>,
     /// Where its columns are in a row of the result.
     columns: Range<usize>,
 }
@@ -177,7 +183,7 @@ impl RowLookup {
             let sql = format!(
                 "SELECT wanted.number FROM unnest({}) WITH ORDINALITY wanted (id, number) {} WHERE t.{} IS NOT NULL",
                 self.array((number, table), entries),
-                table.join("t", "wanted.id"),
+                table.join("t", "wanted.id", entries),
                 table.id_column()
             );
             for row in self.control.rows_within("look for the rows of events", &sql, SCAN_TIMEOUT).await? {
@@ -200,7 +206,7 @@ impl RowLookup {
             arrays.push(self.array((number, table), entries));
             names.push(format!("id{number}"));
             columns.extend(table.column_names().map(|name| format!("t{number}.{name}")));
-            joins.push(table.join(&format!("t{number}"), &format!("wanted.id{number}")));
+            joins.push(table.join(&format!("t{number}"), &format!("wanted.id{number}"), entries));
         }
         let [arrays, names, columns] = [arrays, names, columns].map(|list| list.join(", "));
         format!(
@@ -250,7 +256,9 @@ impl Table {
             "SELECT attrelid, attname, atttypid, base.typname, base.typcategory, format_type(base.oid, -1) AS base, \
              has_table_privilege(attrelid, 'SELECT') OR has_column_privilege(attrelid, attnum, 'SELECT') AS is_granted, \
              EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indkey[0] = attnum AND indisvalid \
-               AND indpred IS NULL) AS is_indexed \
+               AND indpred IS NULL) AS is_indexed, \
+             base.typname IN ('timestamptz', 'timestamp') AND EXISTS (SELECT FROM pg_partitioned_table \
+               WHERE partrelid = attrelid AND partattrs[0] = attnum AND partstrat = 'r') AS divides \
              FROM pg_attribute JOIN pg_type own ON own.oid = atttypid \
              JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid) \
              WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
@@ -259,6 +267,8 @@ impl Table {
         let mut rows = control.rows(&format!("read the columns of {name}"), &sql).await?;
         let missing = || Fault::new(TABLE_MISSING, format!("table {name} does not exist"));
         let oid = Oid(parsed(rows.first().ok_or_else(missing)?, "attrelid")?);
+        let divides = rows.iter().find(|row| flag(row, "divides") && flag(row, "is_granted"));
+        let partitioned_by = divides.map(|row| quote_ident(text(row, "attname")));
         // The message of an event that a catch-up has published says when its row was written.
         let wanted = || {
             table.mapped().chain(&names.created_at).chain(&names.xid).chain(names.earlier.iter().map(|(_, name)| name))
@@ -281,7 +291,7 @@ impl Table {
         let is_indexed = flag(&rows[index], "is_indexed") && !matches!(form, IdForm::Other);
         let layout = layout::table(oid, name, rows.iter().map(layout::column).collect());
         let (id, columns) = (IdColumn { index, form, is_indexed }, first..first + rows.len());
-        Ok(Self { name: name.clone(), layout, id, columns })
+        Ok(Self { name: name.clone(), layout, id, partitioned_by, columns })
     }
 
     fn row_id<'a>(&self, ids: Option<&EventIds>, entry: &'a Entry) -> Option<&'a str> {
@@ -313,17 +323,29 @@ impl Table {
     }
 
     /// Returns the join of the table with the list of ids.
-    fn join(&self, alias: &str, wanted: &str) -> String {
+    fn join(&self, alias: &str, wanted: &str, entries: &[Entry]) -> String {
         let (table, id) = (self.name.quoted(), self.id_column());
         if self.id.is_indexed {
-            // OFFSET makes the server look up each id, so that it needs no sort.
             let columns = self.column_names().collect::<Vec<_>>().join(", ");
-            return format!(
-                "LEFT JOIN LATERAL (SELECT {columns} FROM {table} own WHERE own.{id} = {wanted} OFFSET 0) {alias} ON true"
-            );
+            let row = format!("SELECT {columns} FROM {table} own WHERE own.{id} = {wanted}");
+            // LIMIT and OFFSET make the server look up each id, so that it needs no sort.
+            let row = match self.likely_partitions(entries) {
+                Some(likely) => format!("{row} AND {likely} UNION ALL {row} LIMIT 1"),
+                None => format!("{row} OFFSET 0"),
+            };
+            return format!("LEFT JOIN LATERAL ({row}) {alias} ON true");
         }
         let cast = if matches!(self.id.form, IdForm::Other) { "::text" } else { "" };
         format!("LEFT JOIN {table} {alias} ON {alias}.{id}{cast} = {wanted}")
+    }
+
+    /// Returns the condition for the partitions that are likely to have the rows of these events.
+    fn likely_partitions(&self, entries: &[Entry]) -> Option<String> {
+        let (time, commits) = (self.partitioned_by.as_ref()?, entries.iter().map(|entry| entry.commit_time.0));
+        let limits = [commits.clone().min()?.saturating_sub(NEAR_COMMIT), commits.max()?.saturating_add(NEAR_COMMIT)];
+        let [from, to] = limits.map(|limit| timestamptz(Timestamp(limit)));
+        // If the planner knew the values, old statistics could make it prefer an index on the time to that on the id.
+        Some(format!("own.{time} BETWEEN (SELECT {from}) AND (SELECT {to})"))
     }
 
     /// Returns its columns in a row of the result. `None` if the table does not have that event.
