@@ -15,6 +15,7 @@ use waljet_stream::{Message, RefillNote, note_copies};
 use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
+use crate::publish::guard::check_accepts;
 use crate::read::placed::places;
 use crate::read::scan::{Head, Scan};
 use crate::setup::edits;
@@ -143,6 +144,7 @@ impl JournaledStream for StreamOfJournal {
                 true => format!("the retention {}", config.retention),
                 false => "a limit for each subject".to_owned(),
             });
+            let takes_events = check_accepts(&info, self.name(), &self.options.subject_space).is_ok();
             Ok(StreamState {
                 name: self.name().to_owned(),
                 created: info.created.clone(),
@@ -153,7 +155,7 @@ impl JournaledStream for StreamOfJournal {
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
                 is_full: is_full(&info, api.server().max_payload as u64),
                 servers: self.servers(&api, &info),
-                settings: edits::of(settings, &planned(&api, &self.options)),
+                settings: takes_events.then(|| edits::of(settings, &planned(&api, &self.options))),
                 unsuitable,
             })
         })

@@ -7,7 +7,7 @@ mod ending;
 mod explain;
 pub(crate) mod fast;
 mod generation;
-mod guard;
+pub(crate) mod guard;
 mod in_flight;
 pub(crate) mod lane;
 pub(crate) mod limits;

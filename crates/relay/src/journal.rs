@@ -59,8 +59,8 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
             .and_then(|stored| stored.stream)
             .map_or(0, |mark| mark.last_sequence);
         let mut inherited = Inherited::default();
-        // The settings of a built-in server are ours alone.
-        if !config.has_own_broker {
+        // The settings of a built-in server are ours alone. A journal that was left behind has not followed them.
+        if !config.has_own_broker && head.end >= until {
             inherited.settings = head.settings;
         }
         if journal.last_missing(until).await?.is_none() {

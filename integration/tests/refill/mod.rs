@@ -10,4 +10,5 @@ mod messages;
 mod power_cuts;
 mod readers;
 mod rows;
+mod settings;
 mod shop;

@@ -263,9 +263,12 @@ pub async fn works_with_other_publishers(
     Ok(bears)
 }
 
-/// Returns whether the stream also stores other subjects than ours.
+/// Returns whether the stream also stores other subjects than ours. One that lacks ours says nothing about the mode that
+/// it needs once it is corrected, which can happen while it is opened.
 fn shared(info: &StreamInfo, space: &str) -> bool {
-    info.config.subjects.iter().any(|filter| !subject::covers(space, filter))
+    let filters = &info.config.subjects;
+    filters.iter().any(|filter| subject::covers(filter, space))
+        && filters.iter().any(|filter| !subject::covers(space, filter))
 }
 
 /// Updates the snapshot for a new generation.

@@ -6,6 +6,8 @@
 use serde_json::{Map, Value, json};
 use waljet_stream::{Copies, RefillNote, note_copies};
 
+use crate::subject::covers;
+
 /// A new stream is the only way to get rid of these, or they keep a relay from publishing.
 const NEVER: [&str; 10] = [
     "storage",
@@ -46,6 +48,9 @@ pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
             settings[name] = edit["actual"].clone();
         }
     }
+    if !subjects(planned).all(|ours| subjects(&settings).any(|filter| covers(filter, ours))) {
+        settings["subjects"] = planned["subjects"].clone();
+    }
     // The broker refuses a duplicate window that is longer than the messages are kept.
     if let Some(age @ 1..) = settings["max_age"].as_u64() {
         settings["duplicate_window"] = json!(settings["duplicate_window"].as_u64().unwrap_or(age).min(age));
@@ -53,7 +58,22 @@ pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
     settings
 }
 
-/// Returns the values of the other edits.
+fn subjects(settings: &Value) -> impl Iterator<Item = &str> {
+    settings["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// Returns the limits among some settings that are not the planned ones, such as `max_msgs = 500`.
+pub(crate) fn other_limits(settings: &Value, planned: &Value) -> Vec<String> {
+    let is_other = |name: &&str| settings[*name] != planned[*name] && settings[*name].as_i64() > Some(0);
+    let limits = [("max_age", " ns"), ("max_bytes", ""), ("max_msgs", ""), ("max_msg_size", "")];
+    limits
+        .iter()
+        .filter(|(name, _)| is_other(name))
+        .map(|(name, unit)| format!("{name} = {}{unit}", settings[*name]))
+        .collect()
+}
+
+/// Returns the values of the edits that have to wait for the end of the refill.
 pub(crate) fn after_refill(edits: &Map<String, Value>) -> Map<String, Value> {
     AFTER_REFILL.iter().filter_map(|name| Some(((*name).to_owned(), edits.get(*name)?["actual"].clone()))).collect()
 }

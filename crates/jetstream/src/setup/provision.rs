@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tracing::warn;
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::{Action, Fault, command, shell_word};
 use waljet_stream::{Copies, RefillNote, note_copies};
 
 use super::edits;
@@ -162,6 +162,13 @@ async fn create(api: &Api, options: &StreamOptions, inherited: Option<&Inherited
     };
     let edited = inherited.map(|lost| edits::apply(&lost.settings, &planned)).filter(|edited| *edited != planned);
     let mut created = create(edited.clone().unwrap_or_else(|| planned.clone())).await;
+    // Somebody may have raised them while no relay ran.
+    let limits = edited.as_ref().map(|settings| edits::other_limits(settings, &planned).join(", "));
+    if let Some(limits) = limits.filter(|limits| !limits.is_empty() && created.is_ok()) {
+        let hint =
+            format!("if they are out of date, change them before the refill: nats stream edit {}", shell_word(name));
+        warn!(stream = name, limits, hint, "the new stream has the limits that the relay last saw on the lost one");
+    }
     // The new server may be smaller or older than the lost one.
     if let (Some(settings), Err(ApiError::Broker { description, .. })) = (edited, &created) {
         warn!(stream = name, error = description, %settings, "the server refuses the settings of the lost stream, so the new one gets the configured ones");

@@ -165,8 +165,9 @@ pub struct StreamState {
     pub is_full: bool,
     /// Names the present run of the stream's leader. While it stays the same, no power cut has changed the stream.
     pub servers: String,
-    /// The settings that `waljet init` would not have chosen. Only the broker's adapter knows their form.
-    pub settings: Map<String, Value>,
+    /// The settings that `waljet init` would not have chosen. Only the broker's adapter knows their form. `None`
+    /// while the stream takes no events: sealing it, for one, changes other settings, too.
+    pub settings: Option<Map<String, Value>>,
     /// The setting by which it removes messages that a refill would bring back, if it has one.
     pub unsuitable: Option<String>,
 }

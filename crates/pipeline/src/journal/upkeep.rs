@@ -74,9 +74,11 @@ impl Recorder {
                 known.head.insert(head)
             }
         };
-        if head.settings != state.settings && head.created == state.created {
-            self.journal.change(Change::Settings(state.settings.clone())).await?;
-            head.settings.clone_from(&state.settings);
+        if let Some(settings) =
+            state.settings.as_ref().filter(|now| **now != head.settings && head.created == state.created)
+        {
+            self.journal.change(Change::Settings(settings.clone())).await?;
+            head.settings.clone_from(settings);
         }
         // The broker counts the age of a refilled message from the refill.
         if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first)
