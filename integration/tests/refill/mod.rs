@@ -5,6 +5,7 @@ mod checks;
 mod copies;
 mod holes;
 mod journal;
+mod last_second;
 mod losses;
 mod messages;
 mod power_cuts;

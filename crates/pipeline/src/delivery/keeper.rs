@@ -174,6 +174,7 @@ impl<C: Checkpoints> Keeper<C> {
         let found = found.map_err(|fault| Fault { message: format!("checkpoint: {}", fault.message), ..fault })?;
         if let Some(found) = &found {
             self.monitor.checkpoint_saved(found, false);
+            self.tell_recorder(found);
             self.lock().loaded(found.clone());
         }
         Ok(found)
@@ -282,6 +283,7 @@ impl<C: Checkpoints> Keeper<C> {
 
     fn was_saved(&self, checkpoint: Checkpoint) {
         self.monitor.checkpoint_saved(&checkpoint, true);
+        self.tell_recorder(&checkpoint);
         let mut state = self.lock();
         (state.content, state.saved_at) = (Content::Saved(checkpoint), Instant::now());
         if state.gap == Gap::Accepted {
@@ -289,6 +291,12 @@ impl<C: Checkpoints> Keeper<C> {
         }
         if state.logged.is_over() {
             info!("checkpoint stored again");
+        }
+    }
+
+    fn tell_recorder(&self, stored: &Checkpoint) {
+        if let Some(recorder) = self.recorder.get() {
+            recorder.set_checkpointed(stored.stream.as_ref().map_or(0, |stream| stream.last_sequence));
         }
     }
 

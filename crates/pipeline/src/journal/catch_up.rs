@@ -27,7 +27,12 @@ impl Recorder {
             return Ok(None);
         }
         self.attach(Mismatch::IsAccepted).await?;
-        self.check_holes(Some(head.end), now).await?;
+        if self.has_disk {
+            self.follow_removals(now).await?;
+        }
+        if let Some(holes) = self.holes.borrow().clone().filter(|holes| holes.last_sequence > head.end) {
+            return Err(holes.into_fault());
+        }
         self.write_up_to(state.last).await?;
         Ok(self.journal.head().await?.map(|head| (&*self.journal, head)))
     }

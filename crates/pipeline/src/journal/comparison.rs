@@ -2,7 +2,8 @@
 
 use waljet_fault::Fault;
 
-use super::{Entry, Head, Journal, JournaledStream, Page, StreamState};
+use super::removals::has_restarted;
+use super::{Entry, Head, Journal, JournaledStream, Page, StreamState, sequences};
 use crate::error::JOURNAL;
 
 /// How many sequences before the stream's end are searched for an event of the journal.
@@ -90,7 +91,11 @@ pub(super) async fn valid_plan(
     let planned = |sequence| entries.iter().find(|entry| entry.sequence == sequence);
     let is_followed = |entry: &Entry| planned(entry.sequence).is_some_and(|planned| planned.is_same_event(entry));
     let is_valid = if last >= plan.first() {
-        entry_at(stream, state, last).await?.flatten().is_some_and(|entry| is_followed(&entry))
+        match entry_at(stream, state, last).await? {
+            Some(found) => found.is_some_and(|entry| is_followed(&entry)),
+            // A hole says nothing against the plan.
+            None => head.servers.is_some() && has_restarted(head, state) || sequences::contains(&head.holes, last),
+        }
     } else {
         true
     };

@@ -2,9 +2,12 @@
 //!
 //! Usually the acknowledgements show the sequence of each event, and the lane notes them in memory. They do not after a
 //! crash, a lost acknowledgement, or a message of another publisher. Those sequences are read from the stream.
+//! If it has lost one of them by then, the journal ends before it, and so holds the checkpoint back: only the source
+//! still knows that event.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
@@ -15,7 +18,7 @@ use waljet_fault::{Action, Fault};
 use super::comparison::{Relation, compare};
 use super::{
     Change, Copies, Entry, Head, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
-    StreamState, sequences,
+    StreamState, removals, sequences,
 };
 use crate::error::JOURNAL;
 use crate::stream_mark::stream_went_back;
@@ -37,6 +40,8 @@ pub struct Recorder {
     /// Locked during a write, so that pages are written in order.
     written: tokio::sync::Mutex<Written>,
     notes: Mutex<Notes>,
+    /// The last sequence of the stored checkpoint. It is beyond the pages only after a time without a journal.
+    checkpointed: AtomicU64,
     page_is_full: Notify,
     pub(super) is_attached: Notify,
     pub(super) holes: watch::Sender<Option<Holes>>,
@@ -100,6 +105,7 @@ impl Recorder {
             stream,
             written: Default::default(),
             notes: Mutex::default(),
+            checkpointed: AtomicU64::new(0),
             page_is_full: Notify::new(),
             is_attached: Notify::new(),
             holes: watch::Sender::new(None),
@@ -136,6 +142,16 @@ impl Recorder {
         self.notes().planned_to
     }
 
+    /// Takes the last sequence of the stored checkpoint.
+    pub(crate) fn set_checkpointed(&self, sequence: u64) {
+        self.checkpointed.store(sequence, Ordering::Relaxed);
+    }
+
+    /// Returns the sequence after which only the source can bring a lost event back.
+    pub(super) async fn recorded_to(&self) -> u64 {
+        self.written_up_to().await.max(self.checkpointed.load(Ordering::Relaxed))
+    }
+
     /// Writes nothing more until the next [`attach`](Self::attach).
     pub(crate) fn stop(&self) {
         *self.notes() = Notes::default();
@@ -145,14 +161,14 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// A gap, or a fault of a server that may pass.
+    /// A gap, or a fault of a server that may pass. A journal that was on stays on then, or a checkpoint could pass it.
     pub(crate) async fn attach(&self, mismatch: Mismatch) -> Result<(), Fault> {
         let mut written = self.written.lock().await;
-        self.stop();
         let attach = async {
             let stored = self.journal.head().await?;
             let state = self.stream.state().await?;
             if state.unsuitable.is_some() {
+                self.stop();
                 return Ok(());
             }
             let head = self.continue_or_begin(stored, &state, mismatch).await?;
@@ -315,6 +331,10 @@ impl Recorder {
         if !state.has_reached(created, *range.end()) {
             let what = format!("stream {:?} lost messages before the journal had them", state.name);
             return Err(Fault::new(JOURNAL, what));
+        }
+        if self.has_disk && ((events.len() + copies.len()) as u64) <= range.end() - range.start() {
+            let first = (*range.start()).max(self.checkpointed.load(Ordering::Relaxed) + 1);
+            removals::check_explained(&*self.journal, &*self.stream, &state, first..=*range.end()).await?;
         }
         let mut writer = PageWriter::new(*range.start(), Source::ReadBack);
         events.iter().for_each(|(entry, row_time)| writer.push(entry, *row_time));

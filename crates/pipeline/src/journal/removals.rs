@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tracing::warn;
-use waljet_event::Timestamp;
+use waljet_event::{Position, Timestamp};
 use waljet_fault::Remedy::{AcceptGap, CatchUp, Init};
 use waljet_fault::{Fault, shell_word};
 
 use super::floor::{READ_BYTES, first_younger};
-use super::{Change, Head, Journal, JournaledStream, Page, Source, StreamState, sequences};
+use super::{Change, Entry, Head, Journal, JournaledStream, Page, Source, StreamState, sequences};
 use crate::error::JOURNAL;
 
 /// How far the broker's clock may be ahead of the relay's.
@@ -49,6 +49,19 @@ impl Holes {
         );
         let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
         Some(Self { stream: stream.to_owned(), events, first_sequence, last_sequence, hint, sequences })
+    }
+
+    pub(super) fn into_fault(self) -> Fault {
+        Fault::new(JOURNAL, self.describe()).hint(self.hint)
+    }
+
+    /// Returns whether a source that resumes at a position sends one of the last missing events again.
+    pub(super) async fn are_sent_again(&self, journal: &dyn Journal, from: &Position) -> Result<bool, Fault> {
+        let pages = journal.pages(self.last_sequence, 0).await?;
+        Ok(pages.iter().filter_map(Page::entries).flatten().any(|Entry { sequence, position, .. }| {
+            let follows = position.history == from.history && from.at_or_before(&position);
+            follows && !position.is_from_table() && sequences::contains(&self.sequences, sequence)
+        }))
     }
 
     /// Says what is missing.
@@ -93,6 +106,29 @@ pub async fn accept_holes(journal: &dyn Journal, holes: Holes) -> Result<(), Fau
     journal.change(Change::GiveUp { gap, events: holes.events, sequences: holes.sequences }).await?;
     warn!(error, "gap accepted by the operator");
     Ok(())
+}
+
+/// Checks that a range, which was just read from a stream, has no hole.
+///
+/// # Errors
+///
+/// It has one, or it has an empty sequence and nobody has looked for holes since a restart.
+pub(super) async fn check_explained(
+    journal: &dyn Journal,
+    stream: &dyn JournaledStream,
+    state: &StreamState,
+    range: RangeInclusive<u64>,
+) -> Result<(), Fault> {
+    if range.is_empty() || state.first <= *range.start() && state.deleted == 0 {
+        return Ok(());
+    }
+    let Some(head) = head_of(journal, state).await?.filter(|head| head.servers.is_some()) else { return Ok(()) };
+    let is_in_range = |set: &[_]| sequences::next(set, *range.start()).is_some_and(|first| range.contains(&first));
+    if has_restarted(&head, state) && is_in_range(&unrecorded(&head, state, list_deleted(stream, state).await?)) {
+        return Err(Fault::new(JOURNAL, format!("stream {:?} lacks messages since its restart", state.name)));
+    }
+    let holes = sequences::without(&head.holes, &head.deleted);
+    Holes::of(&state.name, &holes).filter(|_| is_in_range(&holes)).map_or(Ok(()), |holes| Err(holes.into_fault()))
 }
 
 /// Reads the head, if it describes this stream. Another stream, or one that ends below the floor, needs a refill first.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
-use waljet_event::Timestamp;
+use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
 use super::floor::{first_younger, raise_floor};
@@ -96,9 +96,10 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// A fault of a server that may pass, or a hole after the sequence `stored_to`. The source sends those events
-    /// again, and a reader that has seen them would get them at a second sequence.
-    pub(crate) async fn check_holes(&self, stored_to: Option<u64>, now: Timestamp) -> Result<(), Fault> {
+    /// A fault of a server that may pass, or a hole whose events the source may send again. A reader that has seen them
+    /// would get them at a second sequence. `resume` has the last sequence that counts as stored, and where the source
+    /// continues, which can be before that sequence.
+    pub(crate) async fn check_holes(&self, resume: Option<(u64, Position)>, now: Timestamp) -> Result<(), Fault> {
         if self.status() != Status::On || !self.has_disk {
             return Ok(());
         }
@@ -109,14 +110,18 @@ impl Recorder {
         {
             self.follow_removals(now).await.map(drop).or_else(|fault| self.do_without(fault))?;
         }
-        match self.holes.borrow().as_ref().filter(|holes| stored_to.is_some_and(|last| holes.last_sequence > last)) {
-            Some(holes) => Err(Fault::new(JOURNAL, holes.describe()).hint(holes.hint.clone())),
-            None => Ok(()),
-        }
+        let holes = self.holes.borrow().clone();
+        let (Some(holes), Some((stored_to, from))) = (holes, resume) else { return Ok(()) };
+        let must_wait = holes.last_sequence > stored_to.min(self.recorded_to().await)
+            || holes
+                .are_sent_again(&*self.journal, &from)
+                .await
+                .or_else(|fault| self.do_without(fault).map(|()| false))?;
+        if must_wait { Err(holes.into_fault()) } else { Ok(()) }
     }
 
     /// Reads the state of the stream, and notes all that it lacks, as a hole or as removed on purpose.
-    async fn follow_removals(&self, now: Timestamp) -> Result<StreamState, Fault> {
+    pub(super) async fn follow_removals(&self, now: Timestamp) -> Result<StreamState, Fault> {
         let mut compared = self.compared.lock().await;
         let mut state = self.stream.state().await?;
         let is_same_run =
@@ -128,7 +133,8 @@ impl Recorder {
             return Ok(state);
         }
         if last.is_none() {
-            self.write_notes().await?;
+            // An empty sequence before the notes has to wait for this search.
+            self.write_notes().await.or_else(|fault| if fault.code == JOURNAL { Ok(()) } else { Err(fault) })?;
         }
         let Some(mut head) = removals::head_of(&*self.journal, &state).await? else { return Ok(state) };
         let stored = (head.servers.clone(), head.holes.clone());

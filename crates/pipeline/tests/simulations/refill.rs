@@ -1,5 +1,7 @@
 //! A stream loses messages again and again, while relays crash at any step. Each event keeps its sequence.
 
+mod power_cuts;
+
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -162,6 +164,12 @@ async fn simulate(seed: u64, prepare: fn(&World)) -> Result<(), String> {
         }
     }
     drop(process);
+    finish(&world, &seen).await
+}
+
+/// Lets a relay work without faults, and compares the stream with the database, and with what readers may have `seen`.
+async fn finish(world: &World, seen: &[Vec<Option<String>>]) -> Result<(), String> {
+    let broker = &world.servers.broker;
     world.heal();
     broker.too_large([]);
     for _ in 0..2 {
@@ -169,9 +177,9 @@ async fn simulate(seed: u64, prepare: fn(&World)) -> Result<(), String> {
         world.run_for(ENOUGH).await.map_or(Ok(()), |end| Err(format!("the last relay has ended: {end:?}")))?;
     }
     let stream = world.stream();
-    if let Some(changed) =
-        seen.iter().find_map(|before| (0..before.len()).find(|index| before.get(*index) != stream.get(*index)))
-    {
+    if let Some(changed) = seen.iter().find_map(|before| {
+        (0..before.len()).find(|index| before[*index].is_some() && before.get(*index) != stream.get(*index))
+    }) {
         return Err(format!("sequence {} has got another event: {:?}", changed + 1, stream.get(changed)));
     }
     let [mut committed, mut stored] = [world.servers.database.ledger(), broker.stored()];

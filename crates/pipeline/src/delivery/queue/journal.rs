@@ -29,12 +29,18 @@ impl Queue {
         let is_known = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
         let is_attached = is_known && self.takeover.tail_checked && recorder.status() != Status::Off;
         let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
-        let (stored_to, now) = ((self.stream.is_some() && !is_accepted).then(|| self.last_sequence()), (self.clock)());
+        let stored_to = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
+        let (resume, now) = ((!is_accepted).then(|| (stored_to, self.resume_from())), (self.clock)());
+        let has_own_notes = self.takeover.tail_checked;
         let attach = async {
             if !is_attached {
+                // A stream that has lost its settings may have lost these events, too. If this fails, they are read back.
+                if has_own_notes {
+                    recorder.write_notes().await.ok();
+                }
                 recorder.attach(if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap }).await?;
             }
-            recorder.check_holes(stored_to, now).await
+            recorder.check_holes(resume, now).await
         };
         self.meanwhile(Box::pin(attach)).await
     }

@@ -25,6 +25,20 @@ impl Broker {
         }
     }
 
+    /// Simulates a power cut after which these messages look deleted.
+    pub fn lose(&self, sequences: RangeInclusive<u64>) {
+        self.lock().seen.retain(|_, (_, sequence)| !sequences.contains(sequence));
+        self.remove(sequences);
+        self.go_back(0, 0);
+    }
+
+    /// Simulates a power cut that takes the stream's settings, after which `waljet init` creates it over its old files.
+    pub fn lose_settings(&self) {
+        let created = self.mark().created;
+        self.lock().continues.get_or_insert(created);
+        self.change_creation_time();
+    }
+
     fn request<'a, T: Send>(&'a self, work: impl FnOnce(&mut State) -> Result<T, Fault> + Send + 'a) -> Call<'a, T> {
         Box::pin(async move {
             sleep(WAY).await;

@@ -1,0 +1,73 @@
+//! Power cuts leave holes, beside a relay that runs or is killed. The operator replaces the stream only if told to.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use waljet_event::Timestamp;
+use waljet_pipeline::journal::find_holes;
+use waljet_pipeline::testing::Fence;
+
+use super::{EVENTS, World, finish};
+use crate::seeds::{seeds, with_paused_clock};
+
+async fn has_holes(world: &World) -> bool {
+    find_holes(&world.journal, &world.servers.broker, Timestamp(0)).await.is_ok_and(|holes| holes.is_some())
+}
+
+async fn simulate(seed: u64) -> Result<(), String> {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::Atomic][seed as usize % 3];
+    let world = World::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed);
+    let (broker, mut seen) = (&world.servers.broker, Vec::new());
+    broker.too_large((0..seed % 2 * 3).map(|_| format!("event-{}", random.u64(1..=EVENTS))));
+    let mut ended = world.run_for(Duration::from_secs(3)).await;
+    let mut process = Box::pin(world.process());
+    for _ in 0..60 {
+        let time = Duration::from_millis(if random.bool() { random.u64(1..120) } else { random.u64(1..2_500) });
+        ended = ended.or(timeout(time, &mut process).await.ok());
+        if let Some(end) = ended {
+            return Err(format!("the relay has ended: {end:?}"));
+        }
+        let repairs = random.bool() && has_holes(&world).await;
+        seen.push(world.stream());
+        if repairs {
+            broker.recreate_for_refill();
+        } else if random.u8(..3) == 0 {
+            cut_power(&world, &mut random);
+        } else if random.u8(..4) == 0 {
+            world.retry_dead_letters();
+        }
+        if repairs || random.u8(..3) == 0 {
+            process = Box::pin(world.process());
+        }
+    }
+    drop(process);
+    world.heal();
+    world.run_for(Duration::from_secs(20)).await;
+    if has_holes(&world).await {
+        broker.recreate_for_refill();
+    }
+    finish(&world, &seen).await
+}
+
+/// Takes the stream's end, other messages and its settings, each by chance. The newest messages are most at risk.
+fn cut_power(world: &World, random: &mut fastrand::Rng) {
+    let broker = &world.servers.broker;
+    broker.go_back(if random.u8(..4) == 0 { random.usize(1..8) } else { 0 }, 0);
+    let last = broker.mark().last_sequence;
+    match random.u8(..4) {
+        0 => broker.lose(1..=last),
+        1 | 2 => broker.lose(last.saturating_sub(random.u64(..12))..=last.saturating_sub(random.u64(..3))),
+        _ => {}
+    }
+    if random.u8(..3) == 0 {
+        broker.lose_settings();
+    }
+}
+
+#[test]
+fn each_hole_is_reported_and_each_event_keeps_its_sequence() {
+    let failed = |seed| Some(format!("seed {seed}: {}", with_paused_clock(|| simulate(seed)).err()?));
+    let failures: Vec<_> = seeds(30).filter_map(failed).collect();
+    assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
+}
