@@ -212,20 +212,28 @@ CREATE TABLE waljet.installation (
     place      text,
     object_ids text        NOT NULL,
     timeline   integer,
-    created_at timestamptz
+    created_at timestamptz,
+
+    settings   text
 );
 COMMENT ON TABLE waljet.installation IS 'Where waljet serve runs, so that it notices a copy, and what it has created.';
 COMMENT ON COLUMN waljet.installation.place IS 'The setting serve.name, or else the address of the database. NULL after waljet copy.';
 COMMENT ON COLUMN waljet.installation.object_ids IS 'The OIDs of the database and of this table. A restored dump has others.';
 COMMENT ON COLUMN waljet.installation.created_at IS 'When waljet serve created the installation. NULL: waljet init did.';
+COMMENT ON COLUMN waljet.installation.settings IS 'The settings of the last leader without its secrets, as JSON in ASCII. NULL with a shared NATS server.';
 
 CREATE TABLE waljet.store_lease (
     process    text        NOT NULL PRIMARY KEY,
     slot       text        NOT NULL,
     store      text        NOT NULL,
-    renewed_at timestamptz NOT NULL
+    renewed_at timestamptz NOT NULL,
+
+    state      text,
+
+    state_at   timestamptz
 );
 COMMENT ON TABLE waljet.store_lease IS 'The processes of waljet serve that work. All of them use the same store of NATS.';
+COMMENT ON COLUMN waljet.store_lease.state IS 'The status of the process at state_at, as JSON in ASCII.';
 
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
@@ -399,7 +407,7 @@ $$;
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.1.0' $$;
 
 -- ==== Privileges ====
 

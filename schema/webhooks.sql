@@ -172,6 +172,26 @@ CREATE TABLE waljet.target_removed (
     configured     boolean NOT NULL
 );
 
+-- Each target has one ring of rows for its successes and one for its failures, so that no success displaces a failure.
+CREATE TABLE waljet.target_attempt (
+    target     bigint      NOT NULL,
+    number     bigint      NOT NULL,  -- counts the attempts of its ring
+    at         timestamptz NOT NULL,
+    sequence   bigint,
+    latency_ms double      precision NOT NULL,
+    attempt    integer     NOT NULL,
+    place      smallint    NOT NULL,
+    status     smallint,
+    has_failed boolean     NOT NULL,
+    reason     text,
+    event_id   text        NOT NULL,
+    event_type text        NOT NULL,
+    key        text        NOT NULL,  -- as in waljet.target_event
+    response   bytea,  -- the beginning of the answer, in UTF-8
+    PRIMARY KEY (target, has_failed, place)
+);
+COMMENT ON TABLE waljet.target_attempt IS 'The last requests to each target, if waljet serve uses its built-in NATS server.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.target DISABLE ROW LEVEL SECURITY;
@@ -181,6 +201,7 @@ ALTER TABLE waljet.target_event DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_recent DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_change DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_attempt DISABLE ROW LEVEL SECURITY;
 
 -- ==== Functions ====
 
@@ -479,7 +500,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.1.0' $$;
 
 -- ==== Triggers ====
 
@@ -565,10 +586,10 @@ DO $$
 DECLARE
     names constant name[] := '{announce_target, authorize_target, carry_over_target, check_target,
         complete_target, delivery, is_subscribed, mark_target_commit,
-        remember_target, resume_target, target, target_change,
-        target_delivery, target_event, target_id, target_is_visible,
-        target_recent, target_removed, target_state, target_status,
-        webhooks_version}';
+        remember_target, resume_target, target, target_attempt,
+        target_change, target_delivery, target_event, target_id,
+        target_is_visible, target_recent, target_removed, target_state,
+        target_status, webhooks_version}';
     statement text;
 BEGIN
     FOR statement IN

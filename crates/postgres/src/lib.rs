@@ -58,9 +58,9 @@ pub use setup::consumer::{check_dispatcher, init_consumer};
 pub use setup::deliver::{DELIVER_SQL, init_deliver};
 pub use setup::grant::holders::{Duty, Holders};
 pub use setup::grant::{
-    CLEAN_UP, CleansUp, Grant, RoleKind, check_clean_up, connect_grant, connect_grant_sql, consumer_grants,
-    deliverer_grants, dispatcher_grants, grant, let_replicate, long_job_grant, mover_grants, producer_grants,
-    relay_grants, signal_grant, target_grants, timer_grants, watcher_grants,
+    CLEAN_UP, CleansUp, Grant, RoleKind, attempt_grant, check_clean_up, connect_grant, connect_grant_sql,
+    consumer_grants, deliverer_grants, dispatcher_grants, grant, let_replicate, long_job_grant, mover_grants,
+    producer_grants, relay_grants, signal_grant, target_grants, timer_grants, watcher_grants,
 };
 pub use setup::held_back::WalHolder;
 pub use setup::install::{Done, Outcome, owner_below_superuser, ownership_warning};

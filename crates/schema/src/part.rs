@@ -24,6 +24,7 @@ pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix"
     "0019_polled_partitions",
     "0030_journal",
     "0040_journal_evidence",
+    "0042_served_state",
 ]};
 
 /// The table and the functions with which an event takes effect once.
@@ -91,6 +92,7 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0032_delivery_fingerprint",
     "0035_unusual_target_types",
     "0038_journaled_head",
+    "0043_target_attempts",
 ]};
 
 /// The table and the functions of timers.

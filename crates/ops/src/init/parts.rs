@@ -6,9 +6,9 @@ use waljet_fault::{Fault, command};
 use waljet_job::Job;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
-    ConnectOptions, DELIVER_SQL, Grant, Grantee, connect_grant, connect_grant_sql, consumer_grants, deliverer_grants,
-    dispatcher_grants, init_consumer, init_deliver, long_job_grant, ownership_warning, signal_grant, target_grants,
-    watcher_grants,
+    ConnectOptions, DELIVER_SQL, Grant, Grantee, attempt_grant, connect_grant, connect_grant_sql, consumer_grants,
+    deliverer_grants, dispatcher_grants, init_consumer, init_deliver, long_job_grant, ownership_warning, signal_grant,
+    target_grants, watcher_grants,
 };
 use waljet_schema::{OWN_RELATIONS, private_statement};
 
@@ -105,7 +105,10 @@ fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
 }
 
 fn webhook_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
-    let named = [service(&roles.grant_to, deliverer_grants()), service(&roles.producer, target_grants())];
+    let named = [
+        service(&roles.grant_to, [deliverer_grants(), vec![attempt_grant()]].concat()),
+        service(&roles.producer, target_grants()),
+    ];
     named.into_iter().flatten().collect()
 }
 

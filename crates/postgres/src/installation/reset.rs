@@ -19,7 +19,7 @@ const CONTEXT: &str = "remove the events";
 const LIMIT: Duration = Duration::from_secs(3600);
 
 /// The tables that are emptied. `TRUNCATE` would wait for each open transaction that has only read one of them.
-const EMPTIED: [&str; 12] = [
+const EMPTIED: [&str; 13] = [
     "timer",
     "round",
     "journal",
@@ -31,6 +31,7 @@ const EMPTIED: [&str; 12] = [
     "target_state",
     "target_event",
     "target_recent",
+    "target_attempt",
     "target_change",
 ];
 

@@ -230,6 +230,13 @@ pub fn deliverer_grants() -> Vec<Grant> {
     all.0
 }
 
+/// Returns what a deliverer needs to keep attempts in the database. It works without that, as it does with older tables.
+#[must_use]
+pub fn attempt_grant() -> Grant {
+    let table = TableName::new(OWN_SCHEMA, "target_attempt");
+    Grant { object: Object::Table(table), privileges: vec!["SELECT", "INSERT", "UPDATE", "DELETE"] }
+}
+
 /// Returns what the role of a service needs to manage targets, and to show their deliveries.
 #[must_use]
 pub fn target_grants() -> Vec<Grant> {

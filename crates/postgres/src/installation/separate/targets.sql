@@ -6,7 +6,8 @@ UPDATE waljet.target SET paused = true, start_after = 0;
 ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete;
 
 -- The next deliverer makes a new row of waljet.delivery. So it has its own log of attempts, also on the same NATS.
-TRUNCATE waljet.delivery, waljet.target_state, waljet.target_event, waljet.target_recent, waljet.target_change;
+TRUNCATE waljet.delivery, waljet.target_state, waljet.target_event, waljet.target_recent, waljet.target_attempt,
+    waljet.target_change;
 
 -- The service has the customers' URLs in its own tables, too, and the configuration may be the original's. So each
 -- target that is added later, or gets another URL, is paused as well.
