@@ -155,6 +155,7 @@ pub(super) fn build(values: &Effective) -> Config {
         warnings: super::event_values::warnings(values.entries.iter().map(|entry| &entry.path), |path| {
             values.list(path)
         }),
+        stored_settings: super::stored::StoredSettings::of(values),
         serve_name: values.text_if("serve.name"),
         deliver,
         admin_listen: values.text_if("admin.listen").filter(|listen| listen != "off"),

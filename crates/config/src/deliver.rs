@@ -2,15 +2,17 @@
 
 use std::collections::HashSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use waljet_deliver::{
-    Access, AfterDeadLetter, BodyForm, ConfiguredTarget, IpNet, KeySource, Limits, Options, Ordering, Signature,
-    TargetOptions, check_proxy, check_url,
+    ATTEMPTS_AGE, Access, AfterDeadLetter, BodyForm, ConfiguredTarget, IpNet, KeySource, Limits, Options, Ordering,
+    Signature, TargetOptions, check_proxy, check_url,
 };
 use waljet_event::check_pattern;
 use waljet_fault::Fault;
 use waljet_job::halt;
 
+use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::token::Token;
 use super::value::{Value, network};
@@ -50,7 +52,9 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
     for number in 0..values.count(TARGETS) {
         let path = |key: &str| format!("{TARGETS}.{number}.{key}");
         let is_missing = |key: &&str| !values.is_set(&path(key)) && !values.misspelt.contains(&path(key));
-        for key in ["name", "url"].into_iter().filter(is_missing) {
+        // A URL is a secret, so the database does not have it.
+        let is_stored = values.entry(&path("name")).is_some_and(|name| name.origin == ValueOrigin::Database);
+        for key in ["name", "url"].into_iter().filter(|key| is_missing(key) && !is_stored) {
             let fault = halt(CONFIG_MISSING, format!("{} is not set", path(key)));
             faults.push(fault.hint("each of [[targets]] needs a name and a url"));
         }
@@ -98,6 +102,7 @@ pub(super) fn build(values: &Effective) -> Deliver {
             ..Limits::default()
         },
         keep_discarded: values.duration("dead_letter.keep"),
+        keep_attempts: values.has_own_nats.then(|| keep_attempts(values)),
         log_successes: values.bool("deliver.log_successes"),
         targets: (0..values.count(TARGETS)).map(|number| target(values, number)).collect(),
     };
@@ -105,6 +110,11 @@ pub(super) fn build(values: &Effective) -> Deliver {
         values.entries.iter().filter(|entry| entry.path.starts_with(TARGETS) || entry.path == "deliver.proxy");
     let secret_files = of_targets.filter_map(|entry| values.file(&entry.path)).collect();
     Deliver { options, listen: values.listen("deliver.listen"), token: values.token("deliver.token"), secret_files }
+}
+
+/// An answer may quote its event, so it stays no longer than that.
+fn keep_attempts(values: &Effective) -> Duration {
+    if values.is("retention.mode", "off") { ATTEMPTS_AGE } else { values.duration("retention.keep").min(ATTEMPTS_AGE) }
 }
 
 fn target(values: &Effective, number: usize) -> ConfiguredTarget {

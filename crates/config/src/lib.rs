@@ -32,6 +32,7 @@ pub mod secret;
 mod servers;
 mod show;
 pub mod spelling;
+mod stored;
 mod token;
 mod typed;
 mod value;
@@ -58,6 +59,7 @@ use resolve::File;
 pub use running::{Command, Settings};
 pub use servers::{Kept, NATS_URL, Servers, has_pghost_beside_url, nats_server};
 pub use show::{show, show_json};
+pub use stored::StoredSettings;
 pub use token::Token;
 use value::Raw;
 pub use values::Listen;
@@ -78,6 +80,8 @@ pub struct Inputs {
     pub settings: Option<Settings>,
     /// Which servers are chosen as release 0.4.0 did.
     pub kept: Kept,
+    /// Set if the database belongs to a `waljet serve` whose built-in NATS server this command cannot reach.
+    pub stored: Option<StoredSettings>,
 }
 
 /// The whole configuration, checked.
@@ -107,6 +111,8 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// `serve.name`.
     pub serve_name: Option<String>,
+    /// What `waljet serve` stores of all this.
+    pub stored_settings: StoredSettings,
     /// `[log]`.
     pub log: Log,
 }
@@ -144,6 +150,8 @@ pub fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
     }
     let mut config = build::build(&effective);
     config.servers.kept = inputs.kept;
+    config.servers.is_store_elsewhere = inputs.stored.is_some();
+    config.servers.withheld = inputs.stored.as_ref().and_then(|stored| stored.missing_in(&effective));
     Ok(config)
 }
 
@@ -173,9 +181,13 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     if let Some(settings) = settings {
         settings.add_to(&mut given);
     }
+    if let Some(stored) = &inputs.stored {
+        stored.add_to(&mut given, &file);
+    }
     let mut effective = layers::combine(given, inputs.kept, &mut faults);
     (effective.file, effective.ignored) = (file, ignored);
-    effective.has_own_nats = settings.is_some_and(|settings| settings.has_own_nats) && !effective.is_given("nats.url");
+    effective.has_own_nats = inputs.stored.is_some()
+        || settings.is_some_and(|settings| settings.has_own_nats) && !effective.is_given("nats.url");
     effective.settings = settings.cloned();
     effective.found = found.iter().map(|process| process.database.clone().unwrap_or_default()).collect();
     (effective, faults)

@@ -11,6 +11,8 @@ pub enum ValueOrigin {
     Default,
     /// The preset of column names.
     Preset(String),
+    /// The settings that `waljet serve` has stored in its database.
+    Database,
     /// An environment variable of libpq, `DATABASE_URL` or `NATS_URL`. It is used for what is not set otherwise.
     Libpq(&'static str),
     /// The configuration file.
@@ -45,6 +47,7 @@ impl fmt::Display for ValueOrigin {
             Self::Default => f.write_str("default"),
             Self::Preset(name) => write!(f, "preset {name}"),
             Self::File { path, line } => write!(f, "{path}:{line}"),
+            Self::Database => f.write_str("waljet serve, from the database"),
             Self::Serve => f.write_str("waljet serve"),
             Self::Dev => f.write_str("waljet dev"),
             Self::Libpq(variable) | Self::Common(variable) => write!(f, "environment {variable}"),

@@ -46,6 +46,10 @@ pub struct Servers {
     pub process: Option<Command>,
     /// If that is another process: the databases of all that the command could have meant.
     pub found: Vec<Address>,
+    /// Whether the NATS server is the built-in one of a process that runs elsewhere, or not at all.
+    pub is_store_elsewhere: bool,
+    /// The key with which that process names further databases of consumers, if the command lacks it.
+    pub withheld: Option<&'static str>,
 }
 
 impl Servers {
@@ -60,6 +64,8 @@ impl Servers {
             kept: Kept::default(),
             process: settings.as_ref().map(|settings| settings.command),
             found: values.found.clone(),
+            is_store_elsewhere: false,
+            withheld: None,
         }
     }
 }

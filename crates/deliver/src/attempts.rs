@@ -1,4 +1,5 @@
 //! The log of attempts, in a stream of its own. Nothing waits for it, and losing it changes no delivery.
+//! With the built-in NATS server, [the database](Targets::attempts) has the attempts instead.
 //!
 //! A message is a JSON array of one target's attempts, since a message for each would cost as much as the request.
 //! The server keeps 100 messages of each subject. To make that 1,000 attempts of a quiet and of a busy target, its
@@ -14,6 +15,7 @@
 //! message from each group, and the last 99 groups are always whole.
 
 mod page;
+mod unsaved;
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
@@ -28,6 +30,7 @@ use waljet_event::headers;
 use waljet_fault::Fault;
 
 pub use self::page::{AttemptPage, AttemptQuery, Cursor};
+pub(crate) use self::unsaved::{Logged, RING, Unsaved};
 use crate::error::ATTEMPTS;
 use crate::message::is_named;
 use crate::rules::{Reason, TargetId, Time};
@@ -38,6 +41,8 @@ use crate::stream::Source;
 pub const ATTEMPTS_STREAM: &str = "WALJET_ATTEMPTS";
 /// How many attempts of a target are kept.
 pub const KEPT_ATTEMPTS: usize = 1000;
+/// How long an attempt is kept at most.
+pub const ATTEMPTS_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The first token of its subjects.
 pub const ATTEMPTS_PREFIX: &str = "_WALJET_ATTEMPTS";
 const MESSAGES_OF_A_SUBJECT: i64 = 100;
@@ -160,7 +165,7 @@ impl AttemptLog {
             name: ATTEMPTS_STREAM.to_owned(),
             subjects: vec![format!("{ATTEMPTS_PREFIX}.>")],
             max_messages_per_subject: MESSAGES_OF_A_SUBJECT,
-            max_age: Duration::from_secs(7 * 24 * 3600),
+            max_age: ATTEMPTS_AGE,
             max_bytes: FIRST_BYTES,
             ..Config::default()
         };

@@ -63,7 +63,8 @@ pub const CODES: &[(Code, &str)] = &[
         ATTEMPTS,
         "The deliverer cannot create or read the stream `WALJET_ATTEMPTS`, in which it logs its requests. Webhooks are \
          still delivered, but `waljet targets show` lists no attempts. Give the NATS user the permissions for that \
-         stream, or raise the account's limits so that one more stream fits.",
+         stream, or raise the account's limits so that one more stream fits. With the built-in NATS server of \
+         `waljet serve`, the log is the table `waljet.target_attempt`, which `waljet init --deliver` creates.",
     ),
     (
         TARGET,

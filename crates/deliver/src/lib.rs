@@ -30,7 +30,8 @@ mod store;
 mod stream;
 
 pub use attempts::{
-    ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor, KEPT_ATTEMPTS,
+    ATTEMPTS_AGE, ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor,
+    KEPT_ATTEMPTS,
 };
 pub use credentials::{CredentialStatus, NewCredentials};
 pub use endpoint::Endpoint;

@@ -29,6 +29,8 @@ pub struct Options {
     pub limits: Limits,
     /// How long a discarded dead letter is kept.
     pub keep_discarded: Duration,
+    /// How long the database keeps the attempts; `None` if NATS keeps them.
+    pub keep_attempts: Option<Duration>,
     /// Whether the log has a line for each success, too.
     pub log_successes: bool,
     /// The targets of the configuration.

@@ -13,11 +13,11 @@ use waljet_pipeline::dead_letter::{Decision, HistoryEntry};
 use waljet_stream::reader::{Position, Stream};
 
 use self::search::Search;
-use crate::attempts::AttemptLog;
-use crate::registry::Prepared;
+use crate::attempts::Attempt;
+use crate::options::Options;
 use crate::rules::Summary;
 use crate::store::{TargetRow, Targets};
-use crate::stream::{Source, stream_fault};
+use crate::stream::stream_fault;
 
 /// The wish to send one event to one target again.
 #[derive(Debug)]
@@ -27,14 +27,14 @@ pub struct EventResend<'a> {
     /// The id of the event, as it is or as the log of attempts has it.
     pub event_id: &'a str,
     /// The settings.
-    pub prepared: &'a Arc<Prepared>,
+    pub options: &'a Options,
     /// What is added to the history of a dead letter.
     pub entry: &'a HistoryEntry,
 }
 
 impl EventResend<'_> {
-    /// Asks the deliverer for it. An event that was never sent keeps its place in the order. `connect` opens another
-    /// connection to NATS, and runs only if the stream has to be searched.
+    /// Asks the deliverer for it. An event that was never sent keeps its place in the order. `attempts` reads the
+    /// target's log, and `connect` opens the stream on another connection. Each runs only if it is needed.
     ///
     /// # Errors
     ///
@@ -43,15 +43,16 @@ impl EventResend<'_> {
     pub async fn run(
         &self,
         targets: &Targets,
-        source: &Source,
-        connect: impl Future<Output = Result<Source, Fault>> + Send + 'static,
+        stream: &Stream,
+        attempts: impl Future<Output = Result<Vec<Attempt>, Fault>>,
+        connect: impl Future<Output = Result<Stream, Fault>> + Send + 'static,
     ) -> Result<(), Fault> {
-        let (mut search, stream) = (Search::new(self.target, self.event_id, self.prepared), source.open().await?);
-        let mut known = self.among_unfinished(&mut search, targets, &stream).await?;
+        let search = Search::new(self.target, self.event_id, self.options);
+        let mut known = self.among_unfinished(&search, targets, stream).await?;
         if known.is_none()
-            && let Some(sequence) = self.logged_sequence(targets, source).await?
+            && let Some(sequence) = self.logged_sequence(stream, &attempts.await.unwrap_or_default()).await?
         {
-            known = search.among(&stream, sequence..sequence + 1).await?;
+            known = search.among(stream, sequence..sequence + 1).await?;
         }
         let found = match known {
             Some(found) => found,
@@ -66,7 +67,7 @@ impl EventResend<'_> {
     /// These may have a copy, and so outlive the stream's message.
     async fn among_unfinished(
         &self,
-        search: &mut Search,
+        search: &Search,
         targets: &Targets,
         stream: &Stream,
     ) -> Result<Option<Arc<Summary>>, Fault> {
@@ -81,9 +82,8 @@ impl EventResend<'_> {
     }
 
     /// Returns where the stream still has the event, according to the log of attempts.
-    async fn logged_sequence(&self, targets: &Targets, source: &Source) -> Result<Option<u64>, Fault> {
-        let all = source.sequences().await?;
-        let logged = AttemptLog::of(targets, source, self.target).await.unwrap_or_default();
+    async fn logged_sequence(&self, stream: &Stream, logged: &[Attempt]) -> Result<Option<u64>, Fault> {
+        let all = stream.sequences().await.map_err(stream_fault)?;
         let last =
             logged.iter().rev().filter(|attempt| attempt.is_of(self.event_id)).find_map(|attempt| attempt.sequence);
         Ok(last.filter(|sequence| all.contains(sequence)))

@@ -1,6 +1,7 @@
 //! The process: it stands by until it gets the lease, and then delivers until it is stopped or loses the lease.
 
 mod attempt_lines;
+mod attempt_table;
 mod journal_watch;
 mod maintenance;
 mod mark;

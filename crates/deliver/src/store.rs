@@ -2,6 +2,7 @@
 //!
 //! Each change is one statement in one message. So a process that freezes never holds a lock that its successor needs.
 
+mod attempts;
 mod credentials;
 mod database;
 mod dead_letters;

@@ -102,11 +102,6 @@ impl Source {
         Ok(oldest.or(Some(config.max_age).filter(|age| !age.is_zero())))
     }
 
-    /// Returns the sequences of the messages that the stream has now.
-    pub(crate) async fn sequences(&self) -> Result<std::ops::Range<u64>, Fault> {
-        self.open().await?.sequences().await.map_err(stream_fault)
-    }
-
     pub(crate) fn gap_fault(&self, gap: Gap) -> Fault {
         let what = match gap {
             Gap::Recreated => "was deleted, or is not the one that the deliverer has read".to_owned(),

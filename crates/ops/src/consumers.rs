@@ -19,8 +19,6 @@ mod type_index;
 mod unprocessed;
 mod workers;
 
-use std::sync::Arc;
-
 use futures_util::future::join_all;
 use serde::Serialize;
 use waljet_config::Config;
@@ -28,12 +26,10 @@ use waljet_dispatch::store::{Backlog, TypesAtRewind};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::{command, plain_text};
-use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
-use waljet_stream::{Journal, Requests};
 
 pub use self::causes::Cause;
 pub use self::given_up::GivenUp;
@@ -50,6 +46,7 @@ pub use self::unprocessed::Unprocessed;
 pub use self::workers::{GapAcceptance, GapDecision, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::problem::why_unread;
+use crate::streams::Streams;
 use crate::{Effect, Operation, Outcome};
 
 /// The consumers of some databases.
@@ -57,8 +54,7 @@ use crate::{Effect, Operation, Outcome};
 pub struct Consumers {
     /// Where they are.
     pub databases: Vec<ConnectOptions>,
-    nats: NatsOptions,
-    journal: Option<Arc<dyn Journal>>,
+    streams: Streams,
     /// The relay whose outbox can fill a gap.
     relay: Box<RelayOptions>,
 }
@@ -121,12 +117,7 @@ impl Consumers {
         let others =
             if config.dispatch.names_databases { served.iter().filter(is_new).collect() } else { Vec::from_iter(own) };
         let databases = database.map_or_else(|| watched.iter().chain(others).cloned().collect(), |named| vec![named]);
-        Self {
-            databases,
-            nats: config.relay.nats.clone(),
-            journal: config.dispatch.options.journal_for_readers(),
-            relay: Box::new(config.relay.clone()),
-        }
+        Self { databases, streams: Streams::new(config), relay: Box::new(config.relay.clone()) }
     }
 
     /// Keeps only the database with this name, such as `db:5432/shop`.
@@ -140,9 +131,7 @@ impl Consumers {
     pub fn list(&self) -> Operation<'_, Vec<ConsumerState>> {
         Box::pin(async move {
             let (mut all, mut remarks, mut faults) = (Vec::new(), Vec::new(), Vec::new());
-            let read = |database| async move {
-                Reader::new(database, &self.nats, self.journal.clone()).read_and_count().await
-            };
+            let read = |database| async move { Reader::new(database, self.streams.clone()).read_and_count().await };
             for (database, (found, fault)) in self.databases.iter().zip(join_all(self.databases.iter().map(read)).await)
             {
                 if found.is_empty() && fault.is_none() {
@@ -176,11 +165,9 @@ impl Consumers {
                 (true, false) => TypesAtRewind::Unchanged,
                 (true, true) => TypesAtRewind::From(since),
             };
-            let client = waljet_jetstream::connect(&self.nats).await?;
-            let stream = stream_of(&client, &self.nats, &consumer).await?;
-            let requests = Requests::new(client, &self.nats.js_prefix()).with_journal(self.journal.clone());
+            let stream = stream_of(&self.streams, &consumer, 0).await?;
             // A new position would hide the gap.
-            if let Some(code) = gap(&consumer, &stream, &requests).await? {
+            if let Some(code) = gap(&consumer, &stream, &self.streams).await? {
                 let stream = &consumer.stream;
                 let what = format!("stream {stream:?} does not continue at the position of consumer {name:?} ({code})");
                 let hint = "check that nats.url names the consumer's server; if so, start the service: its error says \

@@ -3,11 +3,12 @@
 use waljet_config::Config;
 use waljet_event::filter::{covers, overlap};
 use waljet_fault::{Check, shell_word};
-use waljet_jetstream::{DurableConsumer, DurableConsumers};
+use waljet_jetstream::DurableConsumer;
 
 use crate::consumers::ConsumerState;
 use crate::metrics::{Families, Metric};
 use crate::overview::{Condition, durable_consumers, of_durable};
+use crate::streams::DurableConsumers;
 use crate::{Operation, Outcome};
 
 const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [

@@ -82,7 +82,8 @@ pub const CODES: &[(Code, &str)] = &[
         SERVE,
         "`waljet serve` cannot start your command, or cannot use a NATS server of its own. That server begins empty at \
          each start, so `waljet serve` refuses settings and installations with which the journal could not bring all \
-         events back. Follow the hint, or set `NATS_URL` to a server that has a disk.",
+         events back. Follow the hint, or set `NATS_URL` to a server that has a disk. Another command has this code if \
+         no process of `waljet serve` works, or if it needs a server that only that process can reach.",
     ),
     (
         TWO_SERVERS,

@@ -37,6 +37,7 @@ pub mod served;
 pub mod servers;
 pub mod slot;
 pub mod status;
+mod streams;
 pub mod tail;
 pub mod targets;
 pub mod timers;

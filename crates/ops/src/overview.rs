@@ -34,7 +34,7 @@ pub struct Overview {
     pub stages: Vec<Stage>,
     /// What needs attention, the worst first.
     pub problems: Vec<Problem>,
-    consumers: Vec<ConsumerState>,
+    pub(crate) consumers: Vec<ConsumerState>,
     durable_consumers: Vec<DurableConsumer>,
     webhooks: Option<Webhooks>,
     /// What the page appends to the commands that it names.
@@ -66,9 +66,14 @@ struct Figures {
 
 /// Reads what needs attention apart from the relay: at timers, consumers and targets. The worst comes first.
 pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
+    Box::pin(async move { Ok(apart_from_the_relay(config).await?.map(|overview| overview.problems)) })
+}
+
+/// Reads the timers, the consumers and the targets once.
+pub(crate) fn apart_from_the_relay(config: &Config) -> Operation<'_, Overview> {
     Box::pin(async move {
         let readings = Readings::on_demand(&Arc::new(config.clone()));
-        Ok(Outcome::of(readings.apart_from_the_relay(config).await.problems))
+        Ok(Outcome::of(readings.apart_from_the_relay(config).await))
     })
 }
 

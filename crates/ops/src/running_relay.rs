@@ -1,21 +1,45 @@
-//! Asks the relay that runs in another process, at its admin endpoint.
+//! Asks the relay that runs in another process, at its admin endpoint or through the database.
 
 mod answer;
 mod client;
+mod stored;
 
 use waljet_config::Config;
+use waljet_relay::source::is_read;
 
 pub use self::answer::{Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
 
-/// Returns the status of the running relay and its address, or why there is none.
-pub(crate) async fn status(config: &Config) -> Result<(RunningRelay, &str), String> {
+/// Returns the status of the running relay and where it is from, or why there is none.
+pub(crate) async fn status(config: &Config) -> Result<(RunningRelay, String), String> {
+    if !config.relay.has_own_broker {
+        return ask(config).await;
+    }
+    // Beside the process, its own answer is newer, and does not need the database.
+    if !config.servers.is_store_elsewhere
+        && let Ok((relay, from)) = ask(config).await
+    {
+        return Ok((relay.with("state_age_seconds", &0.0), from));
+    }
+    let stored = Box::pin(stored::status(config)).await;
+    // A process without the lease may be on this machine, and knows what it waits for. So may another service's relay.
+    if stored.is_err()
+        && config.servers.is_store_elsewhere
+        && let Ok((relay, from)) = ask(config).await
+        && (relay.details.database.is_some() || Box::pin(is_read(&config.relay)).await.unwrap_or(false))
+    {
+        return Ok((relay, from));
+    }
+    stored
+}
+
+async fn ask(config: &Config) -> Result<(RunningRelay, String), String> {
     let listen = address(config)?;
     let relay = client::status(listen).await?;
     match &relay.details.database {
         Some(other) if config.servers.process.is_none() && *other != config.servers.database => {
             Err(format!("the relay at {listen} has the database {other}"))
         }
-        _ => Ok((relay, listen)),
+        _ => Ok((relay, format!("the relay at {listen}"))),
     }
 }
 

@@ -3,7 +3,8 @@
 use waljet_config::Config;
 use waljet_fault::{Fault, command};
 use waljet_job::{Failure, halt};
-use waljet_postgres::installation::Installation;
+use waljet_postgres::installation::{Installation, Leader};
+use waljet_relay::source::is_read;
 
 use crate::error::SERVE;
 
@@ -21,4 +22,43 @@ pub(crate) fn not_found() -> Fault {
         "start it: {}; if it runs, repeat this command on its machine, as its user and in its folder",
         command("serve")
     ))
+}
+
+/// Reads the lease of the process with the built-in NATS server.
+pub(crate) async fn leader(config: &Config) -> Result<Option<Leader>, Fault> {
+    let all = Installation::inspect(&config.relay.source).await?.built_in().await?;
+    Ok(all.into_iter().find(|found| found.slot == config.relay.source.slot).and_then(|found| found.leader))
+}
+
+/// Returns whether a relay without such a lease reads the outbox. `waljet run` of release 0.4.0 leaves no other sign.
+async fn has_other_relay(config: &Config) -> bool {
+    let is_without_leader = leader(config).await.is_ok_and(|leader| leader.is_none_or(|leader| !leader.runs));
+    is_without_leader && is_read(&config.relay).await.unwrap_or(false)
+}
+
+/// Returns the fault of a status for which no process has given its state.
+pub(crate) fn without_state(why: &str) -> Fault {
+    let hint = format!("start it: {}; if it runs, its log says what it waits for", command("serve"));
+    halt(SERVE, why.to_owned()).hint(hint)
+}
+
+/// Refuses a command that reads or writes NATS itself, if only the machine of `waljet serve` can reach that.
+pub async fn require_store(config: &Config, name: &str) -> Result<(), Failure> {
+    if Box::pin(has_other_relay(config)).await {
+        return Ok(());
+    }
+    let what =
+        format!("waljet {name} needs the built-in NATS server of waljet serve, which cannot be reached from here");
+    let hint = format!(
+        "repeat it on the machine of the running process, as its user and in its folder; to see events from here: {}",
+        command("trace AGGREGATE")
+    );
+    Err(halt(SERVE, what).hint(hint).into())
+}
+
+/// Says so if the process has consumers in databases that a command does not know.
+pub(crate) fn unseen_consumers(config: &Config) -> Option<Fault> {
+    let key = config.servers.withheld?;
+    let what = format!("this command does not see the consumers in {key} of waljet serve, since URLs are not stored");
+    Some(halt(SERVE, what).hint(format!("set WALJET_{} as for that process", key.to_uppercase().replace('.', "__"))))
 }

@@ -3,6 +3,7 @@
 //! That release preferred `PGHOST` to `DATABASE_URL`, and most of its commands ignored `NATS_URL`. Where the two rules
 //! differ, only the servers can say which one is in use. One that does not answer says nothing.
 
+mod built_in;
 mod database;
 mod nats;
 mod source;
@@ -13,6 +14,7 @@ use waljet_config::{Config, Inputs, Kept, NATS_URL, has_pghost_beside_url};
 use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, halt};
 
+pub use self::built_in::with_settings_of_serve;
 pub use self::source::with_source_of_serve;
 use crate::error::TWO_SERVERS;
 
@@ -87,6 +89,11 @@ impl Choice {
             warnings.iter().for_each(|warning| reporter.warn(warning));
             Ok(())
         })
+    }
+
+    /// Returns whether the user has named a NATS server.
+    pub fn names_nats(&self) -> bool {
+        exported(NATS_URL).is_some() || waljet_config::read(&self.inputs).0.is_given("nats.url")
     }
 
     fn with(&self, kept: Kept, load: Load<'_>) -> Result<Self, Failure> {

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::timeout;
 use waljet_config::Config;
+use waljet_event::headers::POSITION;
 use waljet_fault::Fault;
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
@@ -14,8 +15,9 @@ use waljet_postgres::{PolledDatabase, SlotState, slot};
 use waljet_relay::{RelayOptions, gap, journal};
 
 use crate::consumers::{Consumers, GivenUp, given_up};
-use crate::overview::{self, Condition, Part, Problem};
+use crate::overview::{self, Condition, Overview, Part, Problem};
 use crate::running_relay::{self, RunningRelay};
+use crate::streams::Streams;
 use crate::{Operation, Outcome, admission, served};
 
 /// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
@@ -84,14 +86,14 @@ pub struct StreamState {
 /// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
-        let (relay, problems, given_up, objection) = tokio::join!(
+        let (relay, others, given_up, objection) = tokio::join!(
             relay_status(config),
-            overview::problems(config),
+            overview::apart_from_the_relay(config),
             all_given_up(config),
             timeout(NOTES_WITHIN, Box::pin(admission::objection(config)))
         );
         let objection = objection.ok().flatten();
-        let problems = problems?.report;
+        let Overview { problems, consumers, .. } = others?.report;
         let mut relay = relay?;
         // Its NATS server ends with it, so nothing but that process can help.
         if relay.faults.iter().any(|fault| fault.code == UNREACHABLE) && served::has_used(config).await.unwrap_or(false)
@@ -111,6 +113,13 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
             }
         }
         relay.report.given_up = given_up;
+        relay.report.answer = match relay.report.answer {
+            // A process does not store what the database has anyway.
+            Answer::Relay(stored) if config.relay.has_own_broker => {
+                Answer::Relay(Box::new(stored.with("consumers", &consumers)))
+            }
+            answer => answer,
+        };
         Ok(relay)
     })
 }
@@ -128,21 +137,22 @@ async fn all_given_up(config: &Config) -> Vec<GivenUp> {
 pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
         let why = match running_relay::status(config).await {
-            Ok((relay, listen)) => {
+            Ok((relay, from)) => {
                 let letters = &relay.details.dead_letter_store;
                 let of_companions = relay.details.parts.iter().filter_map(overview::of_companion);
                 let mut problems = Vec::from_iter(relay.details.holes.as_ref().map(overview::of_holes));
                 let has_gap = !problems.is_empty();
                 problems
                     .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_companions));
-                let (from, answer) = (format!("the relay at {listen}"), Answer::Relay(Box::new(relay)));
+                let answer = Answer::Relay(Box::new(relay));
                 let outcome = Outcome::of(Status { from, answer, problems, given_up: Vec::new() });
                 return Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome });
             }
+            Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
         let ((answer, faults), gap, loss, holes) = tokio::join!(
-            ask_servers(&config.relay),
+            ask_servers(&config.relay, stream_state(&config.relay)),
             gap::pending(&config.relay),
             gap::stream_loss(&config.relay),
             journal::holes(&config.relay)
@@ -156,16 +166,41 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     })
 }
 
+/// Reports what the database knows while no process of `waljet serve` gives its state. That is always a failure.
+async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
+    let ((answer, mut faults), stopped) =
+        (ask_servers(&config.relay, kept_state(config)).await, served::without_state(why));
+    let problems = vec![Problem {
+        hint: stopped.hint.clone(),
+        ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
+    }];
+    faults.push(stopped);
+    Outcome::of(Status { from: "the database".to_owned(), answer, problems, given_up: Vec::new() }).missing(faults)
+}
+
+/// Describes the stream with which the next built-in NATS server begins.
+async fn kept_state(config: &Config) -> Result<StreamState, Fault> {
+    let name = config.relay.stream.stream.clone();
+    let stream = Streams::new(config).search(&name, ">").await?;
+    let last_sequence = stream.sequences().end - 1;
+    let last = stream.next_id(last_sequence).await?;
+    let last_position = last.and_then(|last| last.headers.get(POSITION).map(str::to_owned));
+    Ok(StreamState { name, last_sequence, last_position, server: "built-in".to_owned(), server_version: String::new() })
+}
+
 /// Returns what the servers say, and why a part of that is missing.
-async fn ask_servers(relay: &RelayOptions) -> (Answer, Vec<Fault>) {
+async fn ask_servers(
+    relay: &RelayOptions,
+    stream: impl Future<Output = Result<StreamState, Fault>>,
+) -> (Answer, Vec<Fault>) {
     let mut faults = Vec::new();
     let answer = if relay.polls() {
-        let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream_state(relay));
+        let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream);
         let checkpoint = checkpoint.map_err(|fault| faults.push(fault)).ok();
         let stream = stream.map_err(|fault| faults.push(fault)).ok();
         Answer::Polled { polling: true, slot: (), checkpoint, stream }
     } else {
-        let (slot, stream) = tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream_state(relay));
+        let (slot, stream) = tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream);
         let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
         Answer::Replicated { slot, stream: stream.map_err(|fault| faults.push(fault)).ok() }
     };

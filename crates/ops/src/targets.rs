@@ -10,12 +10,11 @@ use serde::Serialize;
 use tokio::sync::OnceCell;
 use waljet_config::Config;
 pub use waljet_deliver::error::{CREDENTIALS, EVENT, MASTER_KEY, TABLES, TARGET};
-use waljet_deliver::{Attempt, AttemptLog, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
+use waljet_deliver::{Attempt, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
 pub use waljet_deliver::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::{Fault, command, shell_operand, shell_option};
-use waljet_jetstream::StreamTimes;
 use waljet_job::{Failure, halt};
 
 pub use self::monitor::WebhooksStatus;
@@ -23,7 +22,8 @@ use self::patterns::of_patterns;
 pub use self::settings_page::{
     AttemptReport, Attempts, DeadLettersDiscarded, DeadLettersResent, EventResent, TargetState,
 };
-use crate::webhooks::{prepared, source};
+use crate::streams::Streams;
+use crate::webhooks::{attempts, prepared};
 use crate::{Effect, Operation, Outcome, Redaction};
 
 /// The targets of the outbox's database.
@@ -174,8 +174,7 @@ impl<'a> Targets<'a> {
     pub fn show(&'a self, name: &'a str, limit: usize) -> Operation<'a, TargetDetails> {
         Box::pin(async move {
             let (row, status) = self.find(name).await?;
-            let logged = async { AttemptLog::of(&self.store, self.source().await?, &row).await };
-            let (attempts, unread) = match logged.await {
+            let (attempts, unread) = match self.logged(&row).await {
                 Ok(attempts) => (attempts, None),
                 Err(fault) => (Vec::new(), Some(format!("warning: {}", fault.summary()))),
             };
@@ -271,8 +270,7 @@ impl<'a> Targets<'a> {
     pub fn resend(&'a self, name: &'a str, since: Timestamp) -> Operation<'a, Resend> {
         Box::pin(async move {
             let ((row, _), relay) = (self.find(name).await?, &self.config.relay);
-            let client = waljet_jetstream::connect(&relay.nats).await?;
-            let stream = StreamTimes::read(&client, &relay.nats, &relay.stream.stream).await?;
+            let stream = Streams::new(self.config).times(&relay.stream.stream).await?;
             let after = stream.last_before(since).await?;
             self.store.resend(&row, after).await?;
             let younger = (Time(since.0) < row.created_at)
@@ -288,9 +286,10 @@ impl<'a> Targets<'a> {
     pub fn remove(&'a self, name: &'a str, effect: Effect) -> Operation<'a, Removal> {
         Box::pin(async move {
             let (row, TargetStatus { name, waiting, dead_letters, .. }) = self.find(name).await?;
-            if row.configured && row.options.url.is_some() {
+            if row.configured && self.config.deliver.options.targets.iter().any(|target| target.name == name) {
                 let fault = halt(TARGET, format!("target {name:?} is in the configuration, so it would come back"));
-                return Err(fault.hint("remove it from [[targets]], then repeat this command").into());
+                let deploy = if self.config.servers.is_store_elsewhere { ", start waljet serve again" } else { "" };
+                return Err(fault.hint(format!("remove it from [[targets]]{deploy}, then repeat this command")).into());
             }
             let removed = effect.is_confirmed();
             if removed {
@@ -339,8 +338,8 @@ impl<'a> Targets<'a> {
         }
     }
 
-    async fn source(&self) -> Result<&Source, Fault> {
-        self.source.get_or_try_init(|| source(self.config)).await
+    async fn logged(&self, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
+        attempts(self.config, (&self.store, &self.source), target).await
     }
 
     /// Returns a remark if no deliverer runs.

@@ -112,8 +112,7 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
         let (id, known) = match event {
             EventName::Id(id) => (id, None),
             EventName::Sequence(sequence) => {
-                let message = open_stream(&config.relay).await?.1.next(sequence).await?;
-                let message = message.filter(|message| message.position.sequence == sequence);
+                let message = open_stream(config).await?.head(sequence).await?;
                 let known = message.map(|message| FoundMessage::new(message, stream));
                 let id = known.as_ref().map(|known| known.event.original_id().to_owned());
                 (id.unwrap_or_else(|| format!("{stream}:{sequence}")), known)

@@ -29,6 +29,7 @@ use self::relay::Relay;
 pub use self::report::{ListedEvent, State, Unfinished, Waited};
 use self::targets::Targets;
 use crate::overview::Part;
+use crate::streams::Streams;
 use crate::{Outcome, served};
 
 /// The pause between two looks is this fraction of the time since the start, within these limits.
@@ -64,17 +65,21 @@ struct Patience {
 /// Waits, and reports the dead letters, and whatever still waits when the time is over.
 pub fn wait<'a>(config: &'a Config, request: Request, reporter: &'a dyn Reporter) -> Job<'a, Outcome<Waited>> {
     Box::pin(async move {
+        if let Some(fault) = served::unseen_consumers(config) {
+            return Err(fault.into());
+        }
         let mut patience =
             Patience { began: Instant::now(), timeout: request.timeout, progress: reporter.begin("wait") };
         let database = SqlSession::connect(&config.relay.source.connect).await?;
+        let streams = Streams::new(config);
         let mut parts = Parts {
-            relay: Relay::new(config, &database),
-            consumers: Consumers::new(config),
-            targets: Targets::new(config, &database),
+            relay: Relay::new(config, &database, &streams),
+            consumers: Consumers::new(config, &streams),
+            targets: Targets::new(config, &database, &streams),
         };
         // The NATS server of `waljet serve` is only on its machine, so waiting for it would not help.
         if !config.relay.has_own_broker
-            && parts.relay.client().await.is_err_and(|fault| fault.code == UNREACHABLE)
+            && streams.client().await.is_err_and(|fault| fault.code == UNREACHABLE)
             && served::has_used(config).await.unwrap_or(false)
         {
             return Err(served::not_found().into());
@@ -134,10 +139,9 @@ impl Parts<'_> {
 
         let mut ends = Ends::from([(relay.stream_name().to_owned(), end)]);
         let of_readers = async || {
-            let client = Box::pin(relay.client()).await?;
             let mut unfinished = dead_letters.clone();
-            unfinished.extend(Box::pin(consumers.unfinished(&client, &mut ends)).await?);
-            unfinished.extend(Box::pin(targets.unfinished(&client, end)).await?);
+            unfinished.extend(Box::pin(consumers.unfinished(&mut ends)).await?);
+            unfinished.extend(Box::pin(targets.unfinished(end)).await?);
             Ok(unfinished)
         };
         dead_letters = patience.until_finished(of_readers).await?;

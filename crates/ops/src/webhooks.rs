@@ -1,14 +1,23 @@
 //! What the deliverer and the operations on targets both take from the configuration: the keys, and the stream.
 
+use futures_util::future::BoxFuture;
+use tokio::sync::OnceCell;
 use waljet_config::Config;
-use waljet_deliver::{Prepared, Source};
+use waljet_deliver::{Attempt, AttemptLog, Prepared, Source, TargetRow, Targets};
 use waljet_fault::Fault;
 use waljet_job::Failure;
 use waljet_pipeline::FromColumn;
+use waljet_stream::reader::Stream;
+
+use crate::streams::Streams;
 
 /// Reads the master key and the files of targets.
 pub fn prepared(config: &Config) -> Result<Prepared, Failure> {
-    Prepared::new(config.deliver.options.clone()).map_err(|fault| Failure::usage([fault]))
+    // The usual hint would create another key, with which no receiver could verify a request.
+    let lacks_key = config.servers.is_store_elsewhere && config.deliver.options.master_key.is_none();
+    let hint = "the database does not have the master key; set WALJET_DELIVER__MASTER_KEY to that of waljet serve";
+    Prepared::new(config.deliver.options.clone())
+        .map_err(|fault| Failure::usage([if lacks_key { fault.hint(hint) } else { fault }]))
 }
 
 /// Connects to NATS. The future borrows nothing, so it can run on another thread.
@@ -21,6 +30,32 @@ pub fn source(config: &Config) -> impl Future<Output = Result<Source, Fault>> + 
         let client = Box::pin(waljet_jetstream::connect(&nats)).await?;
         Ok(Source::new(client, &nats.js_prefix(), (&name, &subjects)).with_journal(journal).with_archive(archive))
     }
+}
+
+/// Opens the events of the targets, on connections of their own.
+pub(crate) fn events(config: &Config) -> BoxFuture<'static, Result<Stream, Fault>> {
+    if config.servers.is_store_elsewhere {
+        let (streams, stream) = (Streams::new(config), config.relay.stream.clone());
+        return Box::pin(async move { streams.events(&stream.stream, &stream.subject_space).await });
+    }
+    let source = source(config);
+    Box::pin(async move { source.await?.open().await })
+}
+
+/// Reads the last attempts of a target, the oldest one first. It connects to NATS only if they may be there.
+pub(crate) async fn attempts(
+    config: &Config,
+    (targets, nats): (&Targets, &OnceCell<Source>),
+    target: &TargetRow,
+) -> Result<Vec<Attempt>, Fault> {
+    if config.relay.has_own_broker {
+        let kept = targets.attempts(target).await;
+        // A deliverer of release 0.4.0, or one with older tables, has them in its built-in server.
+        if config.servers.is_store_elsewhere || kept.as_ref().is_ok_and(|kept| !kept.is_empty()) {
+            return kept;
+        }
+    }
+    AttemptLog::of(targets, nats.get_or_try_init(|| source(config)).await?, target).await
 }
 
 /// Returns a warning and its hint, if messages lack what targets select them by.

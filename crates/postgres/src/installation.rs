@@ -7,6 +7,7 @@
 //! [removes](Installation::reset) the events of `waljet dev`.
 
 mod contents;
+mod leader;
 mod places;
 mod processes;
 mod reset;
@@ -18,6 +19,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 pub use self::contents::{Contents, Unfinished};
+pub use self::leader::{BuiltIn, Leader};
 pub use self::places::Place;
 pub use self::processes::Counted;
 pub use self::reset::Pending;

@@ -6,7 +6,7 @@
 mod threads;
 
 use std::any::Any;
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ pub(crate) struct TurnParts<'a> {
     /// The dispatcher can stay longer than the `others`.
     dispatcher: Threads,
     others: Threads,
+    /// The parts beside the relay, once they are started.
+    pub(crate) companions: OnceCell<CompanionHandles>,
     admin: Cell<Option<Box<dyn Any>>>,
 }
 
@@ -68,6 +70,7 @@ impl<'a> TurnParts<'a> {
             main_ended: Trigger::new(),
             dispatcher: Threads::new(),
             others: Threads::new(),
+            companions: OnceCell::new(),
             admin: Cell::new(None),
         })
     }
@@ -160,7 +163,7 @@ impl<'a> TurnParts<'a> {
                 Ok(())
             })?;
         }
-        Ok(handles)
+        Ok(self.companions.get_or_init(|| handles).clone())
     }
 
     fn deliverer(&self) -> Result<deliverer::Service, Failure> {

@@ -1,5 +1,6 @@
 //! All that differs between `run`, `dispatch`, `deliver`, `dev` and `serve`.
 
+use std::cell::OnceCell;
 use std::future::{pending, ready};
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use waljet_relay::spans::Traces;
 use crate::machine::command::UserCommand;
 use crate::nats::Nats;
 use crate::probes::Probes;
+use crate::process::CompanionHandles;
 
 /// What a process runs, and how.
 pub(crate) struct Plan<'a> {
@@ -86,7 +88,11 @@ pub(crate) trait Turn {
     }
 
     /// Runs while the process leads, and keeps its lease. It ends when the parts must not go on with the database.
-    fn watch<'a>(&'a self, _relay: &'a Service<'a>) -> LocalBoxFuture<'a, ()> {
+    fn watch<'a>(
+        &'a self,
+        _relay: &'a Service<'a>,
+        _companions: &'a OnceCell<CompanionHandles>,
+    ) -> LocalBoxFuture<'a, ()> {
         Box::pin(pending())
     }
 

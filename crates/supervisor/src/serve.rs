@@ -7,6 +7,7 @@
 mod after_dev;
 mod set_up;
 mod settings;
+mod state;
 mod turn;
 
 use std::ffi::OsString;

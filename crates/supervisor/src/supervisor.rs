@@ -120,7 +120,7 @@ impl<'a> Supervisor<'a> {
             tokio::select! {
                 biased;
                 () = self.until(|state| !state.keeps_lease()) => {}
-                () = turn.watch(relay) => self.tell(Event::Outdated),
+                () = turn.watch(relay, &parts.companions) => self.tell(Event::Outdated),
             }
         };
         let abort = async {

@@ -42,8 +42,8 @@ use waljet_fault::{Fault, Invocation, Runner};
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_ops::servers::{Access, Choice, with_source_of_serve};
-use waljet_ops::{Caller, Effect, runner};
+use waljet_ops::servers::{Access, Choice, with_settings_of_serve, with_source_of_serve};
+use waljet_ops::{Caller, Effect, runner, served};
 
 use crate::progress::Terminal;
 use crate::render::data;
@@ -95,9 +95,21 @@ pub(crate) struct Global {
     /// Whether the hints may name the process of the relay, and the command line does not say which one that is.
     #[arg(skip)]
     needs_runner: bool,
-    /// Whether it matters to the command how the relay reads the outbox.
     #[arg(skip)]
-    needs_source: bool,
+    needs_of_serve: OfServe,
+}
+
+/// What a command needs of a `waljet serve` that does not run in its folder.
+#[derive(Clone, Copy, Debug, Default)]
+enum OfServe {
+    #[default]
+    Nothing,
+    /// How it reads the outbox.
+    Source,
+    /// The settings with which the events are found in the database.
+    Settings,
+    /// Its NATS server, for the command with this name.
+    Store(&'static str),
 }
 
 /// How the log is written.
@@ -142,12 +154,26 @@ impl Global {
                 self.invocation(runner::find(config).await.unwrap_or_default()).make_current();
             }
         };
-        let find_source = async { if self.needs_source { with_source_of_serve(config, inputs).await } else { None } };
+        let find_serve = async {
+            match self.needs_of_serve {
+                OfServe::Nothing => None,
+                OfServe::Source => with_source_of_serve(config, inputs).await,
+                // The server that the user names may be the built-in one.
+                OfServe::Store(_) if choice.names_nats() => with_source_of_serve(config, inputs).await,
+                OfServe::Settings | OfServe::Store(_) => with_settings_of_serve(&choice, &Terminal).await,
+            }
+        };
         let runtime = runtime()?;
-        let ((), polling) = runtime.block_on(async { tokio::join!(find_runner, find_source) });
+        let ((), of_serve) = runtime.block_on(async { tokio::join!(find_runner, find_serve) });
         // A DNS lookup that hangs must not delay the command.
         runtime.shutdown_background();
-        Ok(polling.unwrap_or(choice))
+        if let Some(Choice { config, .. }) = of_serve.as_ref().filter(|found| found.config.servers.is_store_elsewhere) {
+            self.invocation(Runner::Serve { has_command: false }).make_current();
+            if let OfServe::Store(name) = self.needs_of_serve {
+                return wait(served::require_store(config, name)).map(|()| choice);
+            }
+        }
+        Ok(of_serve.unwrap_or(choice))
     }
 }
 
@@ -312,9 +338,19 @@ impl Command {
         }
     }
 
-    fn needs_source(&self) -> bool {
-        matches!(self, Self::Init(_) | Self::Check(_) | Self::Status(_) | Self::Wait(_) | Self::Trace(_))
-            || matches!(self, Self::Slot(_) | Self::Retention(_) | Self::Verify(_) | Self::Replay(_) | Self::Seek(_))
+    fn needs_of_serve(&self) -> OfServe {
+        match self {
+            Self::Status(_) | Self::Trace(_) | Self::Wait(_) | Self::DeadLetters(_) => OfServe::Settings,
+            Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) => OfServe::Settings,
+            Self::Init(_) | Self::Check(_) | Self::Slot(_) | Self::Retention(_) => OfServe::Source,
+            Self::Tail(_) => OfServe::Store("tail"),
+            Self::Seek(_) => OfServe::Store("seek"),
+            Self::Route(_) => OfServe::Store("route"),
+            Self::Replay(args) if args.needs_nats() => OfServe::Store("replay"),
+            Self::Replay(_) => OfServe::Source,
+            Self::Verify(_) => OfServe::Store("verify"),
+            _ => OfServe::Nothing,
+        }
     }
 
     fn access(&self) -> Access {
@@ -341,7 +377,7 @@ impl Command {
 pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
     cli.global.needs_runner = cli.command.needs_runner();
-    cli.global.needs_source = cli.command.needs_source();
+    cli.global.needs_of_serve = cli.command.needs_of_serve();
     cli.global.invocation(cli.command.runner()).make_current();
     if matches!(cli.command, Command::Serve(_)) {
         cli.global.repeated_sigterm = signal::RepeatedSigterm::IsIgnored;

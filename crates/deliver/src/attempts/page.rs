@@ -44,7 +44,7 @@ impl AttemptQuery {
 pub struct Cursor(Time, u64);
 
 impl Cursor {
-    pub(super) fn of(attempt: &Attempt) -> Self {
+    pub(crate) fn of(attempt: &Attempt) -> Self {
         Self(attempt.at, attempt.sequence.unwrap_or(0))
     }
 }

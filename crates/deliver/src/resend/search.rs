@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use waljet_event::headers::MARKER_REASON;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 use waljet_stream::reader::{Gap, Position, Stream};
@@ -12,10 +13,10 @@ use waljet_stream::reader::{Gap, Position, Stream};
 use super::turn::{Customer, Turn};
 use crate::error::{EVENT, STREAM};
 use crate::message::{Memory, Message, is_named, short};
-use crate::registry::{Prepared, Registry};
+use crate::options::Options;
 use crate::rules::{Sequence, Summary, Time};
 use crate::store::TargetRow;
-use crate::stream::{SCAN_AHEAD, Source};
+use crate::stream::{SCAN_AHEAD, stream_fault};
 
 /// How many messages are read first, and at most. Each further step is twice as long.
 const STEPS: (u64, u64) = (1000, 32_000);
@@ -24,26 +25,27 @@ const IDLE: Duration = Duration::from_millis(100);
 
 /// The event that is looked for.
 pub(super) struct Search {
-    target_name: String,
+    target: TargetRow,
     customer: Customer,
     /// As the tables and the log have it.
     event_id: String,
-    /// It has only this target, and applies its tenant, types and start.
-    registry: Registry,
+    /// The replays whose copies are delivered.
+    replays: Vec<String>,
 }
 
 impl Search {
-    pub(super) fn new(target: &TargetRow, event_id: &str, prepared: &Arc<Prepared>) -> Self {
-        let mut registry = Registry::new(prepared.clone());
-        registry.set(target.clone());
+    pub(super) fn new(target: &TargetRow, event_id: &str, options: &Options) -> Self {
         let customer = target.options.tenant_id.clone().map_or(Customer::Target(target.id), Customer::Tenant);
-        Self { target_name: target.name.clone(), customer, event_id: event_id.to_owned(), registry }
+        Self { target: target.clone(), customer, event_id: event_id.to_owned(), replays: options.replays.clone() }
     }
 
     /// Describes an event, if it has the id and the target wants it.
-    pub(super) fn matched(&mut self, event: &Event, (sequence, stored_at): (Sequence, Time)) -> Option<Arc<Summary>> {
+    pub(super) fn matched(&self, event: &Event, (sequence, stored_at): (Sequence, Time)) -> Option<Arc<Summary>> {
         let has_id = is_named(&short(event.original_id()), &self.event_id);
-        let is_wanted = has_id && !self.registry.matching(event, stored_at).is_empty();
+        let is_wanted = has_id
+            && event.header(MARKER_REASON).is_none()
+            && event.replay().is_none_or(|run| self.replays.iter().any(|accepted| *accepted == *run))
+            && self.target.mismatch(event, stored_at).is_none();
         is_wanted.then(|| Message::new(event, (sequence, stored_at), &Memory::default()).summary.clone())
     }
 
@@ -51,11 +53,11 @@ impl Search {
     /// request would wait behind its pages. The thread ends if this call is cancelled.
     pub(super) async fn apart(
         self,
-        connect: impl Future<Output = Result<Source, Fault>> + Send + 'static,
+        connect: impl Future<Output = Result<Stream, Fault>> + Send + 'static,
     ) -> Result<Arc<Summary>, Fault> {
         let Some(turn) = Turn::take(self.customer.clone()).await else {
             let message =
-                format!("another search of the stream is under way for target {:?} or its tenant", self.target_name);
+                format!("another search of the stream is under way for target {:?} or its tenant", self.target.name);
             return Err(Fault::new(STREAM, message).hint("try again"));
         };
         let failed = || Fault::new(STREAM, "could not run the search of the stream").hint("try again");
@@ -72,15 +74,15 @@ impl Search {
         result.await.map_err(|_| failed())?
     }
 
-    async fn backwards(mut self, source: &Source, mut turn: Turn) -> Result<Arc<Summary>, Fault> {
-        let (stream, all) = (source.open().await?, source.sequences().await?);
+    async fn backwards(self, stream: &Stream, mut turn: Turn) -> Result<Arc<Summary>, Fault> {
+        let all = stream.sequences().await.map_err(stream_fault)?;
         let (mut searched_from, mut step) = (all.end, STEPS.0);
         let searched = loop {
             if searched_from <= all.start {
                 break Some(Ok(None));
             }
             let from = searched_from.saturating_sub(step).max(all.start);
-            match turn.step(Box::pin(self.among(&stream, from..searched_from))).await {
+            match turn.step(Box::pin(self.among(stream, from..searched_from))).await {
                 Some(Ok(None)) => (searched_from, step) = (from, STEPS.1.min(2 * step)),
                 end => break end,
             }
@@ -94,15 +96,11 @@ impl Search {
             },
             None => format!("among its last attempts and the last {} messages", all.end - searched_from),
         };
-        Err(Fault::new(EVENT, format!("target {:?} has no event {:?} {place}", self.target_name, self.event_id))
+        Err(Fault::new(EVENT, format!("target {:?} has no event {:?} {place}", self.target.name, self.event_id))
             .hint("check the id, and the target's types, tenant and age; or resend all events since a time"))
     }
 
-    pub(super) async fn among(
-        &mut self,
-        stream: &Stream,
-        sequences: Range<u64>,
-    ) -> Result<Option<Arc<Summary>>, Fault> {
+    pub(super) async fn among(&self, stream: &Stream, sequences: Range<u64>) -> Result<Option<Arc<Summary>>, Fault> {
         let mut read = sequences.start - 1;
         let mut pages = stream.pages(Position::new(read, 0), SCAN_AHEAD, IDLE).await;
         while read + 1 < sequences.end {

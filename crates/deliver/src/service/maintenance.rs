@@ -11,8 +11,9 @@ use waljet_fault::Fault;
 use waljet_stream::reader::Position;
 
 use super::attempt_lines::AttemptLines;
+use super::attempt_table::AttemptTable;
 use super::sender::Sender;
-use crate::attempts::{Attempt, AttemptLog, Unpublished};
+use crate::attempts::{AttemptLog, Logged, Unpublished};
 use crate::registry::Prepared;
 use crate::store::TargetRow;
 
@@ -24,6 +25,7 @@ const PUBLISH_EVERY: Duration = Duration::from_secs(1);
 /// Its tasks end when it is dropped.
 pub(super) struct Maintenance {
     attempts: Unpublished,
+    table: Option<AttemptTable>,
     lines: AttemptLines,
     settings: watch::Receiver<Arc<Prepared>>,
     publish_at: Instant,
@@ -34,7 +36,11 @@ pub(super) struct Maintenance {
 }
 
 impl Maintenance {
-    pub(super) fn start(sender: Arc<Sender>, log: AttemptLog, settings: watch::Receiver<Arc<Prepared>>) -> Self {
+    pub(super) fn start(
+        sender: Arc<Sender>,
+        (log, table): (AttemptLog, Option<AttemptTable>),
+        settings: watch::Receiver<Arc<Prepared>>,
+    ) -> Self {
         let ((to_log, attempts), wake, mut tasks) = (mpsc::channel(1), Arc::new(Notify::new()), JoinSet::new());
         tasks.spawn(write_log(log, attempts));
         let copy = Arc::new(Notify::new());
@@ -42,15 +48,24 @@ impl Maintenance {
         tasks.spawn(maintain(sender, settings.clone(), wake.clone()));
         let now = Instant::now();
         let (attempts, lines) = (Unpublished::default(), AttemptLines::new(now));
-        Self { attempts, lines, settings, publish_at: now, to_log, wake, copy, tasks }
+        Self { attempts, table, lines, settings, publish_at: now, to_log, wake, copy, tasks }
     }
 
     /// Adds an attempt to both logs.
-    pub(super) fn record(&mut self, target: &TargetRow, attempt: Attempt) {
-        if attempt.reason.is_some() || self.settings.borrow().options.log_successes {
-            self.lines.write(target, &attempt);
+    pub(super) fn record(&mut self, target: &TargetRow, logged: Logged) {
+        let settings = self.settings.borrow();
+        if logged.attempt.reason.is_some() || settings.options.log_successes {
+            self.lines.write(target, &logged.attempt);
         }
-        self.attempts.push(target.id, attempt);
+        match self.table.as_ref().filter(|_| settings.options.keep_attempts.is_some()) {
+            Some(table) => table.push(logged),
+            None => self.attempts.push(target.id, logged.attempt),
+        }
+    }
+
+    /// A target was removed.
+    pub(super) fn forget_removed(&self) {
+        self.table.iter().for_each(AttemptTable::forget_removed);
     }
 
     /// An event has failed.
@@ -76,9 +91,12 @@ impl Maintenance {
 
     /// Publishes the last attempts, if that is possible soon.
     pub(super) async fn finish(self) {
-        let Self { attempts, to_log, mut tasks, .. } = self;
+        let Self { attempts, table, to_log, mut tasks, .. } = self;
         let _ = to_log.try_send(attempts);
         drop(to_log);
+        if let Some(table) = table {
+            table.finish().await;
+        }
         let _ = timeout(PUBLISH_EVERY / 2, tasks.join_next()).await;
     }
 }

@@ -8,7 +8,7 @@ use waljet_stream::Event;
 use waljet_stream::reader::{Position, Stream};
 
 use super::observer::{Ended, Observer, State};
-use crate::attempts::Attempt;
+use crate::attempts::Logged;
 use crate::endpoint::{Endpoint, Try};
 use crate::message::{Memory, Message};
 use crate::rules::{Outcome, Request};
@@ -19,7 +19,7 @@ use crate::stream::stream_fault;
 const FAULT_LASTS: Duration = Duration::from_secs(10);
 
 /// A request that has ended. It has no attempt if nothing was sent.
-pub(super) type Finished = (Request<Arc<Message>>, Outcome, Option<(Attempt, Arc<Endpoint>)>);
+pub(super) type Finished = (Request<Arc<Message>>, Outcome, Option<(Logged, Arc<Endpoint>)>);
 
 pub(super) struct Sender {
     pub(super) stream: Stream,
@@ -66,7 +66,8 @@ impl Sender {
             Try { number: request.attempt, traceparent: own.as_ref().and_then(|own| own.parse().ok()), is_test: false };
         let (attempt, failure) = endpoint.send(&message, this).await;
         self.observer.ended(&Ended { target: &endpoint.row, attempt: &attempt, trace: parent.zip(own.as_deref()) });
-        (request, failure.map_or(Outcome::Delivered, Outcome::Failed), Some((attempt, endpoint)))
+        let logged = Logged { target: request.target, key: Arc::clone(&message.summary.key), attempt };
+        (request, failure.map_or(Outcome::Delivered, Outcome::Failed), Some((logged, endpoint)))
     }
 
     /// The copy of a dead letter may be edited. That of any other event is only needed if the stream has removed it.

@@ -10,10 +10,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command, shell_option};
 use waljet_stream::reader::{Gap, Position, Stream};
 
 use self::intake::{Held, Scanner};
+use super::attempt_table::AttemptTable;
 use super::journal_watch::JournalWatch;
 use super::maintenance::Maintenance;
 use super::mark::Marks;
@@ -23,7 +24,7 @@ use super::sender::{Finished, Sender};
 use super::{Deliverer, notices};
 use crate::attempts::AttemptLog;
 use crate::endpoint::Endpoint;
-use crate::error::STREAM;
+use crate::error::{ATTEMPTS, STREAM};
 use crate::http::most_requests;
 use crate::message::Message;
 use crate::registry::Registry;
@@ -77,6 +78,13 @@ impl Session {
         let (prepared, head) = (deliverer.settings.borrow_and_update().clone(), lease.head());
         let sender = Arc::new(Sender::new(stream, Database::sharing(&deliverer.database), deliverer.observer.clone()));
         let log = AttemptLog::new(&deliverer.source, &lease.installation);
+        let keep = prepared.options.keep_attempts;
+        let table = database.can_keep_attempts().await?.then(|| AttemptTable::start(sender.database.clone(), keep));
+        if keep.is_some() && table.is_none() {
+            let grant = shell_option("--grant-to", deliverer.database.user());
+            let hint = format!("as the owner of the tables: {}", command(format!("init --deliver {grant}")));
+            tracing::warn!(code = %ATTEMPTS, hint, "waljet.target_attempt cannot be written, so the log of attempts ends with this process");
+        }
         let journaled = lease.journaled().unwrap_or(head);
         let mut session = Self {
             scheduler: Scheduler::new(
@@ -92,7 +100,7 @@ impl Session {
             began_after: lease.began_after,
             held: Held::default(),
             scanner: Scanner::default(),
-            maintenance: Maintenance::start(sender.clone(), log, deliverer.settings.clone()),
+            maintenance: Maintenance::start(sender.clone(), (log, table), deliverer.settings.clone()),
             sender,
             requests: JoinSet::new(),
             saver: Saver::new(database.clone(), lease.clone(), marks),
@@ -179,11 +187,11 @@ impl Session {
             };
             let is_outdated = outcome != Outcome::Delivered && attempt.as_ref().is_some_and(has_moved);
             self.scheduler.finished(&request, if is_outdated { Outcome::NotSent } else { outcome });
-            if let Some(((attempt, endpoint), delivered)) = attempt.zip(self.scheduler.delivered(request.target)) {
+            if let Some(((logged, endpoint), delivered)) = attempt.zip(self.scheduler.delivered(request.target)) {
                 if outcome == Outcome::Delivered {
-                    self.recent.push(request.target, delivered, &attempt);
+                    self.recent.push(request.target, delivered, &logged.attempt);
                 }
-                self.maintenance.record(&endpoint.row, attempt);
+                self.maintenance.record(&endpoint.row, logged);
             }
             next = self.requests.try_join_next().and_then(Result::ok);
         }
@@ -192,6 +200,9 @@ impl Session {
     fn save(&mut self, next: Next) {
         let (changes, recent, applied) =
             (self.scheduler.take_changes(), self.recent.take(), std::mem::take(&mut self.applied));
+        if !changes.removed.is_empty() {
+            self.maintenance.forget_removed();
+        }
         let (head, journaled) = (self.head, self.journal.follow(self.head));
         self.saver.begin(Save { number: self.saver.next_number(), head, journaled, changes, recent, applied, next });
     }

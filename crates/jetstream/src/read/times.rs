@@ -67,19 +67,4 @@ impl StreamTimes {
             Ok(can_begin(created.0, position, &seen).err())
         })
     }
-
-    /// Returns the sequence after which all messages were stored at this time or later.
-    pub fn last_before(&self, time: Timestamp) -> BoxFuture<'_, Result<u64, Fault>> {
-        Box::pin(async move {
-            let (mut low, mut high) = (self.first - 1, self.last);
-            while low < high {
-                let middle = low + (high - low).div_ceil(2);
-                match self.next(">", middle).await? {
-                    Some((sequence, stored)) if stored < time => low = sequence,
-                    _ => high = middle - 1,
-                }
-            }
-            Ok(low)
-        })
-    }
 }

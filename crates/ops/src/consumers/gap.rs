@@ -5,11 +5,10 @@ mod loss;
 
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
 use waljet_fault::Fault;
-use waljet_relay::RelayOptions;
 
 use self::advice::{Advice, Cost};
 use self::loss::Loss;
-use super::{GapAcceptance, GapDecision, given_up};
+use super::{Consumers, GapAcceptance, GapDecision, given_up};
 use crate::{Effect, Outcome};
 
 /// What the numbers of an advice do not say.
@@ -18,7 +17,7 @@ const ORDER_AND_REPEATS: &str = "copies take effect after later events of their 
 
 /// Says what the decision costs, and accepts the gap if that is confirmed.
 pub(super) async fn accept(
-    relay: &RelayOptions,
+    Consumers { relay, streams, .. }: &Consumers,
     (tables, consumer): (&ConsumerTables, Option<&ConsumerRow>),
     GapDecision { name, replays, .. }: GapDecision<'_>,
     gap: String,
@@ -29,7 +28,7 @@ pub(super) async fn accept(
         Some(consumer) => tables.finished_ahead(consumer).await?,
         None => 0,
     };
-    let loss = Box::pin(Loss::find(relay, consumer, replays)).await;
+    let loss = Box::pin(Loss::find(relay, streams, consumer, replays)).await;
     let position = consumer.map_or(0, |consumer| consumer.position);
     let advice = Advice { name, position, finished_ahead, start: loss::start(consumer), loss };
     let fills = !replays.is_empty();

@@ -19,6 +19,7 @@ use super::reading::{self, ConsumerState, WorkersState, database_name};
 use crate::cache::{Cache, Reader, Schedule};
 use crate::metrics::{Families, Metric};
 use crate::problem::why_unread;
+use crate::streams::Streams;
 
 /// The longest pause between two readings of a watched database.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -110,14 +111,13 @@ impl ConsumerMonitor {
         let interest = Interest::default();
         let start = |database: ConnectOptions| {
             let interest = interest.clone();
-            let (name, nats) = (database_name(&database), config.relay.nats.clone());
+            let (name, streams) = (database_name(&database), Streams::new(config));
             let is_watched = watched.iter().any(|watched| database_name(watched) == name);
             let schedule = if is_watched { Schedule::Every(INTERVAL) } else { Schedule::OnDemand };
             let is_logged = is_watched && config.consumer_databases.iter().any(|named| database_name(named) == name);
             let is_own = name == database_name(&config.relay.source.connect);
-            let journal = config.dispatch.options.journal_for_readers();
             let new_reader = move || {
-                let reader = reading::Reader::new(&database, &nats, journal.clone());
+                let reader = reading::Reader::new(&database, streams.clone());
                 DatabaseReader { reader, interest: interest.clone(), is_watched, is_logged, last_code: None }
             };
             Database { name, cache: Cache::start(schedule, new_reader), is_watched, is_own }

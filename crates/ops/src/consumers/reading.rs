@@ -1,7 +1,6 @@
 //! Reads the rows of consumers in a database, and compares them with their streams.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, Settings};
@@ -9,17 +8,18 @@ use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::{Fault, command, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
+use waljet_jetstream::{DurableConsumer, Gap};
 use waljet_job::now;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
+use waljet_stream::StreamPosition;
 use waljet_stream::gap::Seen;
-use waljet_stream::{Broker, Journal, Requests, StreamPosition};
 
 use super::causes::{self, Cause, TYPE_UNSURE};
 use super::handlers::Handler;
 use super::silence;
 use super::unprocessed::{Counter, Unprocessed};
+use crate::streams::{StreamTimes, Streams};
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
 
@@ -58,6 +58,9 @@ pub struct ConsumerState {
     /// Whether its stream or its workers could not be read. A fault of its database says why.
     #[serde(skip)]
     pub(crate) is_partly_read: bool,
+    /// Whether its dispatcher has reported a gap.
+    #[serde(skip)]
+    pub(crate) has_stopped_at_gap: bool,
     /// Why its events wait, as far as that is known.
     pub causes: Vec<Cause>,
     /// The code with which the crate reports that events may be missing.
@@ -193,6 +196,7 @@ impl ConsumerState {
         // A dispatcher is the owner of only a few consumers without workers. Workers whom nobody answers declare again.
         let is_idle = has_dispatcher && declaration.crew.is_none() && !declaration.is_just_declared;
         self.gap = declaration.gap.as_ref().filter(|id| id.starts_with(UNSURE_TYPE_GAP)).map(|_| TYPE_UNSURE);
+        self.has_stopped_at_gap = declaration.gap.is_some();
         let mut workers = WorkersState::from(declaration);
         if is_idle {
             (workers.workers, workers.confirmed_pauses) = (Some(0), workers.paused_types.clone());
@@ -204,12 +208,14 @@ impl ConsumerState {
     }
 
     /// Adds the lag in the stream, or the gap. The position stays before an event that is in the owner's memory.
-    async fn compare(&mut self, row: &ConsumerRow, requests: &Requests, nats: &NatsOptions) -> Result<(), Fault> {
-        let stream = &stream_of(requests.client(), nats, row).await?;
-        self.gap = gap(row, stream, requests).await?.or(self.gap);
+    async fn compare(&mut self, row: &ConsumerRow, streams: &Streams) -> Result<(), Fault> {
+        let stream = &stream_of(streams, row, row.position).await?;
+        self.gap = gap(row, stream, streams).await?.or(self.gap);
         // An owner may have read the messages after its stored position before they were removed. It stops if not.
         let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.last;
-        if may_have_holes && Box::pin(removed_after(requests, row)).await? > 0 {
+        if may_have_holes && Box::pin(removed_after(streams, row)).await? > 0
+            || self.gap.is_none() && self.has_stopped_at_gap && stream.lacks_row_after(row.position).await?
+        {
             self.gap = Some(EVENTS_EXPIRED);
         }
         if self.gap.is_some() {
@@ -230,17 +236,15 @@ impl ConsumerState {
 /// Reads the consumers of one database, again and again if necessary. It usually keeps its connections until a fault.
 pub(crate) struct Reader {
     pub(crate) database: ConnectOptions,
-    nats: NatsOptions,
-    journal: Option<Arc<dyn Journal>>,
+    streams: Streams,
     tables: Option<ConsumerTables>,
-    client: Option<Client>,
     /// Set while the waiting events are counted, too.
     counter: Option<Counter>,
 }
 
 impl Reader {
-    pub(crate) fn new(database: &ConnectOptions, nats: &NatsOptions, journal: Option<Arc<dyn Journal>>) -> Self {
-        Self { database: database.clone(), nats: nats.clone(), journal, tables: None, client: None, counter: None }
+    pub(crate) fn new(database: &ConnectOptions, streams: Streams) -> Self {
+        Self { database: database.clone(), streams, tables: None, counter: None }
     }
 
     /// Returns what can be read, and why the rest cannot. Without NATS, only the lag in the stream is missing.
@@ -291,19 +295,14 @@ impl Reader {
         if streams.is_empty() {
             return result;
         }
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => waljet_jetstream::connect(&self.nats).await?,
-        };
-        let requests = Requests::new(client.clone(), &self.nats.js_prefix()).with_journal(self.journal.clone());
-        let silent = silence::among(streams, &client, &self.nats).await;
+        let silent = silence::among(streams, &self.streams).await?;
         // A stream that is missing must not hide the lag of other streams' consumers.
         let knows_workers = result.is_ok();
         for (report, row) in reports.iter_mut().zip(&rows) {
             let compared = if silent.contains(&row.stream) {
                 Err(silence::fault(&row.stream))
             } else {
-                report.compare(row, &requests, &self.nats).await
+                report.compare(row, &self.streams).await
             };
             report.is_partly_read = !knows_workers || compared.is_err();
             result = result.and(compared);
@@ -313,15 +312,14 @@ impl Reader {
             if let (Some(stream), None) = (&workers.named_stream, workers.workers)
                 && !silent.contains(stream)
             {
-                let found = StreamTimes::read(&client, &self.nats, stream).await;
+                let found = self.streams.end(stream).await;
                 workers.lacks_stream = found.is_err_and(|fault| fault.code == STREAM_MISSING);
             }
         }
         if let (Some(counter), Some(tables)) = (&mut self.counter, &self.tables) {
-            Box::pin(counter.count(tables, (&client, &self.nats), &rows, reports)).await;
+            Box::pin(counter.count(tables, &self.streams, &rows, reports)).await;
         }
-        self.client = result.is_ok().then_some(client);
-        result
+        result.inspect_err(|_| self.streams.disconnect())
     }
 }
 
@@ -329,12 +327,12 @@ impl Reader {
 pub(crate) async fn gap(
     row: &ConsumerRow,
     stream: &StreamTimes,
-    requests: &Requests,
+    streams: &Streams,
 ) -> Result<Option<&'static str>, Fault> {
     let gap = stream.gap(row.stream_created, row.stream_position()).await?;
     // The sequences before the first message may have had only the copies of a replay.
     if matches!(gap, Some(Gap::Expired { .. }))
-        && Box::pin(ahead_of(requests, row)).await.is_ok_and(|seen| seen.first <= row.position + 1)
+        && Box::pin(ahead_of(streams, row)).await.is_ok_and(|seen| seen.first <= row.position + 1)
     {
         return Ok(None);
     }
@@ -346,23 +344,23 @@ pub(crate) async fn gap(
 }
 
 /// Returns how many messages after the consumer's position were removed behind an older one that stays.
-pub(super) async fn removed_after(requests: &Requests, row: &ConsumerRow) -> Result<u64, Fault> {
-    Ok(ahead_of(requests, row).await?.removed.iter().map(|(first, last)| last - first + 1).sum())
+pub(super) async fn removed_after(streams: &Streams, row: &ConsumerRow) -> Result<u64, Fault> {
+    Ok(ahead_of(streams, row).await?.removed.iter().map(|(first, last)| last - first + 1).sum())
 }
 
-async fn ahead_of(requests: &Requests, row: &ConsumerRow) -> Result<Seen, Fault> {
-    let broker = Broker::find(requests.clone(), Some(row.stream.clone()), row.subjects.clone()).await?;
+async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<Seen, Fault> {
+    let broker = streams.broker(&row.stream, row.subjects.clone()).await?;
     let seen = broker.inspect_ahead(StreamPosition::default(), row.position, u64::MAX).await;
     seen.map_err(|refused| refused.fault("look for removed messages"))
 }
 
-/// Reads the state of a consumer's stream.
-pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<StreamTimes, Fault> {
+/// Reads the state of a consumer's stream, as far as it matters after a sequence.
+pub(crate) async fn stream_of(streams: &Streams, row: &ConsumerRow, after: u64) -> Result<StreamTimes, Fault> {
     let hint = format!(
         "check that nats.url names the consumer's server; if that server has lost the stream, run in the service that \
          publishes to it: {Init}, and then {CatchUp}"
     );
-    let stream = StreamTimes::read(client, nats, &row.stream).await;
+    let stream = streams.times_after(&row.stream, after).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
 }
 

@@ -4,7 +4,6 @@ use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, command};
-use waljet_jetstream::StreamTimes;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::halt;
 
@@ -56,9 +55,12 @@ impl Consumers {
         Box::pin(async move {
             let MoveRequest { name, stream, since } = request;
             let (tables, consumer) = self.with_settings(name).await?;
-            let client = waljet_jetstream::connect(&self.nats).await?;
-            let times = StreamTimes::read(&client, &self.nats, stream).await.map_err(|fault| {
-                if fault.code == STREAM_MISSING { fault.hint("name a stream of the server in nats.url") } else { fault }
+            let times = self.streams.times(stream).await.map_err(|fault| {
+                if fault.code == STREAM_MISSING && !self.relay.has_own_broker {
+                    fault.hint("name a stream of the server in nats.url")
+                } else {
+                    fault
+                }
             })?;
             let (moved, from) = (effect.is_confirmed(), consumer.as_ref().map(|row| row.stream.clone()));
             let report = |left_behind, after: u64| {
@@ -80,7 +82,7 @@ impl Consumers {
                 let what = format!("consumer {name:?} would name stream {stream:?}");
                 return Ok(Outcome::of(report(Some(0), after)).and(effect.confirm(&what)));
             };
-            let old = StreamTimes::read(&client, &self.nats, &consumer.stream).await;
+            let old = self.streams.times(&consumer.stream).await;
             let left_behind = old.ok().map(|old| old.last.saturating_sub(consumer.position));
             let sequence = match since {
                 Some(time) => times.last_before(time).await?,

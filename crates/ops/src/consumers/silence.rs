@@ -10,25 +10,29 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use waljet_fault::Fault;
 use waljet_jetstream::error::{SILENCE_HINT, TIMEOUT};
-use waljet_jetstream::{Client, NatsOptions, StreamTimes};
+
+use crate::streams::Streams;
 
 /// How long the answers may take. That is less than any reader of consumers waits.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Returns those of the streams that are silent. A refusal is an answer, too.
-pub(super) async fn among(streams: BTreeSet<String>, client: &Client, nats: &NatsOptions) -> Vec<String> {
-    let ask = |stream| unless_answered(stream, client, nats);
-    join_all(streams.into_iter().map(ask)).await.into_iter().flatten().collect()
+pub(super) async fn among(names: BTreeSet<String>, streams: &Streams) -> Result<Vec<String>, Fault> {
+    if streams.client().await?.is_none() {
+        return Ok(Vec::new());
+    }
+    let ask = |stream| unless_answered(stream, streams);
+    Ok(join_all(names.into_iter().map(ask)).await.into_iter().flatten().collect())
 }
 
-async fn unless_answered(stream: String, client: &Client, nats: &NatsOptions) -> Option<String> {
-    let is_silent = timeout(PATIENCE, Box::pin(look_at(&stream, client, nats))).await.is_err();
+async fn unless_answered(stream: String, streams: &Streams) -> Option<String> {
+    let is_silent = timeout(PATIENCE, Box::pin(look_at(&stream, streams))).await.is_err();
     is_silent.then_some(stream)
 }
 
 /// Makes both kinds of requests that the lag of a consumer needs.
-async fn look_at(stream: &str, client: &Client, nats: &NatsOptions) -> Result<(), Fault> {
-    let times = StreamTimes::read(client, nats, stream).await?;
+async fn look_at(stream: &str, streams: &Streams) -> Result<(), Fault> {
+    let times = streams.times_after(stream, u64::MAX).await?;
     times.next(">", times.last + 1).await.map(drop)
 }
 

@@ -15,8 +15,8 @@ use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
 use waljet_fault::Remedy::StartDispatcher;
 use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{halt, now};
-use waljet_stream::reader::{Position, Stream};
-use waljet_stream::{Event, Requests};
+use waljet_stream::Event;
+use waljet_stream::reader::Position;
 
 use super::Consumers;
 use super::reading::report_of;
@@ -126,8 +126,7 @@ impl Consumers {
     ) -> Result<Sequences, Fault> {
         let name = &consumer.name;
         let (types, replays) = (tables.declared_types(name).await?, tables.accepted_replays(name).await?);
-        let requests = Requests::new(waljet_jetstream::connect(&self.nats).await?, &self.nats.js_prefix());
-        let stream = Stream::open(requests, &consumer.stream, ">").await?;
+        let stream = self.streams.events(&consumer.stream, ">").await?;
         skip.to = stream.last().await?.sequence;
         let mut pages = stream.pages(Position { sequence: consumer.position, ..Position::default() }, 2, POLL).await;
         let (mut found, mut read_to) = (Sequences::default(), consumer.position);

@@ -13,11 +13,11 @@ use waljet_event::filter::covers;
 use waljet_event::headers::MARKER_REASON;
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
-use waljet_jetstream::{Client, NatsOptions, StreamSearch};
 use waljet_stream::{Event, Message};
 
 use super::ConsumerState;
 use super::type_index::TypeIndex;
+use crate::streams::Streams;
 
 /// For how long one count reads streams. The next count continues there.
 const READING_TIME: Duration = Duration::from_millis(700);
@@ -87,7 +87,7 @@ impl Counter {
     pub(super) async fn count(
         &mut self,
         tables: &ConsumerTables,
-        nats: (&Client, &NatsOptions),
+        streams: &Streams,
         rows: &[ConsumerRow],
         states: &mut [ConsumerState],
     ) {
@@ -104,7 +104,7 @@ impl Counter {
             return;
         }
         let in_stream = behind.iter().filter(|(_, lags, _)| *lags).map(|(row, ..)| *row).collect::<Vec<_>>();
-        let ends = Box::pin(self.read_streams(&in_stream, nats)).await;
+        let ends = Box::pin(self.read_streams(&in_stream, streams)).await;
         // This comes second, so that an event which moves into the database meanwhile is counted once.
         let Ok(found) = tables.unfinished_by_type(&behind.iter().map(|(row, ..)| *row).collect::<Vec<_>>()).await
         else {
@@ -133,7 +133,7 @@ impl Counter {
     }
 
     /// Brings the indexes for these consumers up to date. Returns the last sequence of each stream that has answered.
-    async fn read_streams(&mut self, rows: &[&ConsumerRow], nats: (&Client, &NatsOptions)) -> HashMap<Source, u64> {
+    async fn read_streams(&mut self, rows: &[&ConsumerRow], streams: &Streams) -> HashMap<Source, u64> {
         let mut positions = HashMap::<Source, u64>::new();
         for row in rows {
             let lowest = positions.entry(source(row)).or_insert(row.position);
@@ -144,7 +144,7 @@ impl Counter {
         for (source, position) in positions {
             let index = self.indexes.entry(source.clone()).or_default();
             let mut last = None;
-            let reading = Box::pin(read(index, &source, (position, &mut last), nats, deadline));
+            let reading = Box::pin(read(index, &source, (position, &mut last), streams, deadline));
             let has_ended = matches!(timeout_at(deadline + GRACE, reading).await, Ok(Ok(())));
             // Without the permission for consumers, NATS gives the first message, and then no answer.
             if !has_ended && index.to <= position + 1 {
@@ -161,10 +161,10 @@ async fn read(
     index: &mut TypeIndex,
     (name, _, subjects): &Source,
     (position, last): (u64, &mut Option<u64>),
-    (client, nats): (&Client, &NatsOptions),
+    streams: &Streams,
     deadline: Instant,
 ) -> Result<(), Fault> {
-    let stream = StreamSearch::open(client, nats, (name, ">")).await?;
+    let stream = streams.search(name, ">").await?;
     let end = stream.sequences().end;
     *last = Some(end - 1);
     index.begin_after(position, end - 1);

@@ -88,7 +88,7 @@ impl Consumers {
                     format!("consumer {name:?} has stopped because its stream has lost events, not at a new type");
                 return Err(halt(CONSUMER, what).hint("leave out --restored").into());
             }
-            Ok(super::gap::accept(&self.relay, (&tables, consumer.as_ref()), decision, gap, effect).await?)
+            Ok(super::gap::accept(self, (&tables, consumer.as_ref()), decision, gap, effect).await?)
         })
     }
 

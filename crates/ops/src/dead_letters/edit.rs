@@ -15,6 +15,8 @@ use crate::{Caller, Operation, Outcome};
 
 /// More than the headers that the relay adds to a message, in bytes.
 const OWN_HEADERS: usize = 1024;
+/// The largest message of the built-in NATS server, which has the default limit.
+const LARGEST_BUILT_IN: usize = 1 << 20;
 
 /// The changes of one dead letter.
 #[derive(Debug)]
@@ -110,7 +112,12 @@ impl DeadLetters<'_> {
         let sizes = |limit| format!("its payload has {size} bytes, and the broker accepts {limit} with the headers");
         let possible = format!("can be published now, to {subject}");
         let relay = &self.config.relay;
-        Ok(match waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await {
+        let largest = if self.config.servers.is_store_elsewhere {
+            Some(LARGEST_BUILT_IN)
+        } else {
+            waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await
+        };
+        Ok(match largest {
             Some(limit) if size >= limit => refused(sizes(limit)),
             Some(limit) if size + headers > limit => {
                 (true, format!("is changed, and may be too large: {}", sizes(limit)))

@@ -18,7 +18,7 @@ use waljet_stream::reader::{Position, Stream};
 
 use super::waiting::{head_of, record};
 use super::{DeadLetters, Store};
-use crate::webhooks::source;
+use crate::webhooks;
 
 /// How many messages are read at once. Each comes with its payload.
 const AT_ONCE: usize = 16;
@@ -59,8 +59,8 @@ async fn read_heads(config: &Config, mut events: Vec<&mut WaitingEvent>) -> Resu
     if events.is_empty() {
         return Ok(());
     }
-    let silent = |_| Fault::new(STREAM, format!("NATS did not answer within {} s", CONNECT_TIME.as_secs()));
-    let stream = timeout(CONNECT_TIME, async { source(config).await?.open().await }).await.map_err(silent)??;
+    let silent = |_| Fault::new(STREAM, format!("the stream could not be opened within {} s", CONNECT_TIME.as_secs()));
+    let stream = timeout(CONNECT_TIME, webhooks::events(config)).await.map_err(silent)??;
     for some in events.chunks_mut(AT_ONCE) {
         let reads: Vec<_> = some.iter_mut().map(|event| read_head(&stream, event)).collect();
         try_join_all(reads).await?;

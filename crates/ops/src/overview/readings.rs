@@ -7,8 +7,6 @@ use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_fault::Remedy::StartRelay;
-use waljet_jetstream::{Client, DurableConsumers, NatsOptions};
-use waljet_job::now;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::journal::Holes;
@@ -19,6 +17,7 @@ use waljet_relay::source::is_read;
 
 use crate::cache::{Cache, Reader, Schedule};
 use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
+use crate::streams::{DurableConsumers, Streams};
 use crate::targets::monitor::{TargetMonitor, WebhooksStatus};
 use crate::timers::TimerMonitor;
 use crate::{durable, running_relay};
@@ -159,15 +158,14 @@ impl Reader for OtherRelay {
 
 /// Reads the durable consumers of the relay's stream. It keeps its connection until a fault.
 struct DurableReader {
-    nats: NatsOptions,
-    stream: String,
-    client: Option<Client>,
+    streams: Streams,
+    name: String,
 }
 
 impl DurableReader {
     fn cache(config: &Config) -> Cache<DurableConsumers> {
-        let (nats, stream) = (config.relay.nats.clone(), config.relay.stream.stream.clone());
-        Cache::start(Schedule::OnDemand, move || Self { nats: nats.clone(), stream: stream.clone(), client: None })
+        let (streams, name) = (Streams::new(config), config.relay.stream.stream.clone());
+        Cache::start(Schedule::OnDemand, move || Self { streams: streams.clone(), name: name.clone() })
     }
 }
 
@@ -175,12 +173,6 @@ impl Reader for DurableReader {
     type Value = DurableConsumers;
 
     async fn read(&mut self) -> Result<DurableConsumers, Fault> {
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => waljet_jetstream::connect(&self.nats).await?,
-        };
-        let consumers = DurableConsumers::read(&client, &self.nats, &self.stream, now()).await?;
-        self.client = Some(client);
-        Ok(consumers)
+        self.streams.durable_consumers(&self.name).await.inspect_err(|_| self.streams.disconnect())
     }
 }

@@ -29,6 +29,13 @@ impl RunningRelay {
     pub fn parse(text: &str) -> Option<Self> {
         Some(Self { whole: serde_json::from_str(text).ok()?, ..serde_json::from_str(text).ok()? })
     }
+
+    /// Adds a member that the relay has not sent.
+    pub(crate) fn with(mut self, name: &str, value: &impl Serialize) -> Self {
+        self.whole.entry(name).or_insert_with(|| serde_json::json!(value));
+        self.details = RelayDetails::deserialize(&self.whole).unwrap_or(self.details);
+        self
+    }
 }
 
 impl Serialize for RunningRelay {

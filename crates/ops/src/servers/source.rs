@@ -13,7 +13,7 @@ use super::Choice;
 
 const KEY: &str = "postgres.source";
 /// The command itself reports a database that does not answer.
-const LIMIT: Duration = Duration::from_secs(2);
+pub(super) const LIMIT: Duration = Duration::from_secs(2);
 
 /// Returns the configuration for the source of the installation, if that is another one and the user has named none.
 pub fn with_source_of_serve<'a>(config: &'a Config, inputs: &'a Inputs) -> Call<'a, Option<Choice>> {

@@ -11,11 +11,11 @@ use waljet_deliver::{Overview, TargetRow, TargetStatus, Targets, Totals};
 use waljet_dispatch::Problem;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
-use waljet_jetstream::StreamTimes;
 
 use super::Target;
 use crate::cache::{Cache, Reader, Schedule};
 use crate::problem::why_unread;
+use crate::streams::StreamTimes;
 
 /// The most targets in a status, and in the overview. `waljet targets` lists all.
 const IN_STATUS: usize = 200;

@@ -2,13 +2,13 @@
 
 use serde::Serialize;
 use waljet_deliver::error::{EVENT, TABLES};
-use waljet_deliver::{Attempt, AttemptLog, AttemptQuery, CredentialStatus, EventResend, NewCredentials, Reason, Time};
+use waljet_deliver::{Attempt, AttemptQuery, CredentialStatus, EventResend, NewCredentials, Reason, Time};
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::Decision;
 
-use super::{Target, Targets};
+use super::{Target, Targets, Viewer};
 use crate::history::history_entry;
-use crate::webhooks::source;
+use crate::webhooks::{events, source};
 use crate::{Caller, Operation, Outcome};
 
 /// How often credentials are written, if their row has changed meanwhile.
@@ -114,7 +114,7 @@ impl<'a> Targets<'a> {
     pub fn attempts(&'a self, name: &'a str, query: AttemptQuery) -> Operation<'a, Attempts> {
         Box::pin(async move {
             let (row, _) = self.find(name).await?;
-            let page = query.select(AttemptLog::of(&self.store, self.source().await?, &row).await?);
+            let page = query.select(self.logged(&row).await?);
             let cursor = page.cursor.map(|cursor| cursor.to_string());
             let more = cursor.as_ref().map(|cursor| format!("for older attempts, add: --cursor {cursor}"));
             let attempts = page.attempts.iter().map(|attempt| self.shown(attempt).into()).collect();
@@ -125,10 +125,16 @@ impl<'a> Targets<'a> {
     /// Sends one event again, whether it has arrived, waits for its next try, or is a dead letter.
     pub fn resend_event(&'a self, name: &'a str, event_id: &'a str, caller: Caller) -> Operation<'a, EventResent> {
         Box::pin(async move {
-            let (prepared, (row, _)) = (self.prepared()?, self.find(name).await?);
+            let (row, _) = self.find(name).await?;
+            let (options, stream) = match &self.viewer {
+                Viewer::Operator => (&self.config.deliver.options, events(self.config).await?),
+                Viewer::Service { prepared, .. } => {
+                    (&prepared.options, self.source.get_or_try_init(|| source(self.config)).await?.open().await?)
+                }
+            };
             let entry = history_entry(caller, "retry");
-            let resend = EventResend { target: &row, event_id, prepared: &prepared, entry: &entry };
-            Box::pin(resend.run(&self.store, self.source().await?, source(self.config))).await?;
+            let resend = EventResend { target: &row, event_id, options, entry: &entry };
+            Box::pin(resend.run(&self.store, &stream, self.logged(&row), events(self.config))).await?;
             let outcome = Outcome::of(EventResent { name: row.name, event_id: event_id.to_owned() });
             Ok(outcome.remarks(self.without_deliverer().await?))
         })

@@ -29,8 +29,8 @@ pub(super) async fn read(config: &Config, results: &Results) -> Result<Option<Co
     let (redaction, Some(finding)) = (Redaction::of(config), results.finding()) else { return Ok(None) };
     let payload = if let Some(stored) = finding.stored() {
         let stream = match &finding.other_stream {
-            Some(name) => open_other_stream(&config.relay, name).await?,
-            None => open_stream(&config.relay).await?.1,
+            Some(name) => open_other_stream(config, name).await?,
+            None => open_stream(config).await?,
         };
         stream.whole(stored.position.sequence).await?.map(|message| message.payload)
     } else if let Some(letter) = finding.letter().filter(|letter| letter.is_open()) {

@@ -112,7 +112,7 @@ pub(super) async fn run(
         results.add_message(known, &request.wanted);
     }
     let began = Instant::now();
-    Box::pin(stream::search(relay, request, &templates, &mut results, reporter)).await?;
+    Box::pin(stream::search(config, request, &templates, &mut results, reporter)).await?;
     results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
     let has_nothing = request.before.is_none() && results.is_empty();
     if let Some(id) = request.wanted.id().filter(|_| has_nothing) {

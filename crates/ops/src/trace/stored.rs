@@ -26,9 +26,9 @@ pub async fn stored(config: &Config, sequences: &[u64]) -> Result<StoredEvents, 
     if sequences.is_empty() {
         return Ok(StoredEvents::default());
     }
-    let ((_client, stream), mut findings) = (Box::pin(open_stream(&config.relay)).await?, Findings::default());
+    let (stream, mut findings) = (Box::pin(open_stream(config)).await?, Findings::default());
     for sequence in sequences {
-        if let Some(message) = stream.next(*sequence).await? {
+        if let Some(message) = stream.head(*sequence).await? {
             findings.add_message(FoundMessage::new(message, &config.relay.stream.stream));
         }
     }

@@ -4,7 +4,6 @@ use waljet_config::Config;
 use waljet_event::headers;
 use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_jetstream::{Client, StreamTimes};
 use waljet_postgres::SqlSession;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
@@ -15,6 +14,7 @@ use crate::Redaction;
 use crate::consumers::ConsumerState;
 use crate::consumers::reading::{Reader, database_name};
 use crate::overview::Part;
+use crate::streams::Streams;
 
 /// So many failed events of a consumer are listed, and those of so many consumers.
 const MOST_LISTED: usize = 5;
@@ -22,6 +22,7 @@ const MOST_CONSUMERS: usize = 20;
 
 pub(super) struct Consumers<'a> {
     config: &'a Config,
+    streams: &'a Streams,
     databases: Vec<Database>,
 }
 
@@ -33,20 +34,21 @@ struct Database {
 }
 
 impl<'a> Consumers<'a> {
-    pub(super) fn new(config: &'a Config) -> Self {
+    pub(super) fn new(config: &'a Config, streams: &'a Streams) -> Self {
         let database = |database| Database {
-            reader: Reader::new(database, &config.relay.nats, config.dispatch.options.journal_for_readers()),
+            reader: Reader::new(database, streams.clone()),
             session: None,
             is_only_watched: false,
         };
         Self {
             config,
+            streams,
             databases: crate::consumers::Consumers::new(config, None).databases.iter().map(database).collect(),
         }
     }
 
     /// Returns what is not processed. It adds the ends of other services' streams, when it first sees their consumers.
-    pub(super) async fn unfinished(&mut self, client: &Client, ends: &mut Ends) -> Result<Vec<Unfinished>, Fault> {
+    pub(super) async fn unfinished(&mut self, ends: &mut Ends) -> Result<Vec<Unfinished>, Fault> {
         let (relay, mut unfinished) = (&self.config.relay, Vec::new());
         for database in &mut self.databases {
             let (consumers, fault) = Box::pin(database.reader.read()).await;
@@ -58,9 +60,9 @@ impl<'a> Consumers<'a> {
                 let stream = if consumer.stream.is_empty() { &relay.stream.stream } else { &consumer.stream };
                 let end = match ends.get(stream) {
                     Some(end) => *end,
-                    None => match StreamTimes::read(client, &relay.nats, stream).await {
+                    None => match self.streams.end(stream).await {
                         Err(fault) if fault.code == STREAM_MISSING => 0,
-                        found => found?.last,
+                        found => found?,
                     },
                 };
                 ends.insert(stream.clone(), end);

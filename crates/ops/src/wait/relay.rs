@@ -6,7 +6,6 @@ use waljet_config::error::CONFIG_CONFLICT;
 use waljet_event::Lsn;
 use waljet_fault::{Fault, command};
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_jetstream::{Client, StreamTimes};
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::poll::POLLED;
@@ -22,6 +21,7 @@ use super::report::Unfinished;
 use crate::dev_locks::Held;
 use crate::overview::Part;
 use crate::problem::counted;
+use crate::streams::Streams;
 
 /// Returns a position that is after all earlier commits. An idle relay may take minutes to store its position, but does
 /// so at once when it has moved by 64 KiB. So this writes as much, as a logical message that no relay publishes.
@@ -43,11 +43,11 @@ pub(super) struct Relay<'a> {
     polled: PolledDatabase,
     dead_letters: RelayDeadLetters,
     timers: Option<Timers>,
-    client: Option<Client>,
+    streams: &'a Streams,
 }
 
 impl<'a> Relay<'a> {
-    pub(super) fn new(config: &'a Config, database: &'a SqlSession) -> Self {
+    pub(super) fn new(config: &'a Config, database: &'a SqlSession, streams: &'a Streams) -> Self {
         let options = &config.relay;
         Self {
             options,
@@ -56,20 +56,12 @@ impl<'a> Relay<'a> {
             polled: PolledDatabase::new(options.source.clone()),
             dead_letters: RelayDeadLetters::new(options),
             timers: None,
-            client: None,
+            streams,
         }
     }
 
     pub(super) fn stream_name(&self) -> &str {
         &self.options.stream.stream
-    }
-
-    pub(super) async fn client(&mut self) -> Result<Client, Fault> {
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => Box::pin(waljet_jetstream::connect(&self.options.nats)).await?,
-        };
-        Ok(self.client.insert(client).clone())
     }
 
     /// Returns the timers that were due at a moment, and have not fired. Those that `waljet copy` has paused never will.
@@ -135,10 +127,9 @@ impl<'a> Relay<'a> {
             return waiting("it has not stored the dead letters yet that were let go");
         }
 
-        let client = self.client().await?;
-        *end = match StreamTimes::read(&client, &self.options.nats, self.stream_name()).await {
+        *end = match self.streams.end(self.stream_name()).await {
             Err(fault) if fault.code == STREAM_MISSING => return waiting(&fault.summary()),
-            stream => stream?.last,
+            end => end?,
         };
         if checkpoint.and_then(|checkpoint| checkpoint.stream).is_some_and(|stored| stored.last_sequence > *end) {
             return waiting("the stream has lost messages, which are not stored again yet");

@@ -6,13 +6,13 @@ use waljet_deliver::AfterDeadLetter;
 use waljet_deliver::error::TABLES;
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::{Fault, command, shell_operand, shell_option};
-use waljet_jetstream::{Client, StreamTimes};
 use waljet_job::halt;
 use waljet_postgres::SqlSession;
 use waljet_postgres::error::PRIVILEGE;
 
 use super::report::Unfinished;
 use crate::overview::Part;
+use crate::streams::Streams;
 
 /// So many targets are listed. Those with waiting events come first.
 const MOST_LISTED: usize = 50;
@@ -24,6 +24,7 @@ const IS_USED: &str = "SELECT 1 FROM pg_class
 pub(super) struct Targets<'a> {
     config: &'a Config,
     database: &'a SqlSession,
+    streams: &'a Streams,
 }
 
 /// What the deliverer has saved.
@@ -48,18 +49,18 @@ struct Target {
 }
 
 impl<'a> Targets<'a> {
-    pub(super) fn new(config: &'a Config, database: &'a SqlSession) -> Self {
-        Self { config, database }
+    pub(super) fn new(config: &'a Config, database: &'a SqlSession, streams: &'a Streams) -> Self {
+        Self { config, database, streams }
     }
 
-    pub(super) async fn unfinished(&self, client: &Client, end: u64) -> Result<Vec<Unfinished>, Fault> {
+    pub(super) async fn unfinished(&self, end: u64) -> Result<Vec<Unfinished>, Fault> {
         let (relay, is_configured) = (&self.config.relay, !self.config.deliver.options.targets.is_empty());
         if !is_configured && self.database.first_column("look for targets", IS_USED).await?.is_empty() {
             return Ok(Vec::new());
         }
         let saved = self.read(end).await?;
         let has_unread = saved.head < end && {
-            let stream = StreamTimes::read(client, &relay.nats, &relay.stream.stream).await?;
+            let stream = self.streams.times_after(&relay.stream.stream, saved.head).await?;
             stream.next(&relay.stream.subject_space, saved.head + 1).await?.is_some_and(|(next, _)| next <= end)
         };
         let mut unfinished = Vec::new();

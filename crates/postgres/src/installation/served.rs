@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -22,6 +23,9 @@ use crate::sql::quote_literal;
 
 /// A lease ends so long after its last renewal.
 pub const STORE_LEASE: Duration = Duration::from_secs(4);
+
+/// The name of the store of all processes with a shared NATS server.
+pub const SHARED_STORE: &str = "shared";
 
 /// What the database knows about its installation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -263,10 +267,26 @@ impl Served {
         Ok(!self.rows("take the lease of the store", &sql).await?.is_empty())
     }
 
-    /// Renews the lease. That also works after its end, as long as no other process has taken one since.
-    pub async fn renew_lease(&self, place: &str) -> Result<bool, Fault> {
+    /// Replaces the settings for other commands. Returns `false` if the tables are too old for them, and for a state.
+    pub async fn store_settings(&self, settings: Option<&Value>) -> Result<bool, Fault> {
+        const CONTEXT: &str = "store the settings for other commands";
+        let sql =
+            "SELECT 1 FROM pg_attribute WHERE attrelid = 'waljet.installation'::regclass AND attname = 'settings'";
+        if self.rows(CONTEXT, sql).await?.is_empty() {
+            return Ok(false);
+        }
+        let settings = settings.map_or_else(|| "NULL".to_owned(), ascii_literal);
+        let sql = format!("UPDATE waljet.installation SET settings = {settings} WHERE slot = {}", self.slot);
+        self.rows(CONTEXT, &sql).await.map(|_| true)
+    }
+
+    /// Renews the lease, and stores a new state of the process. That also works after the end of the lease, as long as no
+    /// other process has taken one since.
+    pub async fn renew_lease(&self, place: &str, state: Option<&Value>) -> Result<bool, Fault> {
+        let state = state.map(|state| format!(", state = {}, state_at = clock_timestamp()", ascii_literal(state)));
         let sql = format!(
-            "UPDATE waljet.store_lease SET renewed_at = clock_timestamp() WHERE process = {} AND {} RETURNING 1",
+            "UPDATE waljet.store_lease SET renewed_at = clock_timestamp(){} WHERE process = {} AND {} RETURNING 1",
+            state.unwrap_or_default(),
             self.process,
             self.is_at(place)
         );
@@ -322,7 +342,19 @@ impl Served {
     }
 }
 
+/// Writes JSON as a literal that a database of any encoding accepts.
+fn ascii_literal(json: &Value) -> String {
+    let mut ascii = String::new();
+    for unit in json.to_string().encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
+            _ => ascii.push_str(&format!("\\u{unit:04x}")),
+        }
+    }
+    quote_literal(&ascii)
+}
+
 /// Returns the condition for a lease that has not ended. One from the future is from before the clock was set back.
-fn is_current() -> String {
+pub(super) fn is_current() -> String {
     format!("(abs(extract(epoch FROM clock_timestamp() - renewed_at)) < {})", STORE_LEASE.as_secs())
 }

@@ -1,5 +1,6 @@
 //! The turns of `waljet dev`. It begins anew whenever the database has become another one, or was reset.
 
+use std::cell::OnceCell;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use super::database::{self, Database, Identity};
 use super::notices::{Notice, Watch, leftovers};
 use super::{Dev, Host};
 use crate::plan::{Installation, Prepared, Turn};
+use crate::process::CompanionHandles;
 
 /// So many of the events that a new database has already are shown.
 const FIRST_EVENTS: u64 = 100;
@@ -156,7 +158,7 @@ impl Turn for DevTurn<'_> {
         &self.prepared
     }
 
-    fn watch<'a>(&'a self, _: &'a Service<'a>) -> LocalBoxFuture<'a, ()> {
+    fn watch<'a>(&'a self, _: &'a Service<'a>, _: &'a OnceCell<CompanionHandles>) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
             let (Turns { dev, host, database, cause, .. }, known) = (self.turns, self.turns.known.borrow().clone());
             let reason = tokio::select! {

@@ -11,7 +11,7 @@ use crate::dispatcher;
 use crate::health::{Health, Readiness};
 
 /// What a process shows besides its main part.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct CompanionHandles {
     pub(crate) dispatcher: Option<Monitor>,
     pub(crate) deliverer: Option<DelivererHandle>,
@@ -68,6 +68,10 @@ impl CompanionHandles {
     }
 
     pub(super) fn status(&self) -> CompanionsStatus {
+        CompanionsStatus { parts: self.parts(), dispatch: self.dispatcher().map(Monitor::status) }
+    }
+
+    pub(crate) fn parts(&self) -> Vec<PartStatus> {
         let part = |name: &str, Health { not_ready: reason, code, standby, .. }: Health| PartStatus {
             name: name.to_owned(),
             ready: reason.is_none(),
@@ -77,7 +81,6 @@ impl CompanionHandles {
         };
         let dispatcher = self.dispatcher.iter().map(|monitor| part("dispatch", self.health_of_dispatcher(monitor)));
         let deliverer = self.deliverer.iter().map(|deliverer| part("deliver", deliverer.health()));
-        let dispatch = self.dispatcher().map(Monitor::status);
-        CompanionsStatus { parts: dispatcher.chain(deliverer).collect(), dispatch }
+        dispatcher.chain(deliverer).collect()
     }
 }

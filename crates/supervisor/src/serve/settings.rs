@@ -14,6 +14,7 @@ use waljet_job::{Failure, halt};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::SERVE;
 use waljet_postgres::Fence;
+use waljet_postgres::installation::served::SHARED_STORE;
 use waljet_relay::service::OnGap;
 use waljet_relay::{DeadLetterStore, RelayOptions};
 
@@ -120,7 +121,7 @@ impl Base {
 
     /// Returns the name of its store. All processes with a shared server have the same.
     pub(super) fn store(&self) -> &str {
-        if self.own_nats.is_some() { &self.process } else { "shared" }
+        if self.own_nats.is_some() { &self.process } else { SHARED_STORE }
     }
 
     /// Returns where the installation runs, according to this process.

@@ -1,6 +1,6 @@
 //! One turn of `waljet serve`: how it gets the lease for its store, keeps it, and gives it back.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
@@ -24,6 +24,7 @@ use waljet_relay::service::Service;
 use waljet_relay::source::is_read;
 
 use super::Context;
+use super::state::State;
 use crate::machine::settings_file::{SettingsFile, create_own};
 use crate::plan::{Prepared, Turn, Waited};
 use crate::probes::Probes;
@@ -40,6 +41,8 @@ pub(super) struct ServeTurn<'a> {
     prepared: Prepared,
     place: String,
     has_lease: Cell<bool>,
+    /// Whether commands take the state of this process from the database.
+    shows_state: Cell<bool>,
 }
 
 /// What a process has while it stands by.
@@ -74,11 +77,15 @@ impl Turn for ServeTurn<'_> {
         })
     }
 
-    fn watch<'a>(&'a self, relay: &'a Service<'a>) -> LocalBoxFuture<'a, ()> {
+    fn watch<'a>(
+        &'a self,
+        relay: &'a Service<'a>,
+        companions: &'a OnceCell<CompanionHandles>,
+    ) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
             let _settings = self.prepared.inputs.settings.as_ref().and_then(publish);
             tokio::select! {
-                () = self.keep_lease() => {}
+                () = self.keep_lease(State::new(relay, companions)) => {}
                 // This cannot wait until the parts have stopped: the lease may have ended by then.
                 () = self.database_changed() => self.complete_journal().await,
                 never = self.keep_stream(relay) => match never {},
@@ -99,7 +106,13 @@ impl Turn for ServeTurn<'_> {
 
 impl<'a> ServeTurn<'a> {
     pub(super) fn new(context: &'a Context<'a>, prepared: Prepared) -> Self {
-        Self { context, prepared, place: context.base.place(), has_lease: Cell::new(false) }
+        Self {
+            context,
+            prepared,
+            place: context.base.place(),
+            has_lease: Cell::new(false),
+            shows_state: Cell::new(false),
+        }
     }
 
     /// Keeps the store filled until the process has a lease, or has to begin again.
@@ -188,10 +201,19 @@ impl<'a> ServeTurn<'a> {
             return Ok(None);
         }
         self.has_lease.set(true);
+        self.store_settings().await?;
         // The other process has written the end of its journal since the last look. Nobody renews the lease yet, so
         // what takes longer is left to the relay.
         let filled = timeout(STORE_LEASE / 2, self.fill(waiting)).await;
         Ok(Some(if matches!(filled, Ok(Ok(Filled::Outdated))) { Waited::Outdated } else { Waited::MayLead }))
+    }
+
+    /// Lets commands on other machines find the events, if they cannot reach the NATS server.
+    async fn store_settings(&self) -> Result<(), Fault> {
+        let Context { base, database, .. } = self.context;
+        let settings = base.own_nats.is_some().then(|| serde_json::json!(self.prepared.config.stored_settings));
+        self.shows_state.set(database.store_settings(settings.as_ref()).await? && settings.is_some());
+        Ok(())
     }
 
     /// Ends when the built-in store may have events that the database has lost. No part can connect to it from then on.
@@ -209,7 +231,11 @@ impl<'a> ServeTurn<'a> {
             return;
         }
         let complete = async {
-            if self.context.database.renew_lease(&self.place).await? { journal::complete(&relay).await } else { Ok(()) }
+            if self.context.database.renew_lease(&self.place, None).await? {
+                journal::complete(&relay).await
+            } else {
+                Ok(())
+            }
         };
         // After that time, another process may lead.
         let error = match timeout(STORE_LEASE, complete).await {
@@ -221,12 +247,16 @@ impl<'a> ServeTurn<'a> {
     }
 
     /// Ends when the lease is lost. While the database does not answer, no part can do anything, so that is no reason.
-    async fn keep_lease(&self) {
+    async fn keep_lease(&self, mut state: State<'_>) {
         let database = self.context.database.beside_parts(&self.prepared.config.relay.source.connect).await;
         loop {
-            sleep(RENEW).await;
-            match database.renew_lease(&self.place).await {
-                Ok(true) => {}
+            tokio::select! {
+                () = sleep(RENEW) => {}
+                () = state.has_become_ready(), if self.shows_state.get() => {}
+            }
+            let changed = if self.shows_state.get() { state.if_changed() } else { None };
+            match database.renew_lease(&self.place, changed.as_ref()).await {
+                Ok(true) => changed.into_iter().for_each(|changed| state.note_stored(changed)),
                 Ok(false) => break,
                 // The parts report the database.
                 Err(fault) if fault.action == Action::Retry => continue,

@@ -78,6 +78,13 @@ enum Origin {
     Table,
 }
 
+impl Replay {
+    /// A dry run that reads only the table or the WAL does not.
+    pub(super) fn needs_nats(&self) -> bool {
+        self.yes || self.subject.is_some() || self.from_lsn.is_some() && !matches!(self.from, Origin::Wal)
+    }
+}
+
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use waljet_dispatch::store::ConsumerRow;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
-use waljet_jetstream::{Client, Gap, StreamSearch, StreamTimes};
+use waljet_jetstream::Gap;
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
@@ -22,6 +22,7 @@ use crate::consumers::given_up::Span;
 use crate::consumers::reading::{removed_after, stream_of};
 use crate::earlier;
 use crate::error::CONSUMER;
+use crate::streams::{StreamTimes, Streams};
 
 /// How long the comparison with the outbox may take. A gap can be accepted without it.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -89,11 +90,16 @@ pub(super) fn start(consumer: Option<&ConsumerRow>) -> Timestamp {
 
 impl Loss {
     /// Reads the servers. `replays` are the runs whose copies are looked for.
-    pub(super) async fn find(relay: &RelayOptions, consumer: Option<&ConsumerRow>, replays: &[String]) -> Self {
+    pub(super) async fn find(
+        relay: &RelayOptions,
+        streams: &Streams,
+        consumer: Option<&ConsumerRow>,
+        replays: &[String],
+    ) -> Self {
         let Some(consumer) = consumer else {
             return Self { damage: None, outbox: Outbox::Unknown("the consumer has no position".to_owned()) };
         };
-        let search = match Search::open(relay, consumer).await {
+        let search = match Search::open(relay, streams, consumer).await {
             Ok(search) => search,
             Err(fault) => return Self { damage: None, outbox: Outbox::Unknown(fault.summary()) },
         };
@@ -109,7 +115,7 @@ impl Loss {
 struct Search<'a> {
     relay: &'a RelayOptions,
     consumer: &'a ConsumerRow,
-    client: Client,
+    streams: &'a Streams,
     stream: StreamTimes,
     damage: Damage,
     /// The consumer continues after this sequence.
@@ -130,9 +136,8 @@ struct InStream {
 }
 
 impl<'a> Search<'a> {
-    async fn open(relay: &'a RelayOptions, consumer: &'a ConsumerRow) -> Result<Self, Fault> {
-        let client = waljet_jetstream::connect(&relay.nats).await?;
-        let stream = stream_of(&client, &relay.nats, consumer).await?;
+    async fn open(relay: &'a RelayOptions, streams: &'a Streams, consumer: &'a ConsumerRow) -> Result<Self, Fault> {
+        let stream = stream_of(streams, consumer, 0).await?;
         let position = consumer.position;
         let gap = stream.gap(consumer.stream_created, consumer.stream_position()).await?;
         if matches!(gap, Some(Gap::Recreated | Gap::WentBack)) {
@@ -140,12 +145,15 @@ impl<'a> Search<'a> {
             let continues_after = stream.last_before(Timestamp(read_at.0 + 1)).await?;
             // The stream's end is no limit, since the relay may still be storing these events.
             let damage = Damage::WentBack { stored_again: position.saturating_sub(continues_after) };
-            return Ok(Self { relay, consumer, client, stream, damage, continues_after });
+            return Ok(Self { relay, consumer, streams, stream, damage, continues_after });
         }
-        let requests = waljet_stream::Requests::new(client.clone(), &relay.nats.js_prefix());
+        let without_rows =
+            streams.broker(&consumer.stream, consumer.subjects.clone()).await?.lost_after(position).await;
+        let without_rows = without_rows.map_err(|refused| refused.fault("look for the rows of events"))?;
+        let without_rows: u64 = without_rows.iter().map(|(first, last)| last - first + 1).sum();
         let in_front = stream.first.saturating_sub(position + 1);
-        let damage = Damage::Removed(in_front + removed_after(&requests, consumer).await?);
-        Ok(Self { relay, consumer, client, stream, damage, continues_after: position })
+        let damage = Damage::Removed(in_front + without_rows + removed_after(streams, consumer).await?);
+        Ok(Self { relay, consumer, streams, stream, damage, continues_after: position })
     }
 
     async fn outbox(&self, replays: &[String]) -> Result<Outbox, Fault> {
@@ -172,7 +180,7 @@ impl<'a> Search<'a> {
     /// A relay that has not run since the loss has not stored its gap, but its checkpoint is ahead of the stream.
     async fn relay_has_gap(&self) -> Result<bool, Fault> {
         let known = checkpoint::load(self.relay).await.ok().flatten().and_then(|checkpoint| checkpoint.stream);
-        let last = stream_of(&self.client, &self.relay.nats, self.consumer).await?.last;
+        let last = self.streams.end(&self.consumer.stream).await?;
         let is_ahead = known.is_some_and(|known| known.stream == self.consumer.stream && known.last_sequence > last);
         Ok(is_ahead || waljet_relay::gap::pending(self.relay).await.is_some())
     }
@@ -231,8 +239,7 @@ impl<'a> Search<'a> {
 
     async fn stored(&self, replays: &[String]) -> Result<InStream, Fault> {
         let name = self.consumer.stream.as_str();
-        let search =
-            StreamSearch::open(&self.client, &self.relay.nats, (name, &self.relay.stream.subject_space)).await?;
+        let search = self.streams.search(name, &self.relay.stream.subject_space).await?;
         let first = self.stream.last_before(Timestamp(start(Some(self.consumer)).0 - BROKER_BEHIND)).await? + 1;
         let mut stored = InStream::default();
         let mut take = |message: Message| {
@@ -262,7 +269,7 @@ impl<'a> Search<'a> {
         let InStream { events, last_commit, .. } = stored;
         // The relay has yet to publish later rows. An empty stream still knows the time of its last message.
         let published_until = last_commit.or(match self.damage {
-            Damage::Removed(_) => self.stream.last_at.map(|at| Timestamp(at.0 + BROKER_SLIGHTLY_BEHIND)),
+            Damage::Removed(_) => self.stream.last_at().map(|at| Timestamp(at.0 + BROKER_SLIGHTLY_BEHIND)),
             Damage::WentBack { .. } => None,
         });
         move |(id, created_at): &Row| {

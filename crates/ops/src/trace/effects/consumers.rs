@@ -5,7 +5,7 @@ use waljet_dispatch::store::DeclaredType;
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
 use waljet_fault::{Fault, command, shell_operand};
-use waljet_jetstream::{DurableConsumer, DurableConsumers};
+use waljet_jetstream::DurableConsumer;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
 
@@ -15,6 +15,7 @@ use crate::Redaction;
 use crate::consumers::reading::{Reader, connect};
 use crate::consumers::{ConsumerState, GivenUp, given_up};
 use crate::overview::{Part, of_durable};
+use crate::streams::{DurableConsumers, Streams};
 use crate::trace::finding::Finding;
 use crate::trace::found_message::FoundMessage;
 
@@ -42,8 +43,7 @@ pub(super) async fn of_database(
     let (tables, mut verdicts) = (connect(database).await?, Vec::new());
     let rows = tables.consumers().await?;
     tables.check_declarations_readable().await?;
-    let (states, fault) =
-        Reader::new(database, &config.relay.nats, config.dispatch.options.journal_for_readers()).read().await;
+    let (states, fault) = Reader::new(database, Streams::new(config)).read().await;
     if states.is_empty() {
         return fault.map_or(Ok(verdicts), Err);
     }

@@ -1,8 +1,9 @@
 //! How far the targets are with some events.
 
+use tokio::sync::OnceCell;
 use waljet_config::Config;
 use waljet_deliver::error::TABLES;
-use waljet_deliver::{AttemptLog, Mismatch, TargetRow, TargetStatus, Targets};
+use waljet_deliver::{Mismatch, TargetRow, TargetStatus, Targets};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::{Fault, command, shell_operand};
 use waljet_postgres::consumers::EventProgress;
@@ -13,7 +14,7 @@ use super::{MOST_PASSING, Thoroughness, Verdict, Verdicts};
 use crate::Redaction;
 use crate::overview::{Part, of_target};
 use crate::trace::finding::Finding;
-use crate::webhooks::source;
+use crate::webhooks::attempts;
 
 /// For how many targets the log of attempts is read.
 const MOST_LOGS: usize = 20;
@@ -57,13 +58,10 @@ pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoro
         }
     };
     targets.progress(options, &places, each).await?;
-    if with_logs.is_empty() {
-        return Ok(verdicts);
-    }
-    let source = source(config).await?;
+    let source = OnceCell::new();
     for (place, target) in with_logs {
         let (index, verdict) = &mut verdicts[place];
-        let log = AttemptLog::of(&targets, &source, &target).await.unwrap_or_default();
+        let log = attempts(config, (&targets, &source), &target).await.unwrap_or_default();
         let last = log.iter().rfind(|attempt| attempt.is_of(events[*index].event.original_id()));
         if let Some(last) = last.filter(|attempt| attempt.reason.is_none()) {
             let step = Step::new(&target.name, StepState::Done, format!("accepted at {}", last.at));

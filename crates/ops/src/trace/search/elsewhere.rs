@@ -125,7 +125,7 @@ async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) ->
 
 /// Reads until it has the event's own message, or the request allows no further step.
 async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) -> Result<OfStream, Fault> {
-    let (stream, began) = (open_other_stream(&config.relay, name).await?, Instant::now());
+    let (stream, began) = (open_other_stream(config, name).await?, Instant::now());
     let all = stream.sequences();
     let (mut oldest, mut messages, mut is_too_old) = (all.end, Vec::new(), false);
     while oldest > all.start && messages.iter().all(FoundMessage::is_copy) {

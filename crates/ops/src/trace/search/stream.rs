@@ -2,22 +2,25 @@
 //!
 //! It keeps only the wanted messages, and these without their payloads. So its memory does not grow with the stream.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use waljet_config::Config;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
-use waljet_jetstream::{Client, SeekTarget, StreamSearch};
 use waljet_job::Reporter;
 use waljet_relay::RelayOptions;
+use waljet_stream::Event;
 
 use super::{Results, SearchRequest, Searched};
+use crate::streams::{StreamSearch, Streams};
 use crate::tail::Templates;
 use crate::trace::finding::State;
 use crate::trace::found_message::FoundMessage;
 use crate::trace::outbox::{Outbox, OutboxRow};
+use crate::trace::wanted::Wanted;
 
 /// How many messages are read on each side of the place where that of a row is expected: at first, and if it is not
 /// among them. Transactions are not committed in the order of their rows.
@@ -40,33 +43,28 @@ struct Search<'a> {
     results: &'a mut Results,
 }
 
-pub(in crate::trace) async fn open_stream(relay: &RelayOptions) -> Result<(Client, StreamSearch), Fault> {
-    let client = Box::pin(waljet_jetstream::connect(&relay.nats)).await?;
-    let stream = StreamSearch::open(&client, &relay.nats, (&relay.stream.stream, &relay.stream.subject_space)).await?;
-    Ok((client, stream))
+pub(in crate::trace) async fn open_stream(config: &Config) -> Result<StreamSearch, Fault> {
+    Streams::new(config).search(&config.relay.stream.stream, &config.relay.stream.subject_space).await
 }
 
 /// Opens the stream of another service, with all of its subjects.
-pub(in crate::trace) async fn open_other_stream(relay: &RelayOptions, name: &str) -> Result<StreamSearch, Fault> {
-    let client = Box::pin(waljet_jetstream::connect(&relay.nats)).await?;
-    StreamSearch::open(&client, &relay.nats, (name, ">")).await
+pub(in crate::trace) async fn open_other_stream(config: &Config, name: &str) -> Result<StreamSearch, Fault> {
+    Streams::new(config).search(name, ">").await
 }
 
 /// Adds the wanted messages to the results, and how far back it has looked.
 pub(super) async fn search(
-    relay: &RelayOptions,
+    config: &Config,
     request: &SearchRequest,
     templates: &Templates,
     results: &mut Results,
     reporter: &dyn Reporter,
 ) -> Result<(), Fault> {
-    let (client, stream) = open_stream(relay).await?;
+    let (relay, streams) = (&config.relay, Streams::new(config));
+    let stream = streams.search(&relay.stream.stream, &relay.stream.subject_space).await?;
     let all = stream.sequences();
-    let start = match request.since.map(SeekTarget::Time) {
-        Some(time) => {
-            let (name, space) = (&relay.stream.stream, &relay.stream.subject_space);
-            Box::pin(waljet_jetstream::seek(&client, &relay.nats, name, space, time)).await?.sequence
-        }
+    let start = match request.since {
+        Some(time) => streams.first_since(&relay.stream.stream, time).await?,
         None => all.start,
     };
     let [start, end] = [start, request.before.unwrap_or(all.end)].map(|sequence| sequence.clamp(all.start, all.end));
@@ -158,6 +156,13 @@ impl Search<'_> {
     async fn read(&mut self, range: Range<u64>, most: usize) -> Result<(usize, Option<u64>), Fault> {
         let Self { relay, request: SearchRequest { wanted, .. }, templates, stream, results } = self;
         let (mut newest, mut has_more) = (VecDeque::new(), false);
+        let known: HashSet<String> =
+            results.findings.all.iter().map(|found| found.event.original_id().to_owned()).collect();
+        let has_known_id = |message| {
+            let event = Event::new(message, &relay.stream.stream);
+            known.contains(event.id()) || wanted.has_id_of(&event)
+        };
+        let are_ids_enough = most == 0 || matches!(wanted, Wanted::Id(_));
         let mut take = |message| {
             let stored = FoundMessage::new(message, &relay.stream.stream);
             let has_row = results.findings.get(stored.event.original_id()).is_some_and(|known| known.row.is_some());
@@ -168,14 +173,14 @@ impl Search<'_> {
                 has_more |= newest.len() > most && newest.pop_front().is_some();
             }
         };
-        stream.read(range, &mut take).await?;
+        stream.read_needed(range, are_ids_enough.then_some(&has_known_id), &mut take).await?;
         let found = (newest.len(), newest.front().filter(|_| has_more).map(|first| first.position.sequence));
         newest.into_iter().for_each(|stored| results.add_message(stored, wanted));
         Ok(found)
     }
 
     async fn next(&self, sequence: u64) -> Result<Option<FoundMessage>, Fault> {
-        Ok(self.stream.next(sequence).await?.map(|message| FoundMessage::new(message, &self.relay.stream.stream)))
+        Ok(self.stream.next_id(sequence).await?.map(|message| FoundMessage::new(message, &self.relay.stream.stream)))
     }
 
     /// Returns whether the message with the wanted id was found.

@@ -1,0 +1,87 @@
+//! The last attempts of each target in `waljet.target_attempt`, for a NATS server that ends with its process.
+
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Serialize;
+use waljet_fault::Fault;
+
+use super::database::{Database, decoded, json};
+use super::{TargetRow, Targets};
+use crate::attempts::{Attempt, Cursor, Logged, RING};
+use crate::rules::TargetId;
+
+/// The columns that are members of an [`Attempt`] in the same form.
+const MEMBERS: &str = "at, event_id, event_type, sequence, attempt, status, reason, latency_ms";
+
+/// An attempt whose response is in Base64, since the database's encoding may lack its characters.
+#[derive(Serialize)]
+struct Row {
+    target: TargetId,
+    /// Its place in the batch.
+    number: usize,
+    has_failed: bool,
+    key: String,
+    #[serde(flatten)]
+    attempt: Attempt,
+}
+
+impl Database {
+    /// Returns whether the table exists, and this role may change it.
+    pub(crate) async fn can_keep_attempts(&self) -> Result<bool, Fault> {
+        let sql = "SELECT 1 WHERE has_table_privilege(to_regclass('waljet.target_attempt'), 'UPDATE')";
+        self.run("look for the table of attempts", sql).await
+    }
+
+    /// Writes attempts over the oldest ones of their rings. Those of a target that was removed are left out.
+    pub(crate) async fn keep_attempts(&self, batch: Vec<Logged>) -> Result<(), Fault> {
+        let row = |(number, Logged { target, key, mut attempt })| {
+            attempt.response = attempt.response.map(|text| BASE64_STANDARD.encode(&*text).into());
+            Row { target, number, has_failed: attempt.reason.is_some(), key: key.to_string(), attempt }
+        };
+        let rows = json(&batch.into_iter().enumerate().map(row).collect::<Vec<_>>());
+        let changing = format!("number, key, response, {MEMBERS}");
+        let sql = format!(
+            "WITH new AS (SELECT * FROM json_populate_recordset(NULL::waljet.target_attempt, {rows})),
+            ring AS MATERIALIZED (
+                SELECT target, has_failed, (SELECT coalesce(max(number), 0) FROM waljet.target_attempt
+                    WHERE target = new.target AND has_failed = new.has_failed) AS last
+                FROM new JOIN waljet.target t ON t.id = target GROUP BY target, has_failed)
+            INSERT INTO waljet.target_attempt (target, has_failed, place, {changing})
+            SELECT target, has_failed, (last + row_number() OVER own) % {RING}, last + row_number() OVER own, key,
+                decode(encode(response, 'escape'), 'base64'), {MEMBERS}
+            FROM new JOIN ring USING (target, has_failed)
+            WINDOW own AS (PARTITION BY target, has_failed ORDER BY number)
+            ON CONFLICT (target, has_failed, place) DO UPDATE SET ({changing}) = (excluded.{})",
+            changing.replace(", ", ", excluded.")
+        );
+        self.run("store the last attempts", &sql).await.map(drop)
+    }
+
+    /// Removes old attempts, and those of removed targets. Returns whether the table had any rows.
+    pub(crate) async fn forget_attempts(&self, keep: Duration) -> Result<bool, Fault> {
+        let sql = format!(
+            "WITH old AS (DELETE FROM waljet.target_attempt
+                WHERE at < now() - interval '{} s' OR NOT EXISTS (SELECT FROM waljet.target t WHERE t.id = target))
+            SELECT 1 FROM waljet.target_attempt LIMIT 1",
+            keep.as_secs()
+        );
+        self.run("remove old attempts", &sql).await
+    }
+}
+
+impl Targets {
+    /// Reads the attempts of a target that the database has, the oldest one first.
+    pub async fn attempts(&self, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
+        let query = format!(
+            "SELECT {MEMBERS}, encode(response, 'base64') AS response FROM waljet.target_attempt WHERE target = {}",
+            target.id
+        );
+        let mut attempts: Vec<Attempt> = self.database().select("read the last attempts", &query).await?;
+        for response in attempts.iter_mut().filter_map(|attempt| attempt.response.as_mut()) {
+            *response = String::from_utf8_lossy(&decoded(response)).into();
+        }
+        attempts.sort_by_key(Cursor::of);
+        Ok(attempts)
+    }
+}

@@ -1,0 +1,27 @@
+//! Reads the status that the leader of `waljet serve` has stored with its lease.
+
+use std::time::Duration;
+
+use waljet_config::Config;
+use waljet_job::units::format_duration;
+use waljet_postgres::installation::Leader;
+
+use super::RunningRelay;
+use crate::served;
+
+/// Returns the status and where it is from, or why there is none.
+pub(super) async fn status(config: &Config) -> Result<(RunningRelay, String), String> {
+    let leader = served::leader(config).await.map_err(|fault| fault.summary())?;
+    let Leader { process, runs, silent_for, state, state_age } = leader.ok_or("no process of waljet serve works")?;
+    if !runs {
+        let time = format_duration(Duration::from_secs(silent_for as u64));
+        return Err(format!("waljet serve on {process} has not been heard of for {time}"));
+    }
+    let Some((relay, age)) = state.as_deref().and_then(RunningRelay::parse).zip(state_age) else {
+        return Err(format!(
+            "waljet serve on {process} has not stored its state: it is starting, or is of release 0.4.0"
+        ));
+    };
+    let from = format!("the database, where waljet serve on {process} stored it {age:.1} s ago");
+    Ok((relay.with("state_age_seconds", &age), from))
+}

@@ -1,0 +1,114 @@
+//! How commands and the status page read streams.
+//!
+//! The built-in NATS server of `waljet serve` has only the newest events, and only its own machine can reach it. So all
+//! that it cannot give comes from the [`Archive`] in PostgreSQL. No caller has to know where a message came from.
+
+mod search;
+mod times;
+
+use std::sync::Arc;
+
+use tokio::sync::OnceCell;
+use waljet_config::Config;
+use waljet_fault::Fault;
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_jetstream::{Client, DurableConsumer, NatsOptions};
+use waljet_job::now;
+use waljet_stream::reader::Stream;
+use waljet_stream::{Archive, Broker, Journal, Requests};
+
+pub(crate) use self::search::StreamSearch;
+pub(crate) use self::times::StreamTimes;
+
+/// The streams of an installation. It connects when it is first used.
+#[derive(Clone, Debug)]
+pub(crate) struct Streams {
+    nats: NatsOptions,
+    client: OnceCell<Client>,
+    is_store_elsewhere: bool,
+    journal: Option<Arc<dyn Journal>>,
+    archive: Option<Arc<dyn Archive>>,
+    /// The subjects of the archive's messages.
+    space: String,
+}
+
+/// A stream with the consumers that NATS keeps. Those of a built-in server are seen only beside its process.
+#[derive(Clone, Debug)]
+pub(crate) struct DurableConsumers {
+    pub(crate) last_sequence: u64,
+    pub(crate) subjects: Vec<String>,
+    pub(crate) consumers: Vec<DurableConsumer>,
+    pub(crate) times: Arc<StreamTimes>,
+}
+
+impl Streams {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            nats: config.relay.nats.clone(),
+            client: OnceCell::new(),
+            is_store_elsewhere: config.servers.is_store_elsewhere,
+            journal: config.dispatch.options.journal_for_readers(),
+            archive: waljet_relay::journal::archive(&config.relay),
+            space: config.relay.stream.subject_space.clone(),
+        }
+    }
+
+    /// Connects to NATS, unless its server is on another machine.
+    pub(crate) async fn client(&self) -> Result<Option<&Client>, Fault> {
+        if self.is_store_elsewhere {
+            return Ok(None);
+        }
+        self.client.get_or_try_init(|| Box::pin(waljet_jetstream::connect(&self.nats))).await.map(Some)
+    }
+
+    /// Lets the next request open a new connection to NATS.
+    pub(crate) fn disconnect(&mut self) {
+        self.client.take();
+    }
+
+    /// Finds a stream, to see it as the owner of a consumer with these subjects does.
+    pub(crate) async fn broker(&self, name: &str, subjects: Vec<String>) -> Result<Broker, Fault> {
+        match self.client().await? {
+            Some(client) => Box::pin(Broker::find(self.requests(client), Some(name.to_owned()), subjects)).await,
+            None => Ok(Broker::archived(self.only_archive(name)?, subjects)),
+        }
+    }
+
+    /// Finds a stream, to read whole events.
+    pub(crate) async fn events(&self, name: &str, subjects: &str) -> Result<Stream, Fault> {
+        match self.client().await? {
+            Some(client) => Box::pin(Stream::open(self.requests(client), name, subjects)).await,
+            None => Box::pin(Stream::archived(self.only_archive(name)?, subjects)).await,
+        }
+    }
+
+    pub(crate) async fn durable_consumers(&self, name: &str) -> Result<DurableConsumers, Fault> {
+        let (times, subjects, consumers) = match self.client().await? {
+            Some(client) => {
+                let found = waljet_jetstream::DurableConsumers::read(client, &self.nats, name, now()).await?;
+                (self.times_of_store(name, found.times), found.subjects, found.consumers)
+            }
+            None => (self.times(name).await?, vec![self.space.clone()], Vec::new()),
+        };
+        Ok(DurableConsumers { last_sequence: times.last, subjects, consumers, times: Arc::new(times) })
+    }
+
+    fn requests(&self, client: &Client) -> Requests {
+        let requests = Requests::new(client.clone(), &self.nats.js_prefix());
+        requests.with_journal(self.journal.clone()).with_archive(self.archive.clone())
+    }
+
+    fn archive_of(&self, name: &str) -> Option<Arc<dyn Archive>> {
+        self.archive.clone().filter(|archive| archive.stream() == name)
+    }
+
+    /// Returns the archive of a stream for which there is no other source.
+    fn only_archive(&self, name: &str) -> Result<Arc<dyn Archive>, Fault> {
+        self.archive_of(name).ok_or_else(|| {
+            let what =
+                format!("waljet serve has no stream {name:?}: its built-in NATS server keeps only its own events");
+            Fault::new(STREAM_MISSING, what)
+                .hint("to read other streams, give waljet serve a shared server in NATS_URL")
+        })
+    }
+}

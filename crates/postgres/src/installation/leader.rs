@@ -1,0 +1,67 @@
+//! Reads what the leader of `waljet serve` has stored for commands on other machines.
+
+use serde::Deserialize;
+use waljet_fault::Fault;
+
+use super::Installation;
+use super::places::RUN;
+use super::served::{SHARED_STORE, is_current};
+
+/// An installation whose present or last leader has a built-in NATS server.
+#[derive(Clone, Debug, Deserialize)]
+pub struct BuiltIn {
+    /// The name of its checkpoint.
+    pub slot: String,
+    /// The settings of that process, as JSON. Release 0.4.0 stores none.
+    pub settings: Option<String>,
+    /// The process that has the lease, or has ended without giving it back.
+    pub leader: Option<Leader>,
+}
+
+/// A row of `waljet.store_lease`. Its ages are in seconds, by the database's clock.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Leader {
+    /// Host and process id.
+    pub process: String,
+    /// Whether its lease is valid.
+    pub runs: bool,
+    /// The age of the last renewal.
+    pub silent_for: f64,
+    /// Its status, as JSON.
+    pub state: Option<String>,
+    /// The age of that status.
+    pub state_age: Option<f64>,
+}
+
+impl BuiltIn {
+    /// Returns whether a process has the lease.
+    #[must_use]
+    pub fn runs(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.runs)
+    }
+}
+
+impl Installation {
+    /// Reads the installations with a built-in NATS server, of all slots.
+    pub async fn built_in(&self) -> Result<Vec<BuiltIn>, Fault> {
+        if !self.has("installation") {
+            return Ok(Vec::new());
+        }
+        // Through `to_json`, the columns that older tables lack are NULL.
+        let sql = format!(
+            "SELECT json_agg(found ORDER BY slot) FROM (
+                SELECT i.slot, to_json(i) ->> 'settings' AS settings, to_json(leader) AS leader
+                FROM waljet.installation i LEFT JOIN LATERAL (
+                    SELECT split_part(process, ' ', 1) AS process, store, {} AS runs, to_json(l) ->> 'state' AS state,
+                        extract(epoch FROM clock_timestamp() - renewed_at) AS silent_for,
+                        extract(epoch FROM clock_timestamp() - (to_json(l) ->> 'state_at')::timestamptz) AS state_age
+                    FROM waljet.store_lease l WHERE slot = i.slot ORDER BY renewed_at DESC LIMIT 1) leader ON true
+                WHERE place IS NOT NULL AND coalesce(store <> '{SHARED_STORE}', to_json(i) ->> 'settings' IS NOT NULL)
+                    AND (runs OR NOT EXISTS (SELECT FROM waljet.installation WHERE slot = '{RUN}' || i.slot))) found",
+            is_current()
+        );
+        let tables = ["installation", "store_lease"];
+        let found = self.control.value_as_owner("read the state of waljet serve", &tables, &sql).await?;
+        Ok(found.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+    }
+}
