@@ -9,6 +9,7 @@ use crate::pages::{Terminal, prints};
 
 /// Only the process of production has this name. All other commands have another one.
 const PRODUCTION: &str = "WALJET_SERVE__NAME=production waljet serve";
+const DEV: &str = "WALJET_POSTGRES__SOURCE=poll waljet dev";
 const COMMANDS: [&str; 3] = ["init", "check", "status"];
 const PARTS: [&str; 3] = ["run --with dispatch", "deliver", "dispatch"];
 const HAS_HAD_RELAY: &str = "pg_stat_get_tuples_updated('waljet.checkpoint'::regclass) > 0";
@@ -93,10 +94,10 @@ async fn run_after_serve_continues_after_a_crash_until_serve_is_back() -> Result
 
 async fn check(rig: &Rig, source: &str, (kind, flags, answer): (Kind, &str, &str)) -> Result<()> {
     let (mut terminal, url) = (shell(rig, source)?, rig.postgres.url());
-    let of_dev = refusal(&terminal, "waljet dev", "other-installation").await?;
+    let of_dev = refusal(&terminal, DEV, "other-installation").await?;
     if let Ok(declare) = hint(&of_dev, answer) {
         terminal.run(declare)?;
-        becomes_ready(rig, &terminal, "waljet dev").await?;
+        becomes_ready(rig, &terminal, DEV).await?;
         ensure!(!holds(&url, FIRED).await?);
         return Ok(());
     }
