@@ -4,17 +4,19 @@
 
 use waljet_fault::Code;
 use waljet_jetstream::error::{
-    ACK_TIMEOUT, BATCH, BROKER, DISCONNECTED, JETSTREAM_UNAVAILABLE, RESOURCES, STREAM_CREATE, STREAM_LEADERLESS,
-    STREAM_MISSING, TIMEOUT, UNREACHABLE,
+    ACK_TIMEOUT, BATCH, BROKER, DISCONNECTED, FENCE, JETSTREAM_UNAVAILABLE, RESOURCES, STREAM_CREATE,
+    STREAM_LEADERLESS, STREAM_MISSING, TIMEOUT, UNREACHABLE,
 };
 
 /// A sound server on the same machine causes none of these for long. The limits of a stream are not among them.
-const OF_BROKEN_SERVER: [Code; 10] = [
+const OF_BROKEN_SERVER: [Code; 11] = [
     UNREACHABLE,
     DISCONNECTED,
     TIMEOUT,
     ACK_TIMEOUT,
     BATCH,
+    // A write can fail without an answer. Only the refusal of the next message then shows that.
+    FENCE,
     BROKER,
     JETSTREAM_UNAVAILABLE,
     STREAM_CREATE,
