@@ -80,7 +80,11 @@ def test_a_long_job_survives_a_handover_in_each_language(shop: Installation, ada
     shop.sql("ALTER TABLE effect ADD event_id text, ADD worker text, ADD attempt int, ADD batch int, ADD seen text")
     handlers = [{"on": "order.paid"}, {"on": "order.exported", "transaction": False, "timeout": 600}]
     shop.variables["PATH"] += os.pathsep + os.environ["PATH"]
-    shop.variables |= {"WORKER_CONSUMER": "billing", "WORKER_OPTIONS": "{}", "WORKER_HANDLERS": json.dumps(handlers)}
+    shop.variables |= {
+        "WORKER_CONSUMER": "billing",
+        "WORKER_OPTIONS": json.dumps({"concurrency": 4}),
+        "WORKER_HANDLERS": json.dumps(handlers),
+    }
     command = ["--", "sh", "-c", 'cd "$0" && exec "$@"', str(program.folder), *program.command]
     old = shop.serve(command, WORKER_NAME="old")
     old.wait_until("to lead", old.leads)
