@@ -6,11 +6,12 @@ use std::vec;
 
 use waljet_fault::Fault;
 
-use super::{Entry, Journal, JournaledStream, Originals};
+use super::{Entry, Journal, JournaledStream, Originals, Page, Source, sequences};
 use crate::OutboundMessage;
 
-/// How many bytes of pages are read together: about 12,000 events, whose rows then take one query.
-const PAGE_BYTES: usize = 256 * 1024;
+/// How many bytes of pages are read together: about 24,000 events, whose rows then take one query. A table without an
+/// index on its ids is read once for each such part.
+const PAGE_BYTES: usize = 512 * 1024;
 /// How many sequences are read together from the stream.
 const STREAM_STEP: u64 = 8192;
 
@@ -21,20 +22,36 @@ const STREAM_STEP: u64 = 8192;
 #[derive(Debug)]
 pub struct Reader<'a> {
     journal: &'a dyn Journal,
-    stream: Option<&'a dyn JournaledStream>,
+    purpose: Purpose<'a>,
     next: u64,
     last: u64,
     unknown: u64,
+    /// The sequences of those of the last pages that were [read back](Source::ReadBack).
+    read_back: Vec<RangeInclusive<u64>>,
     /// The entries whose rows are being read.
     looked_up: Enumerate<vec::IntoIter<Entry>>,
+}
+
+#[derive(Debug)]
+enum Purpose<'a> {
+    /// All events of this relay that the journal or the stream knows.
+    Events(Option<&'a dyn JournaledStream>),
+    /// The entries of all relays, up to the first sequence that is neither in a page nor in the plan.
+    Refill(Option<Page>),
 }
 
 impl<'a> Reader<'a> {
     /// Prepares to read a range. Where the journal has no page, the headers of `stream` say which event a sequence has.
     #[must_use]
     pub fn new(journal: &'a dyn Journal, stream: Option<&'a dyn JournaledStream>, range: RangeInclusive<u64>) -> Self {
-        let (next, last) = range.into_inner();
-        Self { journal, stream, next: next.max(1), last, unknown: 0, looked_up: Vec::new().into_iter().enumerate() }
+        let ((next, last), looked_up) = (range.into_inner(), Vec::new().into_iter().enumerate());
+        let purpose = Purpose::Events(stream);
+        Self { journal, purpose, next: next.max(1), last, unknown: 0, read_back: Vec::new(), looked_up }
+    }
+
+    /// Prepares to read a range for a refill.
+    pub(super) fn for_refill(journal: &'a dyn Journal, plan: Option<Page>, range: RangeInclusive<u64>) -> Self {
+        Self { purpose: Purpose::Refill(plan), ..Self::new(journal, None, range) }
     }
 
     /// Returns the next event that is `wanted`, with its message as its row is now. There is no message if the row is
@@ -74,20 +91,29 @@ impl<'a> Reader<'a> {
         }
         // A reader of a few sequences needs only a few pages. An entry has fewer bytes than this, unless its id is long.
         let bytes = usize::try_from((self.last - self.next).saturating_mul(64)).unwrap_or(usize::MAX);
-        let (pages, mut entries) = (self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?, Vec::new());
+        let (mut pages, mut entries) = (self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?, Vec::new());
+        if let Purpose::Refill(plan) = &mut self.purpose
+            && pages.is_empty()
+        {
+            pages.extend(plan.take());
+        }
+        self.read_back.clear();
         for page in pages.iter().take_while(|page| page.first() <= *range.end()) {
             let Some(all) = page.range.contains(&self.next).then(|| page.entries()).flatten() else { break };
             self.unknown += page.dropped(&all, &range);
-            entries.extend(all);
+            entries.extend(all.into_iter().filter(|entry| range.contains(&entry.sequence)));
+            self.read_back.extend((page.source() == Source::ReadBack).then(|| page.range.clone()));
             self.next = page.last() + 1;
         }
-        if self.next == *range.start() {
+        let has_page = self.next > *range.start();
+        let Purpose::Events(stream) = self.purpose else { return Ok(has_page.then_some(entries)) };
+        if !has_page {
             let damaged = pages.first().filter(|page| page.first() <= self.next).map(|page| page.last());
             let end = damaged.or_else(|| pages.first().map(|page| page.first() - 1));
-            entries = self.without_page(end.unwrap_or(u64::MAX).min(self.last)).await?;
+            entries = self.without_page(stream, end.unwrap_or(u64::MAX).min(self.last)).await?;
         }
         // An entry without an id is an event of another relay.
-        entries.retain(|entry| range.contains(&entry.sequence) && !entry.id.is_empty());
+        entries.retain(|entry| !entry.id.is_empty());
         Ok(Some(entries))
     }
 
@@ -97,6 +123,11 @@ impl<'a> Reader<'a> {
         (self.next - 1).min(self.last)
     }
 
+    /// Returns how the entry became known that was returned last.
+    pub(super) fn source(&self, entry: &Entry) -> Source {
+        if sequences::contains(&self.read_back, entry.sequence) { Source::ReadBack } else { Source::Sent }
+    }
+
     /// Returns how many sequences it has passed of which neither the journal nor the stream knows the event.
     #[must_use]
     pub fn unknown(&self) -> u64 {
@@ -104,9 +135,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next sequences from the stream, at most up to `last`.
-    async fn without_page(&mut self, last: u64) -> Result<Vec<Entry>, Fault> {
+    async fn without_page(&mut self, stream: Option<&dyn JournaledStream>, last: u64) -> Result<Vec<Entry>, Fault> {
         let first = self.next;
-        let Some(stream) = self.stream else {
+        let Some(stream) = stream else {
             (self.next, self.unknown) = (last + 1, self.unknown + last + 1 - first);
             return Ok(Vec::new());
         };

@@ -10,11 +10,8 @@ use super::{Attempt, Consent, Obstacle};
 use crate::OutboundMessage;
 use crate::journal::page::shape;
 use crate::journal::publisher::Step;
-use crate::journal::{Entry, Head, Journal, Originals, Page, Source, StreamState};
+use crate::journal::{Entry, Head, Journal, Originals, Page, Reader, Source, StreamState};
 
-/// How many bytes of pages are looked up together: about 24,000 events. A table without an index on its ids is read
-/// once for each such part.
-const LOOKED_UP: usize = 512 * 1024;
 /// The most messages that go to the publisher together, and their bytes.
 const BATCH: usize = 256;
 const BATCH_BYTES: usize = 512 * 1024;
@@ -116,56 +113,31 @@ impl<'a> Walk<'a> {
         &mut self,
         journal: &dyn Journal,
         originals: &mut impl Originals,
-        mut plan: Option<Page>,
+        plan: Option<Page>,
         end: u64,
     ) -> Result<(), Stop> {
         if self.decided + 1 < self.floor {
             self.counts.missing += if self.begins_at_floor { 0 } else { self.floor - 1 - self.decided };
             self.decided = self.floor - 1;
         }
-        while self.decided < end {
-            let mut pages = journal.pages(self.decided + 1, LOOKED_UP).await?;
-            if pages.is_empty() {
-                pages.extend(plan.take());
-            }
-            let (entries, sources, covered) = self.read(&pages);
-            if covered == self.decided {
-                let next = self.decided + 1;
-                return Err(if self.source_has(next) {
-                    Stop::SourceContinues
-                } else {
-                    Stop::Obstacle(Obstacle::NotCovered(next))
-                });
-            }
-            originals.look_up(&entries).await?;
-            for (index, (entry, source)) in entries.iter().zip(sources).enumerate() {
-                self.pass_over(entry.sequence - 1)?;
-                let message = originals.message(index, entry).await?;
-                match message.filter(|_| self.attempt.unstorable != Some(entry.sequence)) {
-                    Some(message) => self.store(entry, message).await,
-                    None if self.may_be_of_another_relay(entry, source) && !self.source_has(entry.sequence) => {
-                        return Err(Stop::Obstacle(Obstacle::MayBeOfAnotherRelay(entry.sequence)));
-                    }
-                    None => self.pass_over(entry.sequence)?,
+        let (head, mut reader) = (self.head, Reader::for_refill(journal, plan, self.decided + 1..=end));
+        let is_kept = |entry: &Entry| !head.is_deleted(entry.sequence);
+        while let Some((entry, message)) = reader.next_message(originals, &is_kept).await? {
+            let sequence = entry.sequence;
+            self.pass_over(sequence - 1)?;
+            match message.filter(|_| self.attempt.unstorable != Some(sequence)) {
+                Some(message) => self.store(&entry, message).await,
+                None if self.may_be_of_another_relay(&entry, reader.source(&entry)) && !self.source_has(sequence) => {
+                    return Err(Stop::Obstacle(Obstacle::MayBeOfAnotherRelay(sequence)));
                 }
+                None => self.pass_over(sequence)?,
             }
-            self.pass_over(covered)?;
         }
-        Ok(())
-    }
-
-    /// Returns the entries to store, with the source of each, and the sequence up to which the pages follow each other.
-    fn read(&self, pages: &[Page]) -> (Vec<Entry>, Vec<Source>, u64) {
-        let (mut entries, mut sources, mut covered) = (Vec::new(), Vec::new(), self.decided);
-        for page in pages {
-            let Some(all) = page.entries().filter(|_| page.first() <= covered + 1) else { break };
-            entries.extend(
-                all.into_iter().filter(|entry| entry.sequence > covered && !self.head.is_deleted(entry.sequence)),
-            );
-            sources.resize(entries.len(), page.source());
-            covered = covered.max(page.last());
+        self.pass_over(reader.reached())?;
+        match self.decided + 1 {
+            next if next > end || self.source_has(next) => Ok(()),
+            next => Err(Stop::Obstacle(Obstacle::NotCovered(next))),
         }
-        (entries, sources, covered)
     }
 
     /// Decides that the sequences up to this one get no message.
