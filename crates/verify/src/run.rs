@@ -19,6 +19,7 @@ use waljet_relay::RelayOptions;
 use super::collect::Collector;
 use super::compare::{Limits, compare};
 use super::dump::Dump;
+use super::evicted::Evicted;
 use super::pending;
 use super::report::{Report, SchemaCounts, time_text};
 use super::schemas::Schemas;
@@ -87,7 +88,7 @@ async fn read_and_compare(
         overdue: before(began, options.max_lag).0,
         ..Limits::default()
     };
-    let mut run = Run { config, reporter, options, collector, limits, report, has_subjects: true };
+    let mut run = Run { config, reporter, options, collector, limits, report, has_subjects: true, evicted: None };
     match against {
         Against::Own => Box::pin(run.own_stream()).await?,
         Against::Stream(name) => Box::pin(run.other_stream(&name)).await?,
@@ -125,6 +126,8 @@ struct Run<'a> {
     report: Report,
     /// Whether the messages have the subjects to which they were published.
     has_subjects: bool,
+    /// What the stream lacks, if it is a cache.
+    evicted: Option<Evicted>,
 }
 
 impl Run<'_> {
@@ -132,8 +135,12 @@ impl Run<'_> {
         let config = self.config;
         let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
         self.collector.subjects = reader.expiry().await?.per_subject.map(Subjects::new);
-        if let Some(start) = self.read_tables().await? {
+        let start = self.read_tables().await?;
+        if let Some(start) = start {
             reader.skip_to(start).await?;
+        }
+        if config.has_own_broker {
+            self.evicted = Some(Evicted::since(config, start).await?);
         }
         // All rows that were read were committed before this position. The relay can reach it while most of the stream
         // is read.
@@ -153,6 +160,10 @@ impl Run<'_> {
         }
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
         self.read_stream(&mut reader).await?;
+        if let Some(mut evicted) = self.evicted.take() {
+            evicted.found(reader.position());
+            Box::pin(evicted.collect(config, &mut self.collector, self.reporter)).await?;
+        }
         self.find_expired(&mut reader).await
     }
 
@@ -243,6 +254,7 @@ impl Run<'_> {
         let (mut progress, mut count) = (self.reporter.begin("reading the stream"), 0_u64);
         let mut take = |message: &StreamMessage<'_>| {
             count += 1;
+            self.evicted.iter_mut().for_each(|evicted| evicted.found(message.sequence));
             self.has_subjects &= message.subject.is_some();
             if count.is_multiple_of(256) {
                 progress.show(message.sequence + 1 - first, last + 1 - first);
