@@ -39,13 +39,20 @@ pub struct StreamOfJournal {
     options: StreamOptions,
     /// How often the stream has not said its state.
     failures: AtomicU64,
+    /// Whether waljet runs the server, and so may change any setting.
+    is_built_in: bool,
 }
 
 impl JetStreamSink {
     /// Returns its stream, for the journal. That works while the sink is connected.
     #[must_use]
     pub fn stream_of_journal(&self) -> StreamOfJournal {
-        StreamOfJournal { api: self.shared_api.subscribe(), options: self.stream.clone(), failures: AtomicU64::new(0) }
+        StreamOfJournal {
+            api: self.shared_api.subscribe(),
+            options: self.stream.clone(),
+            failures: AtomicU64::new(0),
+            is_built_in: false,
+        }
     }
 }
 
@@ -54,7 +61,13 @@ impl StreamOfJournal {
     #[must_use]
     pub fn on_client(client: &Client, nats: &NatsOptions, options: &StreamOptions) -> Self {
         let api = watch::channel(Some(Api::on_client(client, nats, nats.connect_timeout))).1;
-        Self { api, options: options.clone(), failures: AtomicU64::new(0) }
+        Self { api, options: options.clone(), failures: AtomicU64::new(0), is_built_in: false }
+    }
+
+    /// Says that the stream is in the built-in server of `waljet serve`.
+    #[must_use]
+    pub fn of_built_in_server(self) -> Self {
+        Self { is_built_in: true, ..self }
     }
 
     /// Returns whether the stream tells its readers that a relay can refill it.
@@ -152,6 +165,7 @@ impl JournaledStream for StreamOfJournal {
                 first: if state.messages == 0 { state.last_seq + 1 } else { state.first_seq },
                 last: state.last_seq,
                 deleted: state.num_deleted,
+                bytes: state.bytes,
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
                 is_full: is_full(&info, api.server().max_payload as u64),
                 servers: self.servers(&api, &info),
@@ -256,7 +270,15 @@ impl JournaledStream for StreamOfJournal {
             let api = self.api()?;
             // After a purge beyond its end, nats-server 2.9 refuses each expected sequence until it is restarted.
             if !api.has_metadata() {
-                self.leave_empty(api.state(self.name()).await?.state.last_seq + 1..=last).await?;
+                let unused = api.state(self.name()).await?.state.last_seq + 1..=last;
+                if self.is_built_in && !unused.is_empty() {
+                    // In a task, so that a cancelled call cannot leave the stream with the wrong settings.
+                    let skipped = tokio::spawn(skip_sequences(api, self.options.clone(), unused)).await;
+                    let ended =
+                        |cause| Fault::new(error::DISCONNECTED, "the stream's sequences were not skipped").cause(cause);
+                    return skipped.map_err(ended)?.map_err(self.failed("set the first sequence of the stream"));
+                }
+                self.leave_empty(unused).await?;
             }
             api.purge(self.name(), "", Some(last)).await.map_err(self.failed("set the first sequence of the stream"))
         })
@@ -264,7 +286,7 @@ impl JournaledStream for StreamOfJournal {
 
     fn leave_empty(&self, range: RangeInclusive<u64>) -> Call<'_, ()> {
         Box::pin(async move {
-            let (api, subject) = (self.api()?, self.options.subject_space.replace(['*', '>'], "_filler"));
+            let (api, subject) = (self.api()?, filler_subject(&self.options));
             for first in range.clone().step_by(FILLERS as usize) {
                 let sequences: Vec<u64> = (first..=*range.end().min(&(first + FILLERS - 1))).collect();
                 for sequence in &sequences {
@@ -319,6 +341,21 @@ impl JournaledStream for StreamOfJournal {
             noted.map_err(self.failed("change the note of the stream"))
         })
     }
+}
+
+fn filler_subject(options: &StreamOptions) -> String {
+    options.subject_space.replace(['*', '>'], "_filler")
+}
+
+/// Empties a stream of nats-server 2.9, and uses up its next sequences without a filler for each. That server takes the
+/// last sequence from its store again when the store has refused a message.
+async fn skip_sequences(api: Api, options: StreamOptions, unused: RangeInclusive<u64>) -> Result<(), ApiError> {
+    let (name, planned) = (&options.stream, planned(&api, &options));
+    api.purge(name, "", Some(*unused.end())).await?;
+    api.edit(name, |settings| (settings["max_bytes"], settings["discard"]) = (1.into(), "new".into())).await?;
+    let _refused = api.publish_filler(name, &filler_subject(&options), *unused.start()).await;
+    api.edit(name, |settings| ["max_bytes", "discard"].into_iter().for_each(|key| settings[key] = planned[key].clone()))
+        .await
 }
 
 /// Returns whether a limit of size or count may have removed the last message that is gone, of at most this size.

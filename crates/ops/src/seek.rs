@@ -1,9 +1,12 @@
 //! Finds the stream sequence for an LSN, a time or an event, and lets a durable consumer start there.
 
 use serde::Serialize;
+use tracing::warn;
 use waljet_event::Timestamp;
+use waljet_fault::command;
 use waljet_jetstream::SeekTarget;
 use waljet_relay::RelayOptions;
+use waljet_relay::seek::Seeker;
 
 use crate::{Effect, Operation, Outcome};
 
@@ -63,10 +66,15 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
     Box::pin(async move {
         let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), relay.stream.subject_space.as_str());
         let client = waljet_jetstream::connect(nats).await?;
+        let seeker = Seeker::open(relay, &client).await?;
         let found = match request.target {
-            Landmark::Commit(target) => waljet_jetstream::seek(&client, nats, stream, space, target).await?,
-            Landmark::Event(id) => waljet_jetstream::seek_event(&client, nats, (stream, space), &id).await?,
+            Landmark::Commit(target) => seeker.commit(target).await?,
+            Landmark::Event(id) => seeker.event(&id).await?,
         };
+        if let Some(first) = seeker.evicted_before().filter(|first| found.sequence < *first) {
+            let hint = format!("to publish the earlier ones again: {}", command("replay --since TIME"));
+            warn!(hint, "the built-in store begins at sequence {first}, so a NATS client gets no earlier event");
+        }
         let mut place = Place {
             stream: stream.to_owned(),
             sequence: found.sequence,

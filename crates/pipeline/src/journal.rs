@@ -14,11 +14,13 @@
 //! - [`Boundary`] tells a catch-up about the rows of the events that the journal has forgotten.
 //! - [`Refill`] stores lost messages again.
 //! - [`Reader`] gives the message at any kept sequence.
+//! - [`Cache`] bounds a stream whose readers can use that.
 //!
 //! The servers are accessed through [`Journal`], [`JournaledStream`] and [`Originals`], which decide nothing. See
 //! `docs/contributing/decisions/0023`.
 
 mod boundary;
+mod cache;
 mod catch_up;
 mod comparison;
 mod completion;
@@ -37,6 +39,8 @@ mod trimming;
 pub mod upkeep;
 
 pub use self::boundary::{Boundary, InheritedSnapshot, Limit, Limits, Survey, Surveyor};
+pub use self::cache::{Backing, Cache, Capacity, Guest, Holder, ReaderPosition};
+pub(crate) use self::cache::{Room, stored_size};
 pub use self::completion::complete;
 pub use self::id_rules::{IdRule, TableIds};
 pub use self::page::{Entry, Origin, Page, PageWriter, Source};

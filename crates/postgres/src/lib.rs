@@ -43,7 +43,7 @@ pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 pub use outbox::columns::{TableColumn, table_columns};
 pub use outbox::limits::{AgeColumns, survey_tables};
 pub use outbox::lookup::RowLookup;
-pub use outbox::readers::{SlowestReader, slowest_reader};
+pub use outbox::readers::reader_positions;
 pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, Deletes, OldPartitions, PartitionChanges};
 pub use outbox::row::{
     RowOptions, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id, reusable_ids,

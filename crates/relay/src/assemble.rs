@@ -13,7 +13,7 @@ use waljet_fault::{Code, Fault};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Holes, Progress, Recorder};
+use waljet_pipeline::journal::{Cache, Guest, Holder, Holes, Progress, Recorder};
 use waljet_pipeline::status::CheckpointStatus;
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
@@ -141,6 +141,8 @@ fn assemble_with<S: Source>(
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     // A replay writes no journal. The relay notes its copies.
     let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
+    let guest = journal::capacity(config).filter(|_| !endless && !by_id);
+    let guest = guest.map(|capacity| Guest::new(sink.stream_of_journal(), capacity));
     let views = Views {
         monitor: Arc::clone(&monitor),
         source: parts.watch,
@@ -152,6 +154,7 @@ fn assemble_with<S: Source>(
         idle: Mutex::new(None),
         hold: Mutex::new(None),
         holes: recorder.as_ref().map(Recorder::holes),
+        holder: recorder.as_ref().and_then(Recorder::cache).map(Cache::holder),
         metrics: relay_metrics,
         registry,
         process: process.clone(),
@@ -184,6 +187,9 @@ fn assemble_with<S: Source>(
     if let Some(recorder) = recorder {
         pipeline = pipeline.with_journal(recorder);
     }
+    if let Some(guest) = guest {
+        pipeline = pipeline.waiting_for_room(guest);
+    }
     Ok(Relay { pipeline, views: Arc::new(views) })
 }
 
@@ -204,6 +210,8 @@ pub struct Views {
     /// Who holds the clean-up back.
     hold: Mutex<Option<Hold>>,
     holes: Option<watch::Receiver<Option<Holes>>>,
+    /// Who keeps the built-in store above its limit.
+    holder: Option<watch::Receiver<Option<Holder>>>,
     metrics: RelayMetrics,
     /// Holds all metrics.
     pub registry: Registry,
@@ -234,6 +242,8 @@ pub struct RelayStatus {
     stands_by: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     clean_up_waits_for: Option<Hold>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store_is_held_by: Option<Holder>,
     /// The events that the stream lacks without a known reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holes: Option<Holes>,
@@ -528,6 +538,7 @@ impl Views {
             refill_fault: self.refilling().and_then(|refill| Some(refill.waits_for?.0)),
             stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
             holes,
+            store_is_held_by: self.holder.as_ref().and_then(|holder| holder.borrow().clone()),
             clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }

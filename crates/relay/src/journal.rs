@@ -1,6 +1,7 @@
 //! The journal of a relay, on real servers. Its rules are in [`waljet_pipeline::journal`].
 
 mod archive;
+mod cache;
 mod checks;
 mod originals;
 pub(crate) mod refill;
@@ -13,6 +14,7 @@ use waljet_pipeline::journal::{Change, Head, Holes, IdRule, Journal, Recorder, f
 use waljet_postgres::{JournalTable, SharedConnection};
 
 pub use self::archive::{OutboxArchive, archive};
+pub(crate) use self::cache::capacity;
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
 pub(crate) use self::originals::Outbox;
@@ -33,7 +35,10 @@ pub(crate) fn recorder(
     stream: StreamOfJournal,
 ) -> Option<Recorder> {
     let recorder = Recorder::new(table(config, shared)?, stream).with_id_rule(IdRule::of(&config.outbox));
-    Some(if config.has_own_broker { recorder.without_disk() } else { recorder })
+    Some(match cache::cache(config) {
+        Some(cache) => recorder.with_cache(cache),
+        None => recorder,
+    })
 }
 
 /// Reads the head of the journal. `None` if there is none, or if this role cannot use it.

@@ -34,6 +34,7 @@ pub mod process_state;
 pub mod readers;
 pub mod replay;
 pub mod retention;
+pub mod seek;
 pub mod service;
 pub mod source;
 pub mod spans;

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::units::format_duration;
 use waljet_pipeline::Checkpoint;
-use waljet_postgres::{SlowestReader, slowest_reader};
+use waljet_pipeline::journal::ReaderPosition;
+use waljet_postgres::reader_positions;
 
 use crate::{Call, RelayOptions, journal};
 
@@ -58,11 +59,11 @@ impl Readers {
             let Some(journal) = journal::table(config, None).filter(|_| config.retention.stream) else {
                 return Ok(nobody);
             };
-            let mut all = Vec::from_iter(slowest_reader(&config.source.connect, &config.stream.stream, true).await?);
+            let mut all = reader_positions(&config.source.connect, &config.stream.stream, Some(&[])).await?;
             for database in &config.reader_databases {
-                all.extend(slowest_reader(database, &config.stream.stream, false).await?);
+                all.extend(reader_positions(database, &config.stream.stream, None).await?);
             }
-            let Some(SlowestReader { done_to, kind, name }) = all.into_iter().min() else { return Ok(nobody) };
+            let Some(ReaderPosition { done_to, kind, name, .. }) = all.into_iter().min() else { return Ok(nobody) };
             let age = journal.age_after(done_to).await?.filter(|age| *age > config.retention.keep);
             Ok(Self { done_to, hold: age.map(|age| Hold { kind, name, age_seconds: age.as_secs() }) })
         })

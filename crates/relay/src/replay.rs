@@ -35,6 +35,7 @@ use crate::checkpoint::Store;
 use crate::drive::{Ended, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;
+use crate::seek::Seeker;
 use crate::source::FiniteSource;
 use crate::{Call, RelayOptions};
 
@@ -369,7 +370,7 @@ fn no_journal(relay: &RelayOptions) -> Fault {
 fn seek(relay: &RelayOptions, target: SeekTarget) -> Call<'_, Result<SeekResult, Fault>> {
     Box::pin(async move {
         let client = waljet_jetstream::connect(&relay.nats).await?;
-        waljet_jetstream::seek(&client, &relay.nats, &relay.stream.stream, &relay.stream.subject_space, target).await
+        Seeker::open(relay, &client).await?.commit(target).await
     })
 }
 
@@ -415,6 +416,8 @@ async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<Re
             let what = format!("stream {named:?} does not take subjects of {space:?}: {stream:?} does");
             return Err(halt(REPLAY, what).hint("choose another --subject, or omit --stream"));
         }
+        // No relay makes room in another stream.
+        config.has_own_broker &= stream == relay.stream.stream;
         config.stream.stream = stream;
     }
     config.lane.mode = ModeChoice::Auto;

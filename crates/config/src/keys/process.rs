@@ -86,6 +86,14 @@ pub(super) const KEYS: &[Key] = &[
          database has stored, the database [may be a copy](../run/serve.md#copies-of-the-database). If it is not set, \
          the host, the port and the name of the database are compared instead.",
     ),
+    key(
+        "serve.max_store",
+        Kind::Bytes { min: "5MiB", max: "1024TiB" },
+        "256MiB",
+        "The largest size of the temporary folder of `waljet serve`, in which [the built-in NATS \
+         server](../run/serve.md#the-built-in-store) has the newest events. It takes at most half of the free space. \
+         Below 32MiB, a backlog is published more slowly.",
+    ),
     unset(
         "deliver.master_key",
         Kind::Secret,

@@ -49,6 +49,8 @@ enum Sent {
     UpToUnread,
     /// The journal needs a plan for this entry first.
     UpToUnplanned(u64),
+    /// The stream is a cache, and may have no room for the next one.
+    UpToCredit,
 }
 
 impl<K: Sink, D: DeadLetters> Lane<K, D> {
@@ -114,11 +116,12 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
             let Some(opened) = self.queue.open(&mut self.sink, &from).await? else { return Ok(None) };
             let opened = match opened {
                 Ok(opened) => match self.queue.attach_journal(&opened).await? {
-                    Some(attached) => attached.map(|()| opened),
-                    None => return Ok(None),
+                    Some(Ok(())) => self.queue.add_evicted(opened, from).await?,
+                    other => other.map(|attached| attached.map(|()| opened)),
                 },
-                failed => failed,
+                failed => Some(failed),
             };
+            let Some(opened) = opened else { return Ok(None) };
             match opened {
                 Ok(opened) => {
                     self.backoff.succeeded(Instant::now());
@@ -173,6 +176,11 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     Some(Err(fault)) => return Ok(End::Failed(fault)),
                     None => return Ok(End::Finished),
                 },
+                Ok(Sent::UpToCredit) => match self.queue.wait_for_room().await? {
+                    Some(Ok(())) => continue,
+                    Some(Err(fault)) => return Ok(End::Failed(fault)),
+                    None => return Ok(End::Finished),
+                },
                 Err(fault) => return Ok(End::Failed(fault)),
             }
             let queue = &mut self.queue;
@@ -209,6 +217,9 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     if queue.window.is_empty() && queue.recorder.as_ref().is_some_and(|recorder| recorder.take_new_copies()) {
                         return Ok(End::Void);
                     }
+                    if queue.is_crowded() && let Some(Err(fault)) = queue.wait_for_room().await? {
+                        return Ok(End::Failed(fault));
+                    }
                 }
             }
         }
@@ -218,7 +229,15 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
     /// late as possible: a message that is stored after the check would be a duplicate.
     async fn return_dead_letters(&mut self) -> Result<Result<(), Fault>, Fault> {
         if let Some((ids, sequence)) = self.queue.may_be_stored() {
-            match self.queue.meanwhile(self.sink.find(&ids, sequence)).await? {
+            let (sink, recorder) = (&mut self.sink, self.queue.recorder.clone());
+            let find = async {
+                let mut found = sink.find(&ids, sequence).await?;
+                if let Some(recorder) = recorder {
+                    found.extend(Box::pin(recorder.find_evicted(&ids, sequence)).await?);
+                }
+                Ok(found)
+            };
+            match self.queue.meanwhile(find).await? {
                 Some(Ok(sequences)) => self.queue.found_stored_before(&sequences),
                 Some(Err(fault)) => return Ok(Err(fault)),
                 None => return Ok(Ok(())),
@@ -269,10 +288,10 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     break;
                 }
             }
-            if queue.needs_plan(number) {
+            if queue.lacks_credit() || queue.needs_plan(number) {
                 queue.hold(number);
                 if queue.is_idle() {
-                    return Ok(Sent::UpToUnplanned(number));
+                    return Ok(if queue.lacks_credit() { Sent::UpToCredit } else { Sent::UpToUnplanned(number) });
                 }
                 break;
             }

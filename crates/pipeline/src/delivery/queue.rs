@@ -1,6 +1,7 @@
 //! The state of a lane: the window, what fills it, and what is known about its entries.
 
 mod allowance;
+mod cache;
 pub(crate) mod dead_letters;
 mod generation;
 mod in_flight;
@@ -29,7 +30,7 @@ use crate::delivery::keeper::Progress;
 use crate::delivery::skipped::Skipped;
 use crate::delivery::transaction::RefusedEvent;
 use crate::delivery::window::{Budget, Refusal, Window};
-use crate::journal::Recorder;
+use crate::journal::{Recorder, Room, stored_size};
 use crate::status::Monitor;
 use crate::{
     Checkpoint, FailureLog, Identity, Observer, Opened, OutboundMessage, Pause, PipelineOptions, Placement, Sink,
@@ -103,6 +104,10 @@ pub(crate) struct Queue {
     pub(crate) observer: Option<Arc<dyn Observer>>,
     /// Writes the journal, if the relay has one.
     pub(crate) recorder: Option<Arc<Recorder>>,
+    /// Gives credits, if the stream is a cache.
+    pub(crate) room: Option<Arc<dyn Room>>,
+    /// The bytes that may still be sent to it.
+    credit: u64,
 }
 
 /// What a queue shares with the other parts of its pipeline.
@@ -145,6 +150,8 @@ impl Queue {
             same_id_logged: FailureLog::default(),
             observer: None,
             recorder: None,
+            room: None,
+            credit: 0,
         }
     }
 
@@ -310,6 +317,9 @@ impl Queue {
         let mut again = false;
         if let Some(entry) = self.window.get_mut(number) {
             self.skipped.sent(entry, self.takeover.wal_end, self.clock, &self.monitor);
+            if self.room.is_some() {
+                self.credit = self.credit.saturating_sub(entry.message.as_deref().map_or(0, stored_size));
+            }
             entry.sent_at = Some(now);
             entry.attempts += 1;
             entry.refusal = None;

@@ -17,7 +17,7 @@ use crate::delivery::queue::{Item, Links, Queue};
 use crate::delivery::republish::Republisher;
 use crate::delivery::transaction::Assembler;
 use crate::delivery::window::Budget;
-use crate::journal::Recorder;
+use crate::journal::{Guest, Recorder, Room};
 use crate::retry::Backoff;
 use crate::status::Monitor;
 use crate::{DeadLetters, FailureLog, KnownRows, Observer, PipelineOptions, Sink, Source, error};
@@ -114,7 +114,16 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
     /// Lets it write a journal.
     #[must_use]
     pub fn with_journal(mut self, recorder: Recorder) -> Self {
-        self.lane.queue.recorder = Some(Arc::clone(self.keeper.recorder.get_or_init(|| Arc::new(recorder))));
+        let recorder = self.keeper.recorder.get_or_init(|| Arc::new(recorder));
+        self.lane.queue.room = recorder.cache().map(|_| Arc::clone(recorder) as Arc<dyn Room>);
+        self.lane.queue.recorder = Some(Arc::clone(recorder));
+        self
+    }
+
+    /// For a replay into a cache: lets it wait for room.
+    #[must_use]
+    pub fn waiting_for_room(mut self, guest: Guest) -> Self {
+        self.lane.queue.room = Some(Arc::new(guest));
         self
     }
 

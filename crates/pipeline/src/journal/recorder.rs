@@ -17,7 +17,7 @@ use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
 use super::{
-    Change, Copies, Entry, Head, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
+    Cache, Change, Copies, Entry, Head, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
     StreamState, removals, sequences,
 };
 use crate::error::JOURNAL;
@@ -49,6 +49,7 @@ pub struct Recorder {
     id_rule: Option<IdRule>,
     /// Whether the broker's store can outlive a power cut, and so can have holes.
     pub(super) has_disk: bool,
+    pub(super) cache: Option<Cache>,
 }
 
 /// The last comparison of the stream with the journal. While the stream says the same, the database is not asked.
@@ -112,13 +113,20 @@ impl Recorder {
             compared: Default::default(),
             id_rule: None,
             has_disk: true,
+            cache: None,
         }
     }
 
-    /// Says that each start of the process fills a new store, so that no power cut can leave holes in it.
+    /// Says that the stream is a cache. Each start fills a new one, so no power cut can leave holes in it.
     #[must_use]
-    pub fn without_disk(self) -> Self {
-        Self { has_disk: false, ..self }
+    pub fn with_cache(self, cache: Cache) -> Self {
+        Self { has_disk: false, cache: Some(cache), ..self }
+    }
+
+    /// Returns that cache.
+    #[must_use]
+    pub fn cache(&self) -> Option<&Cache> {
+        self.cache.as_ref()
     }
 
     /// Lets it note how the ids of new events are made.

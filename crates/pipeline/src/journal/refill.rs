@@ -20,7 +20,7 @@ use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
 use super::floor::first_younger;
 use super::publisher::{Interruption, Publisher, open};
-use super::{Change, Copies, Head, Journal, JournaledStream, Originals, StreamState, removals};
+use super::{Cache, Change, Copies, Head, Journal, JournaledStream, Originals, StreamState, removals};
 use crate::error::REFILL;
 use crate::{PublisherMode, Sink};
 
@@ -38,6 +38,8 @@ pub struct Refill<'a, K, O> {
     pub sink: K,
     /// The rows and the dead letters.
     pub originals: O,
+    /// If the stream is a cache, it gets only the newest events.
+    pub cache: Option<Cache>,
 }
 
 /// What the operator allows a refill to do.
@@ -222,6 +224,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             self.journal.change(Change::Continue(state.created.clone(), end)).await?;
         }
         self.announce_copies(head, state, attempt.terms).await?;
+        let state = &Box::pin(self.skip_older(head, (floor, state), attempt.terms)).await?;
         let (steps, taken) = mpsc::channel(BATCHES);
         let mut walk = Walk::new(head, (floor, state), attempt, steps);
         let first = if state.is_empty() { state.last.max(floor - 1) } else { state.last };
@@ -246,6 +249,24 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             self.journal.change(Change::CutAfter(last, cut.and_then(|page| page.up_to(last)))).await?;
         }
         Ok(Ok(()))
+    }
+
+    /// Moves the beginning of a cache past the events that it does not get. Returns the state of the stream after that.
+    async fn skip_older(
+        &mut self,
+        head: &Head,
+        (floor, state): (u64, &StreamState),
+        terms: Terms,
+    ) -> Result<StreamState, Fault> {
+        let (lost, spare) = (floor.max(state.last + 1)..=head.end, terms.stands_by.then_some(state));
+        if let Some(cache) = &self.cache
+            && let Some(first) = cache.first_to_fill((self.journal, &mut self.originals), lost, spare).await?
+            && first > floor.max(state.first)
+        {
+            self.stream.begin_at(first).await?;
+            return self.stream.state().await;
+        }
+        Ok(state.clone())
     }
 
     /// Tells readers which of the sequences that stay empty had only copies.

@@ -159,6 +159,8 @@ pub struct StreamState {
     pub last: u64,
     /// How many messages between the two were deleted.
     pub deleted: u64,
+    /// The size of its messages.
+    pub bytes: u64,
     /// How long it keeps a message.
     pub max_age: Option<Duration>,
     /// Whether it is at a limit of size or count, at which it removes its oldest messages.

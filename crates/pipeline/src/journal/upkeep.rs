@@ -60,6 +60,7 @@ impl Recorder {
 
     async fn look(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
         let state = self.follow_removals(now).await?;
+        self.cache.iter().for_each(|cache| cache.observe(&state));
         // Reading the copies back would slow down a replay that still runs.
         let stands_still = std::mem::replace(&mut known.end, state.last) == state.last;
         if stands_still && state.last != known.searched_to && !self.has_notes() {
@@ -157,11 +158,20 @@ impl Recorder {
             self.journal.change(Change::Holes(state.servers.clone(), holes.clone())).await?;
         }
         self.report(Holes::of(&state.name, &holes));
-        let floor = holes.first().map_or(state.first, |hole| state.first.min(*hole.start()));
+        let mut floor = holes.first().map_or(state.first, |hole| state.first.min(*hole.start()));
+        // The journal keeps what a cache has evicted, or has not got at its start.
+        let seen_first = last.map_or(state.first, |last| last.state.first);
+        let cached_from = self.cache.as_ref().map_or(0, |cache| cache.beginning(seen_first).min(state.first));
+        if cached_from > head.floor {
+            floor = match state.max_age {
+                Some(age) => first_younger(&*self.journal, &head, age, now).await?.min(floor),
+                None => head.floor,
+            };
+        }
         if floor > head.floor {
             raise_floor(&*self.journal, floor).await?;
         }
-        let removed = sequences::after(&sequences::without(&absent, &holes), floor - 1);
+        let removed = sequences::after(&sequences::without(&absent, &holes), floor.max(cached_from) - 1);
         if !removed.is_empty() {
             self.journal.change(Change::Deleted(removed)).await?;
         }

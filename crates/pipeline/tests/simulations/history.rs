@@ -236,7 +236,8 @@ impl World {
     async fn refill(&mut self) -> bool {
         let Repair { database, broker, checkpoints, journal: Some(journal), .. } = &self.servers else { return false };
         let checkpoint = checkpoints.stored().unwrap();
-        let mut refill = Refill { journal, stream: broker, sink: broker.sink(), originals: database.originals() };
+        let mut refill =
+            Refill { journal, stream: broker, sink: broker.sink(), originals: database.originals(), cache: None };
         let result = refill.repair((&&self.servers, &checkpoint), (Consent::Given, Timestamp(0)), &mut |_| {}).await;
         self.log.push(format!("refill from {}: {result:?}", journal.floor()));
         result.unwrap_or_else(|_| panic!("{}", self.log.join("\n"))).is_ok()

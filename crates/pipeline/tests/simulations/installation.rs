@@ -4,10 +4,11 @@
 //! it moves, and the stream loses any range of messages. The process is killed before each such incident.
 //!
 //! - In the end, each event of the database has one effect in it, in the order of its key, and nothing else has one.
-//! - The journal gives up only what the clean-up has removed, and the stream has all the rest.
+//! - The journal gives up only what the clean-up has removed, and a reader can get all the rest.
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
+mod cache;
 mod catch_up;
 mod consumer;
 mod incidents;
@@ -54,6 +55,8 @@ struct Installation {
     expired_to: Cell<u64>,
     polls: bool,
     has_own_broker: bool,
+    /// The bytes of its store: about ten messages, or all.
+    capacity: u64,
     /// Otherwise only the messages expire.
     deletes_rows: bool,
     mistake: Option<Mistake>,
@@ -87,6 +90,7 @@ impl Installation {
             expired_to: Cell::new(0),
             polls,
             has_own_broker,
+            capacity: if seed & 8 == 0 { 4_000 } else { 1 << 30 },
             deletes_rows,
             mistake,
             log: RefCell::new(vec![format!("polls: {polls}, own broker: {has_own_broker}, deletes: {deletes_rows}")]),
@@ -125,7 +129,7 @@ impl Installation {
         if totals != Totals::default() {
             return Err(format!("{totals:?}"));
         }
-        let stream = self.world.broker.by_sequence();
+        let stream = self.readable(1).await;
         let hole =
             (self.journal.floor()..=stream.len() as u64).find(|sequence| stream[*sequence as usize - 1].is_none());
         hole.map_or(Ok(()), |sequence| Err(format!("the stream lacks {sequence}")))

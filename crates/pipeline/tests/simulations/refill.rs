@@ -109,8 +109,13 @@ impl World {
         let Some(checkpoint) = checkpoints.of_another_process().load().await? else {
             return Ok(Err(Obstacle::NoJournal));
         };
-        let mut refill =
-            Refill { journal: &self.journal, stream: broker, sink: broker.sink(), originals: database.originals() };
+        let mut refill = Refill {
+            journal: &self.journal,
+            stream: broker,
+            sink: broker.sink(),
+            originals: database.originals(),
+            cache: None,
+        };
         refill.repair((&&self.servers, &checkpoint), (self.consent, Timestamp(0)), &mut |_| {}).await
     }
 

@@ -1,6 +1,8 @@
 //! How far the consumers and the targets of a database have come in a stream.
 
+use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
+use waljet_pipeline::journal::ReaderPosition;
 
 use crate::connect::control::{Control, flag, parsed, text};
 use crate::connect::options::ConnectOptions;
@@ -16,27 +18,17 @@ const OF_TARGETS: &str = "SELECT 'target' AS kind, t.name, least(
     ) AS done_to
     FROM waljet.target t CROSS JOIN waljet.delivery d LEFT JOIN waljet.target_state s ON s.target = t.id";
 
-/// The reader that is furthest behind.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SlowestReader {
-    /// It needs no message up to this sequence.
-    pub done_to: u64,
-    /// `consumer` or `target`.
-    pub kind: String,
-    /// Its name.
-    pub name: String,
-}
-
-/// Finds the slowest consumer of a stream. In the relay's own database, the targets count, too.
+/// Reads the positions of a stream's consumers. In the relay's own database, the slowest target counts, too, and accepts
+/// `target_replays`.
 ///
 /// # Errors
 ///
 /// The role may not read their tables, or any fault of the connection.
-pub async fn slowest_reader(
+pub async fn reader_positions(
     database: &ConnectOptions,
     stream: &str,
-    with_targets: bool,
-) -> Result<Option<SlowestReader>, Fault> {
+    target_replays: Option<&[String]>,
+) -> Result<Vec<ReaderPosition>, Fault> {
     const CONTEXT: &str = "read the positions of consumers and targets";
     let control = Control::connect(database).await?;
     let has = |table| format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}')");
@@ -62,17 +54,29 @@ pub async fn slowest_reader(
         WHERE name NOT IN (SELECT name FROM waljet.consumer) AND coalesce(to_jsonb(d) ->> 'stream', {stream}) = {stream}",
         stream = quote_literal(stream)
     );
-    let mut slowest = Vec::new();
-    for (query, is_used) in [
-        (&*of_declared, flag(&tables, "has_declarations")),
-        (&*of_consumers, flag(&tables, "has_consumers")),
-        (OF_TARGETS, with_targets && flag(&tables, "has_targets")),
-    ] {
-        if is_used && let Some(row) = control.rows(CONTEXT, &format!("{query} ORDER BY done_to LIMIT 1")).await?.first()
-        {
-            let (kind, name) = (text(row, "kind").to_owned(), text(row, "name").to_owned());
-            slowest.push(SlowestReader { done_to: parsed(row, "done_to")?, kind, name });
+    // A crate without a dispatcher declares nothing.
+    let with_declarations = format!(
+        "SELECT r.*, d.name IS NOT NULL AS is_declared, array_to_string(d.replays, ' ') AS replays
+        FROM ({of_declared} UNION ALL {of_consumers}) r LEFT JOIN waljet.consumer_declaration d USING (name)"
+    );
+    let without_declarations = format!("SELECT *, false AS is_declared, '' AS replays FROM ({of_consumers}) r");
+    let mut all = Vec::new();
+    if flag(&tables, "has_consumers") {
+        let query = if flag(&tables, "has_declarations") { with_declarations } else { without_declarations };
+        for row in control.rows(CONTEXT, &query).await? {
+            let replays = text(&row, "replays").split_whitespace().map(str::to_owned).collect();
+            all.push(ReaderPosition { reads_only_stream: !flag(&row, "is_declared"), ..position(&row, replays)? });
         }
     }
-    Ok(slowest.into_iter().min())
+    if let Some(replays) = target_replays.filter(|_| flag(&tables, "has_targets"))
+        && let Some(row) = control.rows(CONTEXT, &format!("{OF_TARGETS} ORDER BY done_to LIMIT 1")).await?.first()
+    {
+        all.push(position(row, replays.to_vec())?);
+    }
+    Ok(all)
+}
+
+fn position(row: &SimpleQueryRow, replays: Vec<String>) -> Result<ReaderPosition, Fault> {
+    let (kind, name) = (text(row, "kind").to_owned(), text(row, "name").to_owned());
+    Ok(ReaderPosition { done_to: parsed(row, "done_to")?, kind, name, reads_only_stream: false, replays })
 }

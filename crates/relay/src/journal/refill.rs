@@ -7,6 +7,7 @@ use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
 use waljet_pipeline::journal::{Consent, JournaledStream, Obstacle, Progress, Refill};
 
+use super::cache::cache;
 use super::originals::Outbox;
 use super::{table, usable_head};
 use crate::broker::Broker;
@@ -35,7 +36,9 @@ pub(crate) async fn refill(
         }
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
         let stream = sink.stream_of_journal();
-        let mut refill = Refill { journal: &journal, stream: &stream, sink, originals: Outbox::new(config) };
+        let stream = if config.has_own_broker { stream.of_built_in_server() } else { stream };
+        let mut refill =
+            Refill { journal: &journal, stream: &stream, sink, originals: Outbox::new(config), cache: cache(config) };
         let repaired =
             refill.repair((&Broker::new(config, owner.claim()), &stored), (consent, now()), on_progress).await?;
         if repaired.is_ok()

@@ -1,11 +1,12 @@
 //! A stream that follows the journal, while another relay publishes to another NATS server.
 
 use waljet_fault::Fault;
-use waljet_jetstream::{JetStreamSink, StreamOfJournal};
+use waljet_jetstream::JetStreamSink;
 use waljet_job::now;
 use waljet_pipeline::journal::{Journal, JournaledStream, Obstacle, Progress, Refill};
 use waljet_postgres::JournalTable;
 
+use super::cache::cache;
 use super::originals::Outbox;
 use crate::RelayOptions;
 
@@ -20,7 +21,7 @@ pub struct Spare<'a> {
 /// What a spare stream is good for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Filled {
-    /// It has the events of the journal, as far as a refill can bring them back.
+    /// It has the newest events of the journal, as far as a refill can bring them back.
     UpToDate,
     /// The journal has begun anew, or has given its sequences to other events. The stream has to be replaced.
     Outdated,
@@ -34,7 +35,7 @@ impl<'a> Spare<'a> {
         Self { config, journal, filled_to: None }
     }
 
-    /// Stores the events that the journal has got since the last call, and removes those below its floor.
+    /// Stores the newest events that the journal has got since the last call, and removes old ones.
     ///
     /// # Errors
     ///
@@ -46,8 +47,9 @@ impl<'a> Spare<'a> {
             return Ok(Filled::UpToDate);
         }
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
-        let stream: StreamOfJournal = sink.stream_of_journal();
-        let mut refill = Refill { journal, stream: &stream, sink, originals: Outbox::new(config) };
+        let stream = sink.stream_of_journal().of_built_in_server();
+        let mut refill =
+            Refill { journal, stream: &stream, sink, originals: Outbox::new(config), cache: cache(config) };
         let filled = Box::pin(refill.fill_spare((head.end, now()), on_progress)).await?;
         let state = stream.state().await?;
         if filled == Err(Obstacle::SequencesAreUsed) || state.history != head.history && state.last > 0 {

@@ -96,7 +96,8 @@ async fn covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, F
     let found = seek(relay, SeekTarget::Time(since)).await?;
     // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may
     // be gone.
-    if found.sequence <= found.first_sequence || found.deleted > 0 {
+    let journal_has_all = relay.has_own_broker && found.first_sequence <= 1;
+    if found.sequence <= found.first_sequence && !journal_has_all || found.deleted > 0 {
         let client = waljet_jetstream::connect(&relay.nats).await?;
         if !waljet_jetstream::is_whole(&client, &relay.nats, &relay.stream.stream).await? {
             return Ok(None);

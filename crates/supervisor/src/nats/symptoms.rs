@@ -25,7 +25,7 @@ const OF_BROKEN_SERVER: [Code; 11] = [
 ];
 /// At so many looks, the relay must have had such a fault. Unlike a time, they do not add up while a machine sleeps.
 const LOOKS: u32 = 8;
-/// Each replacement reads all kept events. So one that has not helped doubles that number, at most so often.
+/// Each replacement interrupts the workers. So one that has not helped doubles that number, at most so often.
 const MOST_DOUBLINGS: u32 = 5;
 /// A replacement has helped if the relay was ready at so many looks after it.
 const HAS_HELPED: u32 = 60;

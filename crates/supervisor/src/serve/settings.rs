@@ -27,6 +27,8 @@ use crate::plan::Prepared;
 /// The ports of the own NATS server. They are below those that Linux gives to outgoing connections, so the port is
 /// still free if the server has to start again.
 const NATS_PORTS: std::ops::Range<u16> = 20_000..30_000;
+/// The least value of `serve.max_store`.
+const SMALLEST_STORE: u64 = 5 << 20;
 /// How long PostgreSQL keeps the slot for a leader that is cut off. The lease of a polling relay lasts as long.
 const SLOT_LEASE: Duration = waljet_pipeline::poll::LEASE;
 
@@ -165,7 +167,13 @@ impl Base {
         defaults.extend(
             (self.own_nats.is_some() && relay.retention.mode.is_some()).then_some(("retention.stream", "true")),
         );
+        // A replay beside this process has to know the lower limit, too.
+        let max_store = relay.max_store.min(room_for_store());
+        let lowered = format!("{}MiB", max_store >> 20);
+        defaults
+            .extend((self.own_nats.is_some() && max_store < relay.max_store).then_some(("serve.max_store", &*lowered)));
         let (mut config, inputs) = self.load_with(defaults)?;
+        config.relay.max_store = config.relay.max_store.min(max_store);
         config.relay.source.longest_sender_timeout = Some(SLOT_LEASE);
         config.relay.retention.rows_since = rows_since;
         for database in &mut config.dispatch.options.databases {
@@ -194,6 +202,12 @@ impl Base {
         let config = waljet_config::load(&inputs).map_err(Failure::usage)?;
         Ok((Config { standby_is_ready: true, ..config }, inputs))
     }
+}
+
+/// Returns half of the temporary folder's free space. The command and the next process need some, too.
+fn room_for_store() -> u64 {
+    let free = rustix::fs::statvfs(std::env::temp_dir()).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
+    free.map_or(u64::MAX, |free| (free / 2).max(SMALLEST_STORE))
 }
 
 fn add_defaults(settings: &mut Settings, given: &Effective, defaults: Vec<(&str, &str)>) {

@@ -12,6 +12,9 @@ use crate::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, Str
 /// The time that a request and its answer each take, so that a crash can come before and after a change.
 const WAY: Duration = Duration::from_millis(2);
 
+/// The size of each message.
+const MESSAGE_BYTES: u64 = 300;
+
 /// The id of each copy of a replay.
 const COPY: &str = "copy";
 
@@ -89,6 +92,7 @@ impl JournaledStream for Broker {
                 first: state.first(),
                 last: mark.last_sequence,
                 deleted: state.deleted().count() as u64,
+                bytes: state.stream.iter().filter(|record| !record.removed).count() as u64 * MESSAGE_BYTES,
                 servers: state.restarts.to_string(),
                 ..StreamState::default()
             })

@@ -75,7 +75,9 @@ impl Installation {
                 );
             }
             let end = if self.mistake == Some(Mistake::PositionPassesTheJournal) { u64::MAX } else { head.end };
-            self.consumer.borrow_mut().work(&self.world.broker.by_sequence(), end);
+            let next = self.consumer.borrow().done_to + 1;
+            let stream = self.readable(next).await;
+            self.consumer.borrow_mut().work(&stream, end);
         }
     }
 
@@ -116,7 +118,10 @@ impl Installation {
 
     pub(super) fn recorder(&self) -> Recorder {
         let recorder = Recorder::new(self.journal.clone(), self.world.broker.clone());
-        if self.has_own_broker { recorder.without_disk() } else { recorder }
+        match self.cache() {
+            Some(cache) => recorder.with_cache(cache),
+            None => recorder,
+        }
     }
 
     /// Returns the gap at which the relay ends.
@@ -152,7 +157,7 @@ impl Installation {
 
     fn refill(&self) -> Refill<'_, SimulatedSink, ExistingRows> {
         let (stream, originals) = (&self.world.broker, ExistingRows(self.world.clone()));
-        Refill { journal: &self.journal, stream, sink: stream.sink(), originals }
+        Refill { journal: &self.journal, stream, sink: stream.sink(), originals, cache: self.cache() }
     }
 
     async fn repair(&self) -> Result<(), String> {

@@ -18,7 +18,8 @@ impl World {
         let faults = [gap];
         assert!(self.journal.is_some() && CatchUps::is_closed_by_refill(&faults), "{faults:?}");
         let (journal, checkpoint) = (self.journal.as_ref().unwrap(), self.own.lock().unwrap().checkpoint.clone());
-        let mut refill = Refill { journal, stream: &self.broker, sink: self.broker.sink(), originals: self.clone() };
+        let mut refill =
+            Refill { journal, stream: &self.broker, sink: self.broker.sink(), originals: self.clone(), cache: None };
         match refill.repair((self, &checkpoint), (Consent::None, Timestamp(0)), &mut |_| {}).await {
             Ok(missing) => {
                 assert_eq!(missing, Ok(0));

@@ -1,0 +1,172 @@
+//! A stream that has only the newest messages. Its readers get the others from the journal and the outbox.
+//!
+//! ```text
+//!  sequences:  1 ········ floor ─────────────── first ─────────── end of the pages ─────── last
+//!              expired          only in the database    in both                    only in the stream
+//! ```
+//!
+//! - `fill` lets a refill begin near the end.
+//! - `eviction` makes room for the lane.
+//! - `read_back` tells the lane about the evicted events that its source sends again.
+//!
+//! See `docs/contributing/decisions/0024`.
+
+mod eviction;
+mod fill;
+mod read_back;
+mod room;
+
+use std::fmt::Debug;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::warn;
+use waljet_event::Position;
+use waljet_fault::{Action, Fault, command, shell_operand};
+
+pub use self::room::{Capacity, Guest};
+pub(crate) use self::room::{Room, stored_size};
+use super::{Call, Entry, StreamState};
+
+/// The limit of a stream that is a cache, and what keeps it above that.
+#[derive(Debug)]
+pub struct Cache {
+    capacity: Capacity,
+    database: Box<dyn Backing>,
+    /// The messages before this sequence were evicted, and nobody has deleted them.
+    evicted_before: AtomicU64,
+    /// Whether an idle lane should make room.
+    is_crowded: AtomicBool,
+    holder: watch::Sender<Option<Holder>>,
+    has_warned: AtomicBool,
+    /// Where the first generation has read the stream back from.
+    first_from: OnceLock<Position>,
+}
+
+/// The database behind a cache.
+pub trait Backing: Debug + Send + Sync {
+    /// Reads how far the readers have come. After a fault that is no [`Action::Retry`], nothing is evicted.
+    fn readers(&self) -> Call<'_, Vec<ReaderPosition>>;
+
+    /// Returns for each entry whether a table has the row of its event.
+    fn has_rows<'a>(&'a self, entries: &'a [Entry]) -> Call<'a, Vec<bool>>;
+}
+
+/// How far a consumer or a target has come. The slowest one is the least.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReaderPosition {
+    /// It needs no message up to this sequence.
+    pub done_to: u64,
+    /// `consumer` or `target`.
+    pub kind: String,
+    /// Its name.
+    pub name: String,
+    /// Whether it is a crate without a dispatcher, which cannot read the journal.
+    pub reads_only_stream: bool,
+    /// The replays whose copies it accepts.
+    pub replays: Vec<String>,
+}
+
+/// A reader that keeps a cache above its limit. Scripts rely on the member names.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Holder {
+    /// `consumer` or `target`.
+    pub kind: String,
+    /// Its name.
+    pub name: String,
+    reason: Reason,
+}
+
+/// Why the database cannot give a message to a reader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Reason {
+    NoDispatcher,
+    Replay,
+    NoRow,
+}
+
+impl Holder {
+    /// Says who needs the messages.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let why = match self.reason {
+            Reason::NoDispatcher => "is behind, and cannot read from PostgreSQL without a dispatcher",
+            Reason::Replay => "still needs the copies of a replay",
+            Reason::NoRow => "still needs events that have no row in the outbox",
+        };
+        format!("{} {:?} {why}, so the built-in store grows beyond serve.max_store", self.kind, self.name)
+    }
+
+    /// Says how to end that.
+    #[must_use]
+    pub fn hint(&self) -> String {
+        let remove = command(format!("{}s remove {}", self.kind, shell_operand(&self.name)));
+        format!("let it catch up; if nobody needs it: {remove}")
+    }
+}
+
+impl Cache {
+    /// Connects to nothing.
+    #[must_use]
+    pub fn new(capacity: Capacity, database: impl Backing + 'static) -> Self {
+        Self {
+            capacity,
+            database: Box::new(database),
+            evicted_before: AtomicU64::new(0),
+            is_crowded: AtomicBool::new(false),
+            holder: watch::Sender::new(None),
+            has_warned: AtomicBool::new(false),
+            first_from: OnceLock::new(),
+        }
+    }
+
+    /// Returns a view of the reader that keeps it above its limit.
+    #[must_use]
+    pub fn holder(&self) -> watch::Receiver<Option<Holder>> {
+        self.holder.subscribe()
+    }
+
+    /// Returns whether an idle lane should make room: a replay may fill the stream, or a holder may have caught up.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.is_crowded.load(Ordering::Relaxed)
+    }
+
+    /// Takes the present state of the stream.
+    pub(super) fn observe(&self, state: &StreamState) {
+        let has_room = self.capacity.has_room(state);
+        self.is_crowded.store(!has_room, Ordering::Relaxed);
+        if has_room {
+            self.report(None);
+        }
+    }
+
+    /// Returns the first sequence that was not evicted, in a stream that began at `first` when it was last seen.
+    pub(super) fn beginning(&self, first: u64) -> u64 {
+        first.max(self.evicted_before.load(Ordering::Relaxed))
+    }
+
+    fn report(&self, holder: Option<Holder>) {
+        if self.holder.send_replace(holder.clone()).is_none()
+            && let Some(holder) = holder
+        {
+            warn!(hint = holder.hint(), "{}", holder.describe());
+        }
+    }
+
+    /// Turns a fault that may last into `None`: a growing store is better than events that stand still.
+    fn unless_lasting<T>(&self, result: Result<T, Fault>) -> Result<Option<T>, Fault> {
+        match result {
+            Err(fault) if fault.action != Action::Retry => {
+                if !self.has_warned.swap(true, Ordering::Relaxed) {
+                    let (code, error, hint) = (fault.code, fault.summary(), fault.hint);
+                    warn!(%code, error, hint, "the built-in store keeps all events, also beyond serve.max_store");
+                }
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}

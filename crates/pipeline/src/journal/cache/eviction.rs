@@ -1,0 +1,111 @@
+//! Removes the oldest messages of a cache, unless a reader needs one that the database cannot give it.
+//!
+//! Only the lane evicts, while nothing is in flight. So no eviction comes between the two halves of a read-back.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+use tracing::debug;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+
+use super::{Cache, Holder, ReaderPosition, Reason, Room};
+use crate::journal::{Call, Head, Journal, Origin, Reader, Recorder, Status, StreamState, removals, sequences};
+
+/// The first message that has to stay, and for whom.
+type Held = (u64, Holder);
+
+impl Room for Recorder {
+    fn credit(&self, now: Timestamp) -> Call<'_, u64> {
+        Box::pin(async move {
+            let Some(cache) = &self.cache else { return Ok(u64::MAX) };
+            let has_evicted = cache.unless_lasting(self.make_room(cache, now).await)?;
+            // A replay may be waiting for more.
+            cache.is_crowded.store(has_evicted == Some(true), Ordering::Relaxed);
+            Ok(cache.capacity.credit())
+        })
+    }
+}
+
+impl Recorder {
+    /// Returns whether it has evicted messages, and enough of them.
+    async fn make_room(&self, cache: &Cache, now: Timestamp) -> Result<bool, Fault> {
+        let mut has_evicted = false;
+        while self.status() == Status::On {
+            // A deletion that the journal does not know would be undone by the eviction.
+            let state = self.follow_removals(now).await?;
+            if cache.capacity.has_room(&state) {
+                cache.report(None);
+                return Ok(has_evicted);
+            }
+            let wanted = cache.capacity.wanted_first(&state);
+            let Some(head) = self.covering(&state, wanted - 1).await? else { break };
+            let (held, holder) = cache.first_held(&*self.journal, &head, state.first..wanted).await?.unzip();
+            let first = held.unwrap_or(wanted);
+            if first == state.first {
+                cache.report(holder.filter(|_| state.bytes > cache.capacity.0));
+                break;
+            }
+            cache.evicted_before.store(first, Ordering::Relaxed);
+            self.stream.begin_at(first).await?;
+            debug!(first, "the oldest messages of the built-in store are evicted");
+            has_evicted = true;
+        }
+        Ok(false)
+    }
+
+    /// Writes the journal up to a sequence, and returns its head if no page is missing.
+    async fn covering(&self, state: &StreamState, last: u64) -> Result<Option<Head>, Fault> {
+        self.write_up_to(last).await?;
+        match self.journal.last_missing(last).await? {
+            None => removals::head_of(&*self.journal, state).await,
+            Some(_) => Ok(None),
+        }
+    }
+}
+
+impl Cache {
+    async fn first_held(&self, journal: &dyn Journal, head: &Head, among: Range<u64>) -> Result<Option<Held>, Fault> {
+        let readers = self.database.readers().await?;
+        let next_of = |reader: &ReaderPosition| among.start.max(reader.done_to.saturating_add(1));
+        let held_by = |reader: &ReaderPosition| {
+            if reader.reads_only_stream {
+                return Some(held(next_of(reader), reader, Reason::NoDispatcher));
+            }
+            let accepted = reader.replays.iter().filter_map(|replay| head.copies.get(replay));
+            let copy = accepted.filter_map(|copies| sequences::next(copies, next_of(reader))).min()?;
+            Some(held(copy, reader, Reason::Replay))
+        };
+        let first = readers.iter().filter_map(held_by).filter(|(at, _)| *at < among.end).min_by_key(|(at, _)| *at);
+        let Some(slowest) = readers.iter().min() else { return Ok(None) };
+        let unread = next_of(slowest).max(head.floor)..first.as_ref().map_or(among.end, |(at, _)| *at);
+        let without_row = self.first_without_row(journal, head, unread).await?;
+        Ok(without_row.map(|at| held(at, slowest, Reason::NoRow)).or(first))
+    }
+
+    /// Finds the first message that the database cannot give back. That includes those of other publishers.
+    async fn first_without_row(
+        &self,
+        journal: &dyn Journal,
+        head: &Head,
+        among: Range<u64>,
+    ) -> Result<Option<u64>, Fault> {
+        let (mut reader, mut from) = (Reader::new(journal, None, among.start..=among.end - 1), among.start);
+        while let Some(entries) = reader.next_entries().await? {
+            let (has_rows, mut backed) = (self.database.has_rows(&entries).await?, Vec::new());
+            // The store of dead letters keeps an edited one for as long as the journal has it.
+            let kept = entries.iter().zip(has_rows).filter(|(entry, has_row)| *has_row || entry.origin != Origin::Row);
+            sequences::extend(&mut backed, kept.map(|(entry, _)| entry.sequence));
+            let others = sequences::without(&[from..=reader.reached()], &backed);
+            if let Some(first) = sequences::without(&others, &head.deleted).first() {
+                return Ok(Some(*first.start()));
+            }
+            from = reader.reached() + 1;
+        }
+        Ok(None)
+    }
+}
+
+fn held(sequence: u64, reader: &ReaderPosition, reason: Reason) -> Held {
+    (sequence, Holder { kind: reader.kind.clone(), name: reader.name.clone(), reason })
+}
