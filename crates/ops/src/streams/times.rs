@@ -114,7 +114,8 @@ impl StreamTimes {
             return store.gap(created, position).await;
         }
         let Some((archive, history)) = self.archive.as_ref().zip(self.created) else { return Ok(None) };
-        let found = archive.position_from(position.sequence).await?;
+        // Only the message can show that a stream with another time of creation is still the same one.
+        let found = if history == created { None } else { archive.position_from(position.sequence).await? };
         let message = found.filter(|found| found.is_same_message(position));
         // A reader of the store can be ahead of the journal.
         let last = StreamPosition::new(self.last.max(position.sequence), 0);
