@@ -97,7 +97,7 @@
 //! The transaction is rolled back, and the event is tried again after 0.1 seconds, then after 0.2 seconds, and so on.
 //! Later events of the same aggregate wait. All others continue.
 //!
-//! After [30 seconds](Consumer::waits_after) the event is stored in the database, and tried again from there with
+//! The event is stored in the database with its error. After [30 seconds](Consumer::waits_after) it is tried again with
 //! longer pauses. After [15 attempts](Consumer::attempts), about half an hour, it is a dead letter: it is not tried any
 //! more, and later events of its aggregate wait for your decision. Look at the dead letters. When the cause is fixed,
 //! try one again, or discard it if its effect is not needed. A [worker](Consumer::worker_for) tries an event

@@ -263,14 +263,8 @@ impl fmt::Debug for Keeper {
 impl Job {
     /// The reason is left out: a handler's error may contain values of the event.
     fn log_dead_letters(&self, consumer: &str) {
-        let tried: Vec<_> = match self {
-            Self::Command(_, Command::Store(events)) => {
-                events.iter().filter_map(|event| event.tried.as_ref()).collect()
-            }
-            Self::Command(_, Command::Postpone(_, tried)) => vec![tried],
-            _ => return,
-        };
-        for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
+        let Self::Command(_, done) = self else { return };
+        for (_, dead) in done.tries().into_iter().filter(|(_, tried)| tried.next.is_none()) {
             let hint = command(format!("dead-letters list {}", shell_option("--consumer", consumer)));
             let code = "consumer-handler";
             tracing::error!(
@@ -356,7 +350,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
             owned.heartbeat(tx, (*from, *to), keep).await.map(|()| Reply::Heartbeat(*to))
         }
         Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
-        Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
+        Job::Command(owned, Command::Postpone(number, _, tried)) => owned.postpone(tx, *number, tried).await.map(done),
         Job::Command(owned, Command::Load { keys, depth }) => owned.load(tx, keys, *depth).await.map(Reply::Loaded),
         Job::Command(owned, Command::RetryEarly(early_retry)) => owned.retry_early(tx, early_retry).await.map(done),
         Job::Command(owned, Command::Delete(number)) => owned.delete(tx, *number).await.map(done),

@@ -42,6 +42,7 @@ pub use marks::{IdHash, MovedMark};
 pub use origin::Origin;
 pub use queues::{Queue, QueuePosition, Tenant};
 pub use recent::REMEMBERED;
+pub(crate) use retry::LONGEST_PAUSE;
 pub use retry::{FailedTry, Failure, Record, Retries, Tried, Tries};
 pub use waljet_stream::StreamPosition as Position;
 pub use waljet_stream::gap;

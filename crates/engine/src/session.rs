@@ -13,6 +13,7 @@
 //! 4. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
 mod holes;
+mod quick_retries;
 mod search;
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, EventKey, Journaled, Message, Refused};
 
 use self::holes::{HoleCheck, Holes};
+use self::quick_retries::QuickRetries;
 use self::search::Search;
 use crate::LOG;
 use crate::database::Takeover;
@@ -101,6 +103,7 @@ pub(crate) struct Session<O> {
     may_ask_journal: bool,
     last_heartbeat: Heartbeat,
     search: Search,
+    quick_retries: QuickRetries,
     /// Whether the search has had the last job about stored events.
     has_searched_last: bool,
     job: Option<RunningJob>,
@@ -151,6 +154,7 @@ impl<O: Outlet> Session<O> {
             may_ask_journal: false,
             last_heartbeat: Heartbeat { position: takeover.position, confirmed_at: since },
             search: Search::new(since),
+            quick_retries: QuickRetries::default(),
             has_searched_last: false,
             job: None,
             blocked: None,
@@ -220,6 +224,7 @@ impl<O: Outlet> Session<O> {
                         return Ok(end);
                     }
                 }
+                Some(key) = self.quick_retries.next() => self.flow.due(&key),
                 _ = tick.tick() => {
                     self.inspect_stream(service);
                     self.may_ask_journal |= self.inspecting.is_none();
@@ -375,12 +380,14 @@ impl<O: Outlet> Session<O> {
     fn command_job(&mut self) -> Option<Job> {
         let mut command = self.flow.command()?;
         command.set_epoch(self.ownership.date_of(Time::ZERO));
+        self.quick_retries.note(&command);
         Some(Job::Command(self.ownership.owned, command))
     }
 
     /// Takes the database's answer. Returns false if there is another owner.
     fn answered(&mut self, reply: Reply) -> bool {
         let sent = self.job.take().map(|job| job.sent).unwrap_or_default();
+        self.quick_retries.written();
         match reply {
             Reply::Heartbeat(position) => {
                 self.ownership.confirm(sent);

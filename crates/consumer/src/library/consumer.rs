@@ -98,7 +98,7 @@ impl<P: Pool + Clone> Consumer<P> {
         Self {
             requests,
             pool,
-            timeout: retries.in_memory,
+            timeout: retries.quick_for,
             name: String::new(),
             stream: None,
             subjects: Vec::new(),
@@ -263,10 +263,10 @@ impl<P: Pool + Clone> Consumer<P> {
         }
     }
 
-    /// Sets how long a failing event is tried in memory, 30 s unless set. Then it is stored in the database, and tried
-    /// again from there after pauses that begin with the same time and double.
+    /// Sets how long a failing event is tried with pauses of at most 10 s; 30 s unless set. Then it is tried
+    /// again after pauses that begin with the same time and double.
     pub fn waits_after(mut self, time: Duration) -> Self {
-        self.limits.retries.in_memory = time;
+        self.limits.retries.quick_for = time;
         self
     }
 

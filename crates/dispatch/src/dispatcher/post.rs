@@ -284,7 +284,7 @@ fn translate(mut request: protocol::Request<'_>, handlers: Handlers, task_prefix
 
 fn handler(handler: protocol::Handler) -> Handler {
     let protocol::Handler { types, timeout_ms, batch, group, name, rate, burst, max_running, per, limit, .. } = handler;
-    let timeout = timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis);
+    let timeout = timeout_ms.map_or(Retries::default().quick_for, Duration::from_millis);
     let plain = Handler::new(types, timeout, group.or(batch).unwrap_or(1));
     Handler {
         gate: name.map_or(plain.gate, |name| stable_hash(&name)),

@@ -211,7 +211,7 @@ impl Database {
     pub(super) fn is_locked(&self, command: &Command<Message>) -> bool {
         match command {
             Command::Store(events) => events.iter().any(|event| self.is_claimed(EventLocation::Stream(event.position))),
-            Command::Postpone(row, _) | Command::Delete(row) => self.is_claimed(EventLocation::Stored(*row)),
+            Command::Postpone(row, ..) | Command::Delete(row) => self.is_claimed(EventLocation::Stored(*row)),
             Command::Load { .. } | Command::Wake | Command::RetryEarly(_) => false,
         }
     }
@@ -230,7 +230,9 @@ impl Database {
             }
             _ if epoch != self.epoch => {}
             Command::Store(events) => self.store(events, now),
-            Command::Postpone(row, tried) => self.rows.get_mut(row).into_iter().for_each(|row| row.tried(tried, now)),
+            Command::Postpone(row, _, tried) => {
+                self.rows.get_mut(row).into_iter().for_each(|row| row.tried(tried, now));
+            }
             Command::Delete(row) => self.delete(*row),
             Command::Wake => {
                 let has_no_handler = |row: &&mut Row| row.reason.as_deref().is_some_and(is_no_handler_reason);

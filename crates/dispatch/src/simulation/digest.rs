@@ -43,7 +43,7 @@ impl Digest {
                     event.tried.iter().for_each(|tried| self.add_tried(tried));
                 }
             }
-            Command::Postpone(row, tried) => {
+            Command::Postpone(row, _, tried) => {
                 self.add(("postpone", row));
                 self.add_tried(tried);
             }

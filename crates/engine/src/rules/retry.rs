@@ -15,9 +15,12 @@ use super::{LastTries, Time};
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// The first pause after a conflict, which mostly ends with the other transaction.
 const FIRST_PAUSE_AFTER_CONFLICT: Duration = Duration::from_millis(10);
-/// The longest pause in memory.
-pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// The longest pause of a stored event.
+/// An event that has failed for so long goes to the database, where operators see its error. Until then it stays in
+/// memory, so that a passing failure does not move the whole backlog of its aggregate there.
+const STORE_AFTER: Duration = Duration::from_millis(500);
+/// The longest pause between quick attempts, and after a failure that is no attempt.
+pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// The longest pause after the quick attempts.
 const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 /// The same with `retry_for`, where more tries do not make a dead letter sooner.
 const LONGEST_WAIT_WITH_RETRY_FOR: Duration = Duration::from_secs(300);
@@ -31,8 +34,8 @@ const STUCK: u32 = DOUBTFUL + 2;
 /// How often and for how long an event is tried.
 #[derive(Clone, Copy, Debug)]
 pub struct Retries {
-    /// After this time it is stored, so that the stream's position can move on.
-    pub in_memory: Duration,
+    /// For so long its attempts are quick. The later pauses begin at about this length.
+    pub quick_for: Duration,
     /// After so many attempts it is a dead letter.
     pub attempts: u32,
     /// After this time it is a dead letter, too.
@@ -40,26 +43,24 @@ pub struct Retries {
 }
 
 impl Retries {
-    /// Returns how many attempts take about `in_memory`, with pauses that double.
-    fn attempts_in_memory(self) -> u32 {
-        (self.in_memory.as_millis() / FIRST_PAUSE.as_millis()).max(1).ilog2()
-    }
-
-    /// Returns the pause of a stored event after so many attempts, without jitter.
-    fn wait(self, attempts: u32, had_quick_attempts: bool) -> Duration {
-        let longest = if self.retry_for.is_some() { LONGEST_WAIT_WITH_RETRY_FOR } else { LONGEST_WAIT };
-        let quick = self.attempts_in_memory();
-        if had_quick_attempts || attempts > quick {
-            pause(self.in_memory.max(FIRST_PAUSE), attempts.saturating_sub(quick), longest)
-        } else {
-            pause(FIRST_PAUSE, attempts, longest)
+    /// Returns the pause after so many attempts, without jitter.
+    fn wait(self, attempts: u32) -> Duration {
+        let quick_for = self.quick_for.max(FIRST_PAUSE);
+        let quick = |attempt| pause(FIRST_PAUSE, attempt, LONGEST_PAUSE.min(quick_for));
+        // So many pauses that double take about `quick_for`. The quick pauses after them have the same length.
+        let doublings = (quick_for.as_millis() / FIRST_PAUSE.as_millis()).ilog2();
+        let doubled: Duration = (1..attempts.min(doublings + 1)).map(quick).sum();
+        if doubled + quick(doublings + 1) * attempts.saturating_sub(doublings + 1) < quick_for {
+            return quick(attempts);
         }
+        let longest = if self.retry_for.is_some() { LONGEST_WAIT_WITH_RETRY_FOR } else { LONGEST_WAIT };
+        pause(quick_for, attempts.saturating_sub(doublings), longest)
     }
 }
 
 impl Default for Retries {
     fn default() -> Self {
-        Self { in_memory: Duration::from_secs(30), attempts: 15, retry_for: None }
+        Self { quick_for: Duration::from_secs(30), attempts: 15, retry_for: None }
     }
 }
 
@@ -242,7 +243,7 @@ impl Tries {
             // The dispatcher spaces the tries of an outage. In the database, operators see the handler's error.
             _ if is_outage => (true, FIRST_PAUSE),
             _ => {
-                let (is_stored, pause) = self.scheduled_pause(failure, moment.now, retries);
+                let (is_stored, pause) = self.scheduled_pause(failed_try, moment.now, retries);
                 let pause = if retries.retry_for.is_some() { moment.with_jitter(pause) } else { pause };
                 // The last try comes when the time is over.
                 (is_stored, pause.min(time_left.unwrap_or(pause)))
@@ -275,17 +276,19 @@ impl Tries {
     }
 
     /// Returns whether the event waits in the database after an attempt, and for how long it waits.
-    fn scheduled_pause(&mut self, failure: Failure, now: Time, retries: Retries) -> (bool, Duration) {
-        let attempts = self.record.attempts;
-        let since = *self.since.get_or_insert(now);
-        if self.stored || failure == Failure::TimedOut {
-            // It may have had no attempts in memory: it has waited for a worker, or its handler takes long.
-            (true, retries.wait(attempts, false))
-        } else if now.saturating_sub(since) >= retries.in_memory {
-            (true, retries.wait(attempts, true))
-        } else {
-            (false, pause(FIRST_PAUSE, attempts, LONGEST_PAUSE.min(retries.in_memory)))
-        }
+    fn scheduled_pause(&mut self, failed_try: &FailedTry, now: Time, retries: Retries) -> (bool, Duration) {
+        let pause = retries.wait(self.record.attempts);
+        self.since.get_or_insert(now);
+        // A takeover forgets the attempts in memory, and would exceed their limit.
+        let is_limited = retries.attempts < u32::MAX;
+        // An event cannot be stored while it runs, and its next try probably takes as long as this one.
+        let is_late = failed_try.failure == Failure::TimedOut || self.has_to_be_stored(now + pause + failed_try.took);
+        (self.stored || is_limited || is_late, pause)
+    }
+
+    /// Returns whether at this time it has failed for too long to be only in memory.
+    pub(super) fn has_to_be_stored(self, at: Time) -> bool {
+        !self.stored && self.since.is_some_and(|since| at >= since + STORE_AFTER)
     }
 
     /// Returns whether its last try has failed for a reason that does not count, and the try before has not.
@@ -307,7 +310,7 @@ fn pause(first: Duration, attempt: u32, longest: Duration) -> Duration {
 mod tests {
     use super::*;
 
-    const RETRIES: Retries = Retries { in_memory: Duration::from_secs(30), attempts: 15, retry_for: None };
+    const RETRIES: Retries = Retries { quick_for: Duration::from_secs(30), attempts: 15, retry_for: None };
     const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
 
     fn for_a_time(retry_for: Duration) -> Retries {
@@ -360,11 +363,18 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_fails_for_30_seconds_is_stored() {
-        let decisions = fail(Tries::default(), Failure::Event, 0, 15);
-        let stored = decisions.iter().position(|(_, next)| matches!(next, Next::Store(_))).unwrap();
-        assert!(decisions[stored].0 >= RETRIES.in_memory && decisions[stored - 1].0 < RETRIES.in_memory);
-        assert_eq!(decisions.last().unwrap().1, Next::Dead);
+    fn a_failing_event_is_stored_within_half_a_second_and_at_once_if_its_attempts_are_limited() {
+        let stored_at = |took, retries| {
+            let (mut tries, mut now) = (Tries::default(), Time::ZERO);
+            let failed = FailedTry { took, ..failed_try(Failure::Event) };
+            while let Next::Again(pause) = tries.failed(&failed, at(now, 0), retries) {
+                now += pause + took;
+            }
+            now
+        };
+        assert!((FIRST_PAUSE..STORE_AFTER).contains(&stored_at(Duration::ZERO, for_a_time(THREE_DAYS))));
+        assert_eq!(stored_at(Duration::from_secs(1), for_a_time(THREE_DAYS)), Time::ZERO, "a slow handler");
+        assert_eq!(stored_at(Duration::ZERO, RETRIES), Time::ZERO);
     }
 
     #[test]

@@ -39,7 +39,7 @@ use self::limit::{ALL_TENANTS, CounterId, Limit, Wait};
 pub(super) use self::limit::{LimitId, SETTLING};
 use self::limits::Limits;
 pub(super) use self::named_quotas::NamedQuotas;
-pub(super) use self::outage::{Outage, Trial};
+pub(super) use self::outage::Trial;
 use super::handler::{GateId, Handler, Label};
 
 /// The limits and the outage of a handler without a worker are kept for so long.

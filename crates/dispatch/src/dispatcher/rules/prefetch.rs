@@ -20,7 +20,7 @@ pub(crate) use self::lookahead::{Progress, Sighting};
 use self::trials::Candidates;
 use super::clock::{Beat, Clock};
 use super::declared::Declared;
-use super::gates::{Gates, Outage};
+use super::gates::Gates;
 use super::handler::GateId;
 use super::workers::{Route, Workers};
 
@@ -244,11 +244,6 @@ impl<M> Review<'_, M> {
     /// Brings those events of a queue into memory that belong there. It shares the memory with `queues` in all.
     fn load(&mut self, schedule: &mut Schedule<'_, M>, queue: &Queue, route: Option<&Route>, queues: usize) {
         let gate = route.map(|route| route.gate);
-        let is_down_for_long = |id| self.gates.get(id).is_some_and(|gate| gate.outages().any(Outage::is_lasting));
-        if queue.is_retry && gate.is_some_and(is_down_for_long) {
-            // These have failed just before the outage was noticed. Operators see only stored events.
-            schedule.store_queue(queue);
-        }
         let positions = self.positions_to_load(schedule, queue, gate, queues);
         let wanted = positions.len();
         let missing = schedule.prepare(queue, positions, route.is_some_and(|route| route.must_store));

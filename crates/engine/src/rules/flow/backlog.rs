@@ -244,15 +244,6 @@ impl<M> Schedule<'_, M> {
         missing
     }
 
-    /// Stores the ready lanes of a queue that come from the stream. They keep their positions in the queue.
-    pub fn store_queue(&mut self, queue: &Queue) {
-        let keys = self.ready.all(queue).map(|(_, key)| key);
-        let from_stream = keys.filter(|key| self.lanes.get(*key).is_some_and(|lane| !lane.is_loaded()));
-        for key in from_stream.cloned().collect::<Vec<_>>() {
-            self.flow.move_to_backlog(&key);
-        }
-    }
-
     /// Lets tenants take turns from now on. A key in the backlog gets its tenant when it is loaded.
     pub fn tell_tenants_apart(&mut self) {
         let ready = self.lanes.iter().filter(|(_, lane)| lane.state == State::Ready);

@@ -8,6 +8,7 @@
 //! | what leaves the memory | when | method |
 //! | --- | --- | --- |
 //! | lanes that pause after a failed attempt | the flow is full | [`Flow::store_failed_lanes`] |
+//! | lanes whose retry is delayed, as by a rate | each second | [`Flow::store_delayed_retries`] |
 //! | lanes whose failures are no attempts | each second, if they are in the way | [`Flow::store_stuck_lanes`] |
 //! | loaded events that cannot start yet | each second, if other lanes wait to be loaded | [`Flow::unload_tails`] |
 //! | loaded lanes whose turn is far away | half of the room for loaded events is in use | [`Schedule::prepare`](super::Schedule::prepare) |
@@ -17,7 +18,7 @@ use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::lane::{Item, State};
+use super::super::lane::{Item, Lane, State};
 use super::super::retry::LONGEST_PAUSE;
 use super::super::{EventLocation, Time};
 use super::{Flow, QUEUED_BYTES};
@@ -74,6 +75,7 @@ impl<M> Flow<M> {
     pub fn make_room(&mut self, now: Time) -> bool {
         if now >= self.next_eviction {
             self.next_eviction = now + EVICTION;
+            self.store_delayed_retries(now);
             self.store_stuck_lanes();
             self.unload_tails();
         }
@@ -91,6 +93,19 @@ impl<M> Flow<M> {
         };
         for (pause_ends, key) in self.paused.iter().filter(has_failed).cloned().collect::<Vec<_>>() {
             self.set_aside(&key, Some(pause_ends.saturating_sub(now)));
+        }
+    }
+
+    /// Stores the lanes that have stayed in memory for a quick retry, and have not got it. Operators see only the errors
+    /// of stored events.
+    fn store_delayed_retries(&mut self, now: Time) {
+        let is_delayed = |lane: &Lane<M>| lane.events.front().is_some_and(|first| first.tries.has_to_be_stored(now));
+        for key in self.keys_where(is_delayed) {
+            match self.lanes[&key].state {
+                State::Paused(pause_ends) => self.set_aside(&key, Some(pause_ends.saturating_sub(now))),
+                State::Ready => self.set_aside(&key, Some(Duration::ZERO)),
+                State::Running(_) | State::Idle => {}
+            }
         }
     }
 

@@ -83,7 +83,7 @@ impl<M> Flow<M> {
     }
 
     /// Returns the keys of some lanes, in the order of their turns.
-    fn keys_where(&self, is_wanted: impl Fn(&Lane<M>) -> bool) -> Vec<Arc<str>> {
+    pub(super) fn keys_where(&self, is_wanted: impl Fn(&Lane<M>) -> bool) -> Vec<Arc<str>> {
         let mut lanes: Vec<_> = self.lanes.iter().filter(|(_, lane)| is_wanted(lane)).collect();
         lanes.sort_unstable_by_key(|(_, lane)| lane.turn);
         lanes.into_iter().map(|(key, _)| key.clone()).collect()

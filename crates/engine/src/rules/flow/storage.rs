@@ -19,8 +19,8 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 pub enum Command<M> {
     /// Store these events, except those that are finished. Answer with [`Flow::stored`].
     Store(Vec<Waiting<M>>),
-    /// Record that a stored event is tried again later.
-    Postpone(i64, Tried),
+    /// Record that the stored event with this row and key is tried again later.
+    Postpone(i64, Arc<str>, Tried),
     /// Read up to `depth` of the first stored events of each key. Answer with [`Flow::loaded`].
     Load {
         /// The keys, with the most urgent one first.
@@ -37,12 +37,23 @@ pub enum Command<M> {
 }
 
 impl<M> Command<M> {
+    /// Returns the tries that it records, each with its key.
+    pub(crate) fn tries(&self) -> Vec<(&Arc<str>, &Tried)> {
+        match self {
+            Self::Store(events) => {
+                events.iter().filter_map(|event| Some((&event.key, event.tried.as_ref()?))).collect()
+            }
+            Self::Postpone(_, key, tried) => vec![(key, tried)],
+            Self::Load { .. } | Self::Delete(_) | Self::Wake | Self::RetryEarly(_) => Vec::new(),
+        }
+    }
+
     /// Says from which date the times of its failed tries count.
     pub(crate) fn set_epoch(&mut self, epoch: Timestamp) {
         let set = |tried: &mut Tried| tried.last_tries.iter_mut().for_each(|tries| tries.epoch = epoch);
         match self {
             Self::Store(events) => events.iter_mut().filter_map(|event| event.tried.as_mut()).for_each(set),
-            Self::Postpone(_, tried) => set(tried),
+            Self::Postpone(.., tried) => set(tried),
             Self::Load { .. } | Self::Delete(_) | Self::Wake | Self::RetryEarly(_) => {}
         }
     }
@@ -161,7 +172,7 @@ impl<M> Flow<M> {
                 EventLocation::Stored(row) => {
                     self.events -= 1;
                     self.bytes -= size;
-                    self.commands.extend(tried.take().map(|tried| Command::Postpone(row, tried)));
+                    self.commands.extend(tried.take().map(|tried| Command::Postpone(row, key.clone(), tried)));
                 }
             }
         }
