@@ -91,7 +91,10 @@ impl Consumer {
             Service::Refuses(fault) => (None, Some(fault)),
         };
         self.warn_of_original(source.as_ref().filter(|_| reads_original));
-        let old = self.declared.send_replace(declared.clone());
+        let old = self.declared.borrow().clone();
+        if old != declared {
+            self.declared.send_replace(declared.clone());
+        }
         if old.subject != declared.subject {
             self.former_subjects.insert(0, old.subject.clone());
             self.former_subjects.retain(|subject| *subject != declared.subject);

@@ -62,7 +62,7 @@ fn snapshot_query(known_version: &str) -> String {
         'consumers', CASE WHEN version <> {known_version} THEN ARRAY(
             SELECT json_build_object(
                 'name', name, 'identity', identity, 'subject', waljet.work_subject(identity),
-                'accepted_gaps', accepted_gaps, 'replays', replays,
+                'accepted_gaps', accepted_gaps, 'replays', replays, 'revision', concat(d.xmin, ' ', c.epoch),
                 'stream_marks', coalesce(nullif(to_jsonb(d) -> 'stream_marks', 'null'), '[]'),
                 'declared_at', (extract(epoch FROM
                     coalesce((to_jsonb(d) ->> 'first_declared_at')::timestamptz, declared_at) - '2000-01-01 00:00+00'

@@ -68,6 +68,8 @@ pub(crate) struct DeclaredConsumer {
     pub(crate) accepted_gaps: Vec<String>,
     /// The runs of `waljet replay` whose copies it gets.
     pub(crate) replays: Vec<String>,
+    /// Changes with each pause, resumption and rewind.
+    revision: String,
     /// Whether no dispatcher has read a stream for it yet.
     #[serde(skip)]
     pub(crate) is_new: bool,
@@ -254,7 +256,7 @@ impl Dispatcher {
                 Dispatch::new(&mut flow, beginning),
                 Arc::clone(&ownership),
                 (service.broker.clone(), takeover.created),
-                (changes, stop_reason.clone()),
+                (last_read.clone(), changes, stop_reason.clone()),
                 role,
                 results::ResultLog::new(service.name.clone()),
             );

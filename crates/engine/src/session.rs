@@ -35,7 +35,7 @@ use crate::keeper::{Job, Reply};
 use crate::outlet::{End, Outlet};
 use crate::ownership::Ownership;
 use crate::rules::gap::{Gap, Reading, Seen, same_stream};
-use crate::rules::{Arrived, Flow, Position, REMEMBERED, Read, Time};
+use crate::rules::{Arrived, Command, Flow, Position, REMEMBERED, Read, Time};
 use crate::service::{Service, stopped};
 use crate::ticks;
 
@@ -381,6 +381,9 @@ impl<O: Outlet> Session<O> {
         let mut command = self.flow.command()?;
         command.set_epoch(self.ownership.date_of(Time::ZERO));
         self.quick_retries.note(&command);
+        if matches!(command, Command::Wake | Command::RetryEarly(_)) {
+            self.search.hurry();
+        }
         Some(Job::Command(self.ownership.owned, command))
     }
 

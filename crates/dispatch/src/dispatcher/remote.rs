@@ -16,11 +16,11 @@ use waljet_engine::ticks;
 use waljet_fault::{Repeats, command};
 use waljet_stream::{Broker, Event};
 
-use super::Role;
 use super::post::{Mail, Post};
 use super::results::ResultLog;
 use super::rules::{Answer, Answered, Assignment, Beat, CAUSES_OF_SILENCE, Dispatch, RunningJobs, Stop};
 use super::scout::Scout;
+use super::{DeclaredConsumer, Role};
 
 /// The time between two beats.
 pub(super) const BEAT: Duration = Duration::from_secs(1);
@@ -44,6 +44,9 @@ pub(super) struct RemoteWorkers {
     declaration_age: Beat,
     /// Says whether it may have changed since then.
     changes: watch::Receiver<()>,
+    /// Changes if it certainly has, as by an operator's command.
+    consumer: watch::Receiver<DeclaredConsumer>,
+    is_outdated: bool,
     /// What the database has, and what it is to have.
     reported: Option<(usize, Vec<String>, Report)>,
     to_report: Option<OwnerStatus>,
@@ -62,7 +65,11 @@ impl RemoteWorkers {
         rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
         (broker, created): (Broker, i64),
-        (changes, stop_reason): (watch::Receiver<()>, watch::Receiver<Stop>),
+        (consumer, changes, stop_reason): (
+            watch::Receiver<DeclaredConsumer>,
+            watch::Receiver<()>,
+            watch::Receiver<Stop>,
+        ),
         role: watch::Sender<Role>,
         results: ResultLog,
     ) -> Self {
@@ -82,6 +89,8 @@ impl RemoteWorkers {
             declaration: None,
             declaration_age: 0,
             changes,
+            consumer,
+            is_outdated: false,
             reported: None,
             to_report: None,
             is_sweep_due: false,
@@ -219,7 +228,9 @@ impl RemoteWorkers {
             return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
         }
         let may_have_changed = self.changes.has_changed().unwrap_or(true);
-        if self.rules.needs_declaration(flow, self.declaration_age, may_have_changed) {
+        let is_outdated = std::mem::take(&mut self.is_outdated);
+        let age = if is_outdated { Beat::MAX } else { self.declaration_age };
+        if self.rules.needs_declaration(flow, age, may_have_changed || is_outdated) {
             self.changes.mark_unchanged();
             self.declaration_age = 0;
             return Some(Job::Declaration(issuer.owned));
@@ -255,6 +266,7 @@ impl Outlet for &mut RemoteWorkers {
                 }
             }
             sightings = self.scout.next() => sightings.for_each(|sighting| self.rules.sight(flow, sighting)),
+            Ok(()) = self.consumer.changed() => self.is_outdated = true,
             _ = self.ticks.tick() => self.post.echo(),
             () = sleep_until(self.ownership.since + resumption.unwrap_or_default()), if resumption.is_some() => {}
         }

@@ -81,12 +81,15 @@ struct EventJson<'a> {
     event_type: String,
     head: String,
     payload: String,
+    /// Whether it is the first one of its key in this statement, and waits behind an event that was stored before.
+    follows_row: bool,
     #[serde(flatten)]
     tries: TriesJson,
 }
 
 impl<'a> EventJson<'a> {
-    fn of(event: &'a Waiting<Event>) -> Self {
+    /// `keys` collects those of the statement.
+    fn of(event: &'a Waiting<Event>, keys: &mut HashSet<&'a str>) -> Self {
         let mut tries = TriesJson::of(event.tried.as_ref());
         if let Some(line) = event.skipped.as_deref() {
             tries.history = base64(line);
@@ -101,6 +104,7 @@ impl<'a> EventJson<'a> {
             event_type: base64(&*event.message.full_type()),
             head: base64(StoredHead::column_of(&event.message)),
             payload: base64(if event.skipped.is_some() { &[] } else { event.message.payload() }),
+            follows_row: event.skipped.is_none() && keys.insert(&event.key) && event.tried.is_none(),
             tries,
         }
     }
@@ -124,12 +128,18 @@ impl Owned {
         }
         let fingerprint = if self.has_fingerprints { ", fingerprint" } else { "" };
         let id_hash = if self.has_id_hashes { ", id_hash" } else { "" };
+        // An operator may have discarded the last row of a key. Without a time, only an inventory would find the next one.
+        let due = format!(
+            "CASE WHEN follows_row AND (SELECT number FROM waljet.consumer_event e
+                WHERE e.consumer = {consumer} AND e.key BETWEEN t.key AND t.key ORDER BY e.key, number LIMIT 1) IS NULL
+            THEN now() ELSE now() + pause * interval '1 s' END"
+        );
         // What is finished has a row already: its effect is committed, or it was stored, and only the answer got lost.
         let statement = format!(
             "WITH t AS (
                 SELECT * FROM json_to_recordset($1::json) t(
                     sequence bigint, stored_at bigint, key text, event_id text, event_type text, head text, payload text,
-                    fingerprint bigint, id_hash bigint, {TRIES})),
+                    fingerprint bigint, id_hash bigint, follows_row boolean, {TRIES})),
             fresh AS (
                 INSERT INTO waljet.consumer_done (consumer, sequence, stored_at {fingerprint} {id_hash})
                 SELECT {consumer}, sequence, stored_at {fingerprint} {id_hash} FROM t ORDER BY sequence
@@ -137,10 +147,11 @@ impl Owned {
             INSERT INTO waljet.consumer_event
                 (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason, history {more_columns})
             SELECT {consumer}, sequence, key, event_id, decode(head, 'base64'), decode(payload, 'base64'), attempts,
-                now() + pause * interval '1 s', dead, {REASON}, decode(history, 'base64') {more_values}
+                {due}, dead, {REASON}, decode(history, 'base64') {more_values}
             FROM t JOIN fresh USING (sequence) ORDER BY sequence RETURNING number::text, sequence::text"
         );
-        let rows = json(&events.iter().map(EventJson::of).collect::<Vec<_>>())?;
+        let mut keys = HashSet::new();
+        let rows = json(&events.iter().map(|event| EventJson::of(event, &mut keys)).collect::<Vec<_>>())?;
         let to_discard: HashSet<u64> =
             events.iter().filter(|event| event.skipped.is_some()).map(|event| event.position.sequence).collect();
         let mut skipped = Vec::new();

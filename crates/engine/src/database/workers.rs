@@ -110,7 +110,7 @@ impl Owned {
     /// Prepares the query of [`Owned::declaration`] on the owner's connection. A consumer that wants only some events of
     /// an aggregate repeats it all the time, and planning would be most of its cost.
     pub(crate) async fn prepare_declaration(self, db: &mut dyn Connection) -> Result<(), SqlError> {
-        let Self { consumer, has_limits, has_fingerprints, has_id_hashes, .. } = self;
+        let Self { consumer, epoch, has_limits, has_fingerprints, has_id_hashes } = self;
         let pauses = if has_limits {
             "json_build_object('paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)"
         } else {
@@ -138,13 +138,14 @@ impl Owned {
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id LEFT JOIN waljet.consumer_type t USING (name)
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
-            WHERE c.id = {consumer} AND {is_same_version} WINDOW in_order AS (ORDER BY t.pattern) ORDER BY t.pattern"
+            WHERE c.id = {consumer} AND c.epoch = {epoch} AND {is_same_version}
+            WINDOW in_order AS (ORDER BY t.pattern) ORDER BY t.pattern"
         );
         db.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Reads what workers have declared. `None` if the consumer was removed, or its tables have another version: the
-    /// owner has to begin again then.
+    /// Reads what workers have declared. `None` if the consumer was removed or rewound, or its tables have another
+    /// version: the owner has to begin again then.
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
         let consumer = self.consumer;
         let rows = db.rows("EXECUTE declaration", &[]).await?;

@@ -45,10 +45,15 @@ impl Search {
         }
     }
 
+    /// Lets the next search come at once.
+    pub(super) fn hurry(&mut self) {
+        self.next_search = Instant::now();
+    }
+
     pub(super) fn found(&mut self, page: &DuePage) {
         self.cursor = page.next;
         if page.has_more {
-            self.next_search = Instant::now();
+            self.hurry();
         }
     }
 

@@ -22,7 +22,7 @@ use crate::{Operation, Outcome};
 const LONGEST_PATTERN: usize = 255;
 const MOST_PAUSES: usize = 1000;
 /// The pause between two looks for the dispatcher's confirmation.
-const POLL: Duration = Duration::from_millis(200);
+const POLL: Duration = Duration::from_millis(100);
 
 /// What is paused or resumed.
 #[derive(Clone, Copy, Debug)]
@@ -160,7 +160,8 @@ fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pa
         let what = format!("{dispatcher} has not confirmed it within {} s", patience.as_secs());
         halt(NOT_CONFIRMED, what).hint("repeat the command; the log of the dispatcher says what it waits for")
     } else {
-        let what = format!("{dispatcher} does not know pauses, and gives out events as before");
-        halt(NOT_CONFIRMED, what).hint("start the dispatcher again, with waljet 0.3.0 or later")
+        let what = format!("{dispatcher} is still waiting for its stream, or is too old to know pauses");
+        let hint = "read its log: from waljet 0.3.0 on, it follows the change before it gives out any event";
+        halt(NOT_CONFIRMED, what).hint(hint)
     }
 }

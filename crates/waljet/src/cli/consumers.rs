@@ -15,7 +15,7 @@ use waljet_ops::servers::Access;
 use super::{Global, caller, effect, read_quietly, time, wait};
 use crate::render::{lines, list_of, print, word};
 
-/// How long `pause` and `resume` wait for the dispatcher. It needs about three seconds.
+/// How long `pause` and `resume` wait for the dispatcher. It needs about a second.
 const CONFIRMATION: Duration = Duration::from_secs(10);
 
 /// Lists consumers, unless a command follows.
