@@ -208,6 +208,10 @@ impl Consumers {
     pub fn remove<'a>(&'a self, name: &'a str, effect: Effect) -> Operation<'a, Removal> {
         Box::pin(async move {
             let Location { tables, consumer, declaration } = locate(&self.databases, name).await?;
+            let declaration = match declaration {
+                Some(row) if !row.has_workers() => Some(workers::with_known_workers(&tables, row).await?),
+                known => known,
+            };
             if declaration.as_ref().is_some_and(|declaration| declaration.has_workers()) {
                 let what = format!("workers of consumer {name:?} ask for events");
                 let hint = "stop them first: they would declare it again, and process the whole stream again";

@@ -8,6 +8,9 @@ use waljet_schema::CONSUMER_LEASE;
 
 use super::{Columns, ConsumerTables, IS_OWNED, with_grant};
 
+/// An owner that stops reports no workers. Within this time, a standby has taken over.
+const HANDOVER_SECONDS: u32 = 3;
+
 const PAUSES: &str = "d.paused_types, d.resumes";
 
 /// An owner of an older version leaves the report of the one before it.
@@ -28,6 +31,8 @@ pub struct DeclarationRow {
     pub crew: Option<Crew>,
     /// Whether a worker has declared it in the last seconds. Workers repeat that while no dispatcher answers.
     pub is_just_declared: bool,
+    /// Whether its owner has just gone, as at a rewind, so that nobody knows its workers at the moment.
+    pub is_between_owners: bool,
     /// Whether `waljet copy` was run in its database.
     pub is_in_copy: bool,
     /// The id of the gap at which a dispatcher has stopped, unless it is accepted.
@@ -92,6 +97,8 @@ impl ConsumerTables {
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
                 CASE WHEN {IS_OWNED} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
                 d.declared_at >= now() - $1::float8 * interval '1 s' AS is_just_declared,
+                (NOT ({IS_OWNED}) AND p.seen_at >= now() - interval '1 s'
+                    * CASE WHEN s.workers > 0 THEN $1::float8 ELSE {HANDOVER_SECONDS} END) IS TRUE AS is_between_owners,
                 {COPIED_AT} IS NOT NULL AS is_in_copy,
                 CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
@@ -189,6 +196,7 @@ fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_po
         types: row.try_get("types")?,
         crew,
         is_just_declared: row.try_get("is_just_declared")?,
+        is_between_owners: row.try_get("is_between_owners")?,
         is_in_copy: row.try_get("is_in_copy")?,
         gap: row.try_get("gap")?,
         pauses,

@@ -12,6 +12,8 @@ pub struct Report {
     pub epoch: i64,
     /// The handlers of the running workers.
     pub handlers: Vec<HandlerReport>,
+    /// Whether the owner is so new that the types without a worker may have one that it has not heard yet.
+    pub awaits_workers: bool,
     /// Whether tenants take turns.
     pub fair: bool,
     /// The operator's pauses that the owner follows.

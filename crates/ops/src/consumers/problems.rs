@@ -63,6 +63,7 @@ mod tests {
             types,
             crew,
             is_just_declared: false,
+            is_between_owners: false,
             is_in_copy: false,
             gap: None,
             pauses: None,

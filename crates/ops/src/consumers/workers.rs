@@ -12,11 +12,16 @@ use waljet_job::{Job, halt};
 
 use super::Consumers;
 use super::location::{Location, locate};
+use super::reading::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
 use crate::{Effect, Operation, Outcome};
 
 /// A dispatcher that has just started needs a moment to find a gap.
 const GAP_WAIT: Duration = Duration::from_secs(3);
+
+/// A change of the owner takes at most a lease. The pause between two looks at it follows.
+const OWNER_WAIT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(100);
 
 /// What an operator says about a gap.
 #[derive(Clone, Copy, Debug)]
@@ -95,7 +100,8 @@ impl Consumers {
     /// Removes a declared type. Its waiting events are skipped.
     pub fn drop_type<'a>(&'a self, name: &'a str, pattern: &'a str, effect: Effect) -> Operation<'a, TypeRemoval> {
         Box::pin(async move {
-            let (tables, DeclarationRow { mut types, crew, .. }, _) = self.declared(name).await?;
+            let (tables, declaration, _) = self.declared(name).await?;
+            let DeclarationRow { mut types, crew, .. } = with_known_workers(&tables, declaration).await?;
             let Some(index) = types.iter().position(|declared| declared == pattern) else {
                 let what = format!("consumer {name:?} has no type {pattern:?}; found {types:?}");
                 return Err(halt(CONSUMER, what).hint("name it exactly as it was declared").into());
@@ -128,6 +134,23 @@ impl Consumers {
         };
         Ok((tables, declaration, consumer))
     }
+}
+
+/// Reads a declaration again while its owner changes, since running workers seem to be missing then.
+pub(super) async fn with_known_workers(
+    tables: &ConsumerTables,
+    mut row: DeclarationRow,
+) -> Result<DeclarationRow, Fault> {
+    let is_unsure = |row: &DeclarationRow| {
+        row.is_between_owners || row.crew.as_ref().and_then(report_of).is_some_and(|report| report.awaits_workers)
+    };
+    let deadline = Instant::now() + OWNER_WAIT;
+    while is_unsure(&row) && Instant::now() < deadline {
+        sleep(POLL).await;
+        let Some(again) = tables.declarations().await?.into_iter().find(|again| again.name == row.name) else { break };
+        row = again;
+    }
+    Ok(row)
 }
 
 /// Lets a consumer continue that has stopped at a type which may be older than its declaration.

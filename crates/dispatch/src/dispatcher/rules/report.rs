@@ -3,7 +3,10 @@
 use waljet_engine::database::{OwnerStatus, Report};
 
 use super::Dispatch;
-use super::clock::Clock;
+use super::clock::{Beat, Clock};
+
+/// By this beat, each running worker has sent a request to a new owner.
+const ALL_HAVE_ASKED: Beat = 4;
 
 impl<M> Dispatch<M> {
     /// Returns the workers and their results, and what holds each handler back.
@@ -14,16 +17,20 @@ impl<M> Dispatch<M> {
             |declared: &str| workers.options().any(|options| options.handlers.position_for(declared).is_some());
         // A declared pattern comes from the database, so it can be stored there again.
         let is_declared = |pattern: &str| declared.has_pattern(pattern);
+        let unserved_types: Vec<_> = declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect();
+        let awaits_workers =
+            !unserved_types.is_empty() && (*beat < ALL_HAVE_ASKED || self.roll_call.end(*now).is_some());
         OwnerStatus {
             workers: workers.running().count(),
             idle_workers: workers.running().filter(|worker| worker.is_idle()).count(),
             tasks: tasks.unanswered() + self.jobs.len(),
-            unserved_types: declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect(),
+            unserved_types,
             succeeded: counts.succeeded(),
             failed: counts.failed_tasks(),
             failures: counts.failures().clone(),
             report: Report {
                 handlers: gates.report(is_declared, *now),
+                awaits_workers,
                 fair: declared.is_fair(),
                 paused_types: gates.paused_types().to_vec(),
                 resumes: gates.resumes(),
