@@ -2,6 +2,7 @@
 
 pub(crate) mod causes;
 pub mod cleanup;
+pub(crate) mod failed_events;
 mod gap;
 pub mod gaps_at_start;
 pub(crate) mod given_up;
@@ -32,6 +33,7 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
 
 pub use self::causes::Cause;
+pub use self::failed_events::{FailedEvents, ListedEvent};
 pub use self::given_up::GivenUp;
 pub use self::handlers::{Handler, HandlerState};
 use self::location::{Location, find, locate};

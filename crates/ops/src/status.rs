@@ -14,7 +14,9 @@ use waljet_pipeline::poll::Lease;
 use waljet_postgres::{PolledDatabase, SlotState, slot};
 use waljet_relay::{RelayOptions, gap, journal};
 
-use crate::consumers::{Consumers, GivenUp, given_up};
+use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
+use crate::consumers::failed_events::{Kind, Lister};
+use crate::consumers::{Consumers, FailedEvents, GivenUp, given_up};
 use crate::overview::{self, Condition, Overview, Part, Problem};
 use crate::running_relay::{self, RunningRelay};
 use crate::streams::Streams;
@@ -38,8 +40,32 @@ pub struct Status {
     pub answer: Answer,
     /// What needs attention: first the dead letters or the gap of the relay, then consumers and targets.
     pub problems: Vec<Problem>,
+    /// The errors behind the problems of consumers.
+    pub failures: Vec<Failures>,
     /// The gaps after which the relay, the deliverer or a consumer has continued without some events.
     pub given_up: Vec<GivenUp>,
+}
+
+/// The failed events of a consumer that have one state.
+#[derive(Debug, Serialize)]
+pub struct Failures {
+    /// The consumer.
+    pub consumer: String,
+    /// Its database.
+    pub database: String,
+    /// `retrying` or `dead letters`.
+    pub state: &'static str,
+    /// The events.
+    #[serde(flatten)]
+    pub failed: FailedEvents,
+}
+
+impl Failures {
+    /// Returns whether these are the events of a problem.
+    #[must_use]
+    pub fn belong_to(&self, problem: &Problem) -> bool {
+        (&self.consumer, Some(&self.database), self.state) == (&problem.name, problem.database.as_ref(), problem.state)
+    }
 }
 
 /// What the relay or the servers have said. A member that could not be read is `None`.
@@ -112,6 +138,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
                 relay.faults = vec![objection];
             }
         }
+        relay.report.failures = Box::pin(failures(config, &relay.report.problems)).await;
         relay.report.given_up = given_up;
         relay.report.answer = match relay.report.answer {
             // A process does not store what the database has anyway.
@@ -122,6 +149,22 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         };
         Ok(relay)
     })
+}
+
+/// The problems have no errors, because the page shows them without a token.
+async fn failures(config: &Config, problems: &[Problem]) -> Vec<Failures> {
+    let (mut lister, mut all) = (Lister::new(config), Vec::new());
+    for Problem { name, database, state, .. } in problems {
+        let (database, kind) = match (database, *state) {
+            (Some(database), DEAD_LETTERS) => (database, Kind::Dead),
+            (Some(database), RETRYING) => (database, Kind::Failing),
+            _ => continue,
+        };
+        if let Ok(Some(failed)) = timeout(NOTES_WITHIN, lister.list(database, name, kind)).await {
+            all.push(Failures { consumer: name.clone(), database: database.clone(), state, failed });
+        }
+    }
+    all
 }
 
 async fn all_given_up(config: &Config) -> Vec<GivenUp> {
@@ -145,7 +188,8 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
                 problems
                     .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_companions));
                 let answer = Answer::Relay(Box::new(relay));
-                let outcome = Outcome::of(Status { from, answer, problems, given_up: Vec::new() });
+                let outcome =
+                    Outcome::of(Status { from, answer, problems, failures: Vec::new(), given_up: Vec::new() });
                 return Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome });
             }
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
@@ -160,7 +204,13 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
-        let status = Status { from: format!("the servers, since {why}"), answer, problems, given_up: Vec::new() };
+        let status = Status {
+            from: format!("the servers, since {why}"),
+            answer,
+            problems,
+            failures: Vec::new(),
+            given_up: Vec::new(),
+        };
         let outcome = Outcome::of(status).missing(faults);
         Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome })
     })
@@ -175,7 +225,14 @@ async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
         ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
     }];
     faults.push(stopped);
-    Outcome::of(Status { from: "the database".to_owned(), answer, problems, given_up: Vec::new() }).missing(faults)
+    Outcome::of(Status {
+        from: "the database".to_owned(),
+        answer,
+        problems,
+        failures: Vec::new(),
+        given_up: Vec::new(),
+    })
+    .missing(faults)
 }
 
 /// Describes the stream with which the next built-in NATS server begins.

@@ -26,7 +26,7 @@ use waljet_postgres::SqlSession;
 
 use self::consumers::Consumers;
 use self::relay::Relay;
-pub use self::report::{ListedEvent, State, Unfinished, Waited};
+pub use self::report::{State, Unfinished, Waited};
 use self::targets::Targets;
 use crate::overview::Part;
 use crate::streams::Streams;

@@ -33,7 +33,7 @@ async function answer(request, reason) {
   wasRight = response.status !== 401 && (wasRight || response.ok);
   if (response.ok) {
     const refused = reply.letters?.find?.((letter) => letter.done === false);
-    if (reply.done === false) throw new Error(refused ? `Dead letter ${refused.letter} ${refused.what}.` : reply.what);
+    if (reply.done === false) throw new Error(refused ? `Event ${refused.letter} ${refused.what}.` : reply.what);
     return reply;
   }
   const message = reply.error?.message ?? `waljet answered ${response.status}`;

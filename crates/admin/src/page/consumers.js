@@ -133,7 +133,7 @@ function typeRow({ consumer, type, handler }, actions) {
     name,
     [limits ?? 'none', shared && tag('small', {}, shared), consumer.fair && tag('small', {}, 'tenants take turns')],
     waiting,
-    [['paused', 'down'].includes(shown) ? wrong(shown) : shown, end],
+    [['paused', 'down', 'retrying'].includes(shown) ? wrong(shown) : shown, end],
     actions && [
       canResume && change(RESUME, consumer, type),
       shown === 'down' && change(TRY_NOW, consumer, type),

@@ -38,6 +38,9 @@ function whose({ part, name, database }) {
   return database ? { [part]: name, database } : { [part]: name };
 }
 
+/** @param {boolean} isDead */
+const noun = (isDead) => (isDead ? 'dead letter' : 'event');
+
 /** @param {Owner} owner */
 const nameOf = ({ part, name }) => `${part} ${name}`.trim();
 
@@ -132,7 +135,7 @@ function row(owner, letter) {
     [letter.error, tag('small', {}, `${letter.reason}; ${isDead ? 'dead letter' : 'is tried again'}`)],
     timed(letter.set_aside_at),
     [
-      button('Read', `Read dead letter ${letter.letter}`, () => go({ letter: String(letter.letter) })),
+      button('Read', `Read ${noun(isDead)} ${letter.letter}`, () => go({ letter: String(letter.letter) })),
       ...decisions(owner, letter.letter, isDead, () => showLetters(owner)),
     ],
   ];
@@ -146,7 +149,7 @@ async function read(owner, letter) {
   const own = ++started.letter;
   byId('letter').hidden = true;
   if (!owner || !letter) return;
-  const title = `Dead letter ${letter}`;
+  const title = `Event ${letter}`;
   let content;
   try {
     // The number comes from the address, so it must not lead to another route.
@@ -154,7 +157,8 @@ async function read(owner, letter) {
     /** @type {LetterDetails | undefined} */
     const found = await ask({ ...READ, title, path });
     if (!found) return;
-    content = [tag('h3', {}, `${title}, attempts: ${number(found.attempts)}`), ...details(found)];
+    const heading = found.state === 'dead' ? `Dead letter ${letter}` : `${title} (${found.state})`;
+    content = [tag('h3', {}, `${heading}, attempts: ${number(found.attempts)}`), ...details(found)];
   } catch (error) {
     content = [wrong(messageOf(error))];
   }
@@ -191,7 +195,7 @@ export function decisions(owner, letter, isDead, then) {
   return Object.entries(DECISIONS)
     .filter(([action]) => allowed[action])
     .map(([action, decision]) => {
-      const label = `${decision.verb} dead letter ${letter} of ${nameOf(owner)}`;
+      const label = `${decision.verb} ${noun(isDead)} ${letter} of ${nameOf(owner)}`;
       const body = { ...whose(owner), letters: [letter] };
       return actionButton(label, { ...decision, path: `actions/${action}`, body }, then);
     });

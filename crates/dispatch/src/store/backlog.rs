@@ -6,7 +6,7 @@ use waljet_schema::waiting::Counted;
 use super::Columns;
 
 /// The events of a consumer in its database. A role that may not read a column gets 0 or `None` for what needs it.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Backlog {
     /// Events that wait for their turn, for their next attempt, or for an earlier event of their aggregate.
     pub waiting: u64,
@@ -14,6 +14,8 @@ pub struct Backlog {
     pub age: Option<f64>,
     /// Those of them that have failed.
     pub failing: u64,
+    /// The types of the failed ones.
+    pub failing_types: Vec<String>,
     /// Those of them for which the handler has chosen a later time.
     pub postponed: u64,
     /// Those of them whose aggregate has a dead letter.
@@ -37,6 +39,7 @@ pub(super) fn query(readable: &Columns) -> String {
         (false, true) => "stored_at",
         (_, false) => "NULL::timestamptz",
     };
+    let event_type = if readable.has(&["event_type"]) { "event_type" } else { "NULL::bytea" };
     let events = "waljet.consumer_event WHERE consumer = c.id";
     let behind = if readable.has(&["key"]) {
         format!(
@@ -50,6 +53,7 @@ pub(super) fn query(readable: &Columns) -> String {
         "SELECT (SELECT count(*) FROM {events} AND NOT dead) AS waiting,
             (SELECT extract(epoch FROM now() - min({since}))::float8 FROM {events} AND NOT dead) AS age,
             count(*) FILTER (WHERE {is_failing}) AS failing,
+            coalesce(array_agg(DISTINCT {event_type}) FILTER (WHERE {is_failing}), '{{}}') AS failing_types,
             count(*) FILTER (WHERE {is_postponed}) AS postponed,
             ({behind})::bigint AS behind_dead_letters,
             count(*) FILTER (WHERE dead) AS dead_letters
@@ -60,11 +64,13 @@ pub(super) fn query(readable: &Columns) -> String {
 impl Backlog {
     pub(super) fn read(row: &Row) -> Result<Self, tokio_postgres::Error> {
         let number = |column| row.try_get(column).map(i64::cast_unsigned);
+        let failing_types = row.try_get::<_, Vec<Option<&[u8]>>>("failing_types")?.into_iter().flatten();
         Ok(Self {
             waiting: number("waiting")?,
             // The time of a row may be from the clock of the NATS server.
             age: row.try_get::<_, Option<f64>>("age")?.map(|age| age.max(0.0)),
             failing: number("failing")?,
+            failing_types: failing_types.map(|name| String::from_utf8_lossy(name).into_owned()).collect(),
             postponed: number("postponed")?,
             behind_dead_letters: number("behind_dead_letters")?,
             dead_letters: number("dead_letters")?,

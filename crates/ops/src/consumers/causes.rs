@@ -14,6 +14,10 @@ use crate::problem::{dead_letters, events};
 /// The code of a consumer that is ahead of its stream.
 pub(super) const WENT_BACK: &str = "consumer-stream-went-back";
 
+/// The causes whose events have an error.
+pub(crate) const DEAD_LETTERS: &str = "dead letters";
+pub(crate) const RETRYING: &str = "retrying";
+
 /// The pattern that stands for the whole consumer.
 pub(super) const ALL_TYPES: &str = "*";
 /// The code of a consumer that has stopped because a restore may have lost the declaration of a type.
@@ -180,7 +184,7 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
 fn of_handler(consumer: &str, handler: &Handler) -> Option<Cause> {
     let (state, name) = (handler.state.into(), format!("the handler for {}", handler.name()));
     let cause = match (handler.state, &handler.limits) {
-        (HandlerState::Working | HandlerState::Paused, _) => return None,
+        (HandlerState::Working | HandlerState::Retrying | HandlerState::Paused, _) => return None,
         (HandlerState::Down, _) if handler.down_tenants > 0 => {
             let count = handler.down_tenants;
             let what = format!("{name} is down for {count} of its tenants: each of them gets one event at a time");
@@ -206,9 +210,9 @@ fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
     let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
     let list = list_command(&consumer.name);
     let causes = [
-        (dead > 0).then(|| Cause::problem(Stuck, "dead letters", dead_letters(dead, behind_dead_letters), &list)),
+        (dead > 0).then(|| Cause::problem(Stuck, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), &list)),
         (failing > 0).then(|| {
-            Cause::problem(Attention, "retrying", format!("{} failed; more attempts follow", events(failing)), &list)
+            Cause::problem(Attention, RETRYING, format!("{} failed; more attempts follow", events(failing)), &list)
         }),
         (postponed > 0).then(|| Cause {
             hint: Some(list.clone()),

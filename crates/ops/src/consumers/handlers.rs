@@ -38,6 +38,8 @@ pub struct Handler {
 pub enum HandlerState {
     /// Nothing holds them back.
     Working,
+    /// The same, but some of them have failed, and are tried again.
+    Retrying,
     /// They wait for its limits.
     Limited,
     /// Its transactions are in each other's way, so fewer run at once.
@@ -91,6 +93,14 @@ impl Handler {
         }
     }
 
+    /// Takes the types of its consumer's failed events, which only the database knows.
+    pub(super) fn note_failures(&mut self, failing_types: &[String]) {
+        let is_own = |failing: &String| self.types.iter().any(|pattern| matches_pattern(pattern, failing));
+        if self.state == HandlerState::Working && failing_types.iter().any(is_own) {
+            self.state = HandlerState::Retrying;
+        }
+    }
+
     /// Returns words such as " until 2026-12-29T14:00:00Z", if the end of its pause is known.
     #[must_use]
     pub fn until(&self) -> String {
@@ -110,6 +120,7 @@ impl From<HandlerState> for &'static str {
     fn from(state: HandlerState) -> Self {
         match state {
             HandlerState::Working => "working",
+            HandlerState::Retrying => "retrying",
             HandlerState::Limited => "limited",
             HandlerState::Conflicts => "conflicts",
             HandlerState::PausedByHandler => "paused by handler",

@@ -42,6 +42,9 @@ pub struct ConsumerState {
     pub waiting: u64,
     /// Those of them that have failed.
     pub failing: u64,
+    /// The types of the failed ones.
+    #[serde(skip)]
+    pub(crate) failing_types: Vec<String>,
     /// Those of them for which a handler has chosen a later time.
     pub postponed: u64,
     /// Those of them whose aggregate has a dead letter; 0 for a role that may not read aggregates.
@@ -181,6 +184,7 @@ impl ConsumerState {
             position,
             waiting: backlog.waiting,
             failing: backlog.failing,
+            failing_types: backlog.failing_types,
             postponed: backlog.postponed,
             behind_dead_letters: backlog.behind_dead_letters,
             dead_letters: backlog.dead_letters,
@@ -198,6 +202,7 @@ impl ConsumerState {
         self.gap = declaration.gap.as_ref().filter(|id| id.starts_with(UNSURE_TYPE_GAP)).map(|_| TYPE_UNSURE);
         self.has_stopped_at_gap = declaration.gap.is_some();
         let mut workers = WorkersState::from(declaration);
+        workers.handlers.iter_mut().for_each(|handler| handler.note_failures(&self.failing_types));
         if is_idle {
             (workers.workers, workers.confirmed_pauses) = (Some(0), workers.paused_types.clone());
         }

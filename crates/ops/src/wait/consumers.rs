@@ -1,7 +1,6 @@
 //! Whether the consumers have processed a stream up to its end.
 
 use waljet_config::Config;
-use waljet_event::headers;
 use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_postgres::SqlSession;
@@ -9,16 +8,12 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
 
 use super::Ends;
-use super::report::{ListedEvent, State, Unfinished};
-use crate::Redaction;
+use super::report::{State, Unfinished};
 use crate::consumers::ConsumerState;
-use crate::consumers::reading::{Reader, database_name};
+use crate::consumers::failed_events::{Kind, Lister};
+use crate::consumers::reading::Reader;
 use crate::overview::Part;
 use crate::streams::Streams;
-
-/// So many failed events of a consumer are listed, and those of so many consumers.
-const MOST_LISTED: usize = 5;
-const MOST_CONSUMERS: usize = 20;
 
 pub(super) struct Consumers<'a> {
     config: &'a Config,
@@ -80,27 +75,13 @@ impl<'a> Consumers<'a> {
         Ok(unfinished)
     }
 
-    /// Adds the first failed events with their errors. The report is right without them, so a fault is passed over.
-    pub(super) async fn list_events(&mut self, all: &mut [Unfinished]) {
-        let redaction = Redaction::of(self.config);
-        for unfinished in all.iter_mut().filter(|one| one.part == Part::Consumer).take(MOST_CONSUMERS) {
-            let is_its = |own: &&mut Database| unfinished.database == Some(database_name(&own.reader.database));
-            let Some(database) = self.databases.iter_mut().find(is_its) else { continue };
-            let query = format!(
-                "SELECT json_build_object('id', event_id, 'type', convert_from(event_type, 'UTF8'), 'error', reason)
-                FROM waljet.consumer_event WHERE {} AND dead = {} AND (dead OR attempts > 0 OR is_postponed)
-                ORDER BY number LIMIT {MOST_LISTED}",
-                is_of(&unfinished.name),
-                unfinished.state == State::Dead
-            );
-            let rows = database.first_column(&query).await.unwrap_or_default();
-            let hides_type = ["aggregate_type", "event_type"].into_iter().any(|column| redaction.hides(column));
-            let shown = |ListedEvent { id, event_type, error }: ListedEvent| ListedEvent {
-                id: redaction.column("id", headers::decoded(&id)),
-                event_type: event_type.filter(|_| !hides_type),
-                error: redaction.text(&error).into_owned(),
-            };
-            unfinished.events = rows.iter().filter_map(|row| serde_json::from_str(row).ok()).map(shown).collect();
+    /// Adds the first failed events with their errors.
+    pub(super) async fn list_events(&self, all: &mut [Unfinished]) {
+        let mut lister = Lister::new(self.config);
+        for unfinished in all {
+            let Some(database) = &unfinished.database else { continue };
+            let kind = if unfinished.state == State::Dead { Kind::Dead } else { Kind::FailingOrPostponed };
+            unfinished.failed = lister.list(database, &unfinished.name, kind).await.unwrap_or_default();
         }
     }
 }
@@ -148,11 +129,7 @@ fn waiting(consumer: &ConsumerState) -> Unfinished {
     // Dead letters have their own entry.
     let causes: Vec<_> = consumer.causes.iter().filter(|cause| cause.cause != "dead letters").collect();
     let reasons: Vec<_> = causes.iter().map(|cause| cause.what.as_str()).collect();
-    let what = if reasons.is_empty() {
-        "it has not finished all events yet; if a handler fails, its worker logs the error".to_owned()
-    } else {
-        reasons.join("; ")
-    };
+    let what = if reasons.is_empty() { "it has not finished all events yet".to_owned() } else { reasons.join("; ") };
     Unfinished {
         database: Some(consumer.database.clone()),
         hint: causes.iter().find_map(|cause| cause.hint.clone()),

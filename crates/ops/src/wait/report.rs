@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use waljet_fault::command;
 
+use crate::consumers::FailedEvents;
 use crate::overview::Part;
 use crate::problem::dead_letters;
 
@@ -32,8 +33,9 @@ pub struct Unfinished {
     pub what: String,
     /// A command that helps.
     pub hint: Option<String>,
-    /// The first events of a consumer that have failed, if the role may read them.
-    pub events: Vec<ListedEvent>,
+    /// The first events of a consumer that have failed.
+    #[serde(flatten)]
+    pub failed: FailedEvents,
 }
 
 /// Whether waiting may help.
@@ -46,22 +48,10 @@ pub enum State {
     Dead,
 }
 
-/// An event that has failed.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct ListedEvent {
-    /// Its id.
-    pub id: String,
-    /// Its type, unless an older program has stored it.
-    #[serde(rename = "type")]
-    pub event_type: Option<String>,
-    /// Why its last attempt has failed.
-    pub error: String,
-}
-
 impl Unfinished {
     pub(super) fn waiting(part: Part, name: &str, what: impl Into<String>) -> Self {
         let (name, what) = (name.to_owned(), what.into());
-        Self { part, name, database: None, state: State::Waiting, what, hint: None, events: Vec::new() }
+        Self { part, name, database: None, state: State::Waiting, what, hint: None, failed: FailedEvents::default() }
     }
 
     /// `flag` names their owner in a command.

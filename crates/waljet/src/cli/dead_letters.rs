@@ -150,8 +150,13 @@ fn details(details: &Details) -> String {
     let of = &details.summary;
     let [kind, aggregate_type, aggregate_id, id] =
         [&of.event_type, &of.aggregate_type, &of.aggregate_id, &of.id].map(word);
+    let title = match of.state {
+        DeadLetterState::Retry => "retrying",
+        DeadLetterState::Parked => "waiting",
+        _ => "dead letter",
+    };
     let mut rows = vec![
-        ("dead letter", format!("{}, {}", of.letter, word(&of.state))),
+        (title, format!("{}, {}", of.letter, word(&of.state))),
         ("reason", format!("{} [{}]", of.error, of.reason)),
         ("event", format!("{kind} of {aggregate_type}/{aggregate_id}, id {id}")),
         ("tenant", word(&of.tenant_id)),

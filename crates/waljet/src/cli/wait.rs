@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use waljet_job::{Exit, Failure};
-use waljet_ops::wait::{self, ListedEvent, Request, Waited};
+use waljet_ops::wait::{self, Request, Waited};
 
 use super::{Global, duration};
 use crate::progress::Terminal;
@@ -38,9 +38,7 @@ fn text(waited: &Waited) -> String {
     let mut lines = Vec::new();
     for unfinished in &waited.unfinished {
         lines.push(unfinished.to_string());
-        for ListedEvent { id, event_type, error } in &unfinished.events {
-            lines.push(format!("  {}  id={id}  {error}", event_type.as_deref().unwrap_or("-")));
-        }
+        lines.extend(unfinished.failed.lines().map(|line| format!("  {line}")));
     }
     lines.iter().map(|line| plain_text(line) + "\n").collect()
 }

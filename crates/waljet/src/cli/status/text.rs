@@ -16,12 +16,15 @@ const UNREAD: &str = "does not exist, or cannot be read";
 
 pub(super) fn text(status: &Status, style: Style) -> String {
     let problem = |problem: &Problem| {
-        (if problem.condition == Condition::Stuck { "STUCK" } else { "attention" }, problem.to_string())
+        let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
+        let errors =
+            status.failures.iter().filter(|failures| failures.belong_to(problem)).flat_map(|of| of.failed.lines());
+        [(title, problem.to_string())].into_iter().chain(errors.map(|line| ("", line))).collect::<Vec<Line>>()
     };
     // The gap of a relay is the cause of most other problems, and has to be repaired before them.
     let (of_relay, others): (Vec<_>, Vec<_>) = status.problems.iter().partition(|problem| problem.part == Part::Relay);
-    let mut rows: Vec<Line> = of_relay.into_iter().map(problem).collect();
-    let mut of_others: Vec<Line> = others.into_iter().map(problem).collect();
+    let mut rows: Vec<Line> = of_relay.into_iter().flat_map(problem).collect();
+    let mut of_others: Vec<Line> = others.into_iter().flat_map(problem).collect();
     // A relay that does not publish is the first thing to repair, too.
     if !matches!(&status.answer, Answer::Relay(relay) if !relay.ready) {
         rows.append(&mut of_others);
@@ -205,6 +208,7 @@ mod tests {
             from: "the relay at 127.0.0.1:9464".to_owned(),
             answer,
             problems: Vec::new(),
+            failures: Vec::new(),
             given_up: Vec::new(),
         };
         let expected = "\
@@ -253,6 +257,7 @@ slot          does not exist, or cannot be read
             from: "the servers, since admin.listen is \"off\"".to_owned(),
             answer,
             problems: Vec::new(),
+            failures: Vec::new(),
             given_up: Vec::new(),
         };
         let expected = "\
