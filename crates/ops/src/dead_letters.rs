@@ -54,6 +54,17 @@ pub struct Listing {
     pub more: usize,
 }
 
+impl Listing {
+    /// Returns the JSON of the command, which has to stay an array. So its last element says how many are left out.
+    #[must_use]
+    pub fn into_array(mut self) -> Vec<Summary> {
+        if let Some(last) = self.letters.last_mut() {
+            last.more = Some(self.more).filter(|more| *more > 0);
+        }
+        self.letters
+    }
+}
+
 /// A dead letter as lists show it.
 #[derive(Debug, Serialize)]
 #[allow(missing_docs, reason = "the members of a record, as text")]
@@ -75,6 +86,9 @@ pub struct Summary {
     pub attempts: u32,
     pub payload_bytes: Option<u64>,
     pub sequence: Option<u64>,
+    /// See [`Listing::into_array`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub more: Option<usize>,
 }
 
 impl<'a> DeadLetters<'a> {

@@ -73,6 +73,8 @@ pub struct TargetDetails {
     pub target: Target,
     /// Its attempts.
     pub attempts: Vec<Attempt>,
+    /// How many older ones are kept.
+    pub more_attempts: usize,
 }
 
 /// What a receiver needs to verify requests.
@@ -178,7 +180,10 @@ impl<'a> Targets<'a> {
                 Ok(attempts) => (attempts, None),
                 Err(fault) => (Vec::new(), Some(format!("warning: {}", fault.summary()))),
             };
-            let attempts = attempts[attempts.len().saturating_sub(limit)..].iter().map(|one| self.shown(one)).collect();
+            let more_attempts = attempts.len().saturating_sub(limit);
+            let more = (more_attempts > 0)
+                .then(|| format!("{more_attempts} older attempts; --limit {} shows them, too", attempts.len()));
+            let attempts = attempts[more_attempts..].iter().map(|one| self.shown(one)).collect();
             let dead = (status.dead_letters > 0).then(|| {
                 format!(
                     "to see the dead letters: {}",
@@ -186,7 +191,9 @@ impl<'a> Targets<'a> {
                 )
             });
             let problem = of_patterns(&row).map(|problem| problem.to_string());
-            let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts }).remarks(problem);
+            let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts, more_attempts })
+                .remarks(more)
+                .remarks(problem);
             Ok(outcome.remarks(unread).remarks(dead).remarks(self.without_deliverer().await?))
         })
     }

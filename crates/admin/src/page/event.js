@@ -99,6 +99,7 @@ function parts(sheet, trace) {
   const facts = [`id ${id}`, tenant && `tenant ${tenant}`, at && `committed at ${timed(at)}`];
   const replays = copies.map(({ run, stored_at: when }) => `copied by replay ${run} at ${timed(when)}`);
   const others = passedOver.map(({ part, name, why }) => tag('li', {}, `${part} ${name}: ${why}`));
+  if (trace.more_passed_over) others.push(tag('li', {}, `and ${trace.more_passed_over} more`));
   /** @type {(name: string, text: string | null | undefined) => Node[]} */
   const value = (name, text) => (text ? [tag('h4', {}, name), tag('pre', {}, text)] : []);
   return [

@@ -5,6 +5,7 @@
 
 import { byId, tag } from './dom.js';
 import { Plot, RATE, SPAN, TIME } from './plot.js';
+import { number, set } from './values.js';
 import { worstFirst } from './way.js';
 
 /** @import { Overview, Stage } from './types.d.ts' */
@@ -49,6 +50,7 @@ export function readers({ stages, read_at: readAt }) {
     .map((stage) => draw(stage, stage.reader, now));
   const list = byId('reader-plots');
   byId('readers').hidden = !shown.length;
+  set(byId('reader-note'), all.length > SHOWN ? `${SHOWN} of ${number(all.length)}, those with problems first.` : '');
   // A plot that stays in its place keeps the pointer.
   if (shown.length !== list.children.length || shown.some((element, index) => element !== list.children[index])) {
     list.replaceChildren(...shown);

@@ -166,6 +166,7 @@ export interface Summary extends Names {
   consumers: Step[];
   targets: Step[];
   passed_over: { part: Part; name: string; why: string }[];
+  more_passed_over: number;
   unwanted: string | null;
 }
 

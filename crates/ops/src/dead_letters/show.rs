@@ -130,6 +130,7 @@ impl DeadLetters<'_> {
             attempts: letter.attempts,
             payload_bytes: record.payload_bytes,
             sequence: record.sequence,
+            more: None,
         }
     }
 

@@ -93,7 +93,14 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
     });
     let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
     let of_types = webhooks.with_suspect_patterns.iter().filter_map(of_patterns);
-    stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).collect()
+    // Those that fail come first, so only then the others may have a problem, too.
+    let ends_with_problem = webhooks.targets.last().is_some_and(|last| of_target(&last.status).is_some());
+    let unlisted = webhooks.target_count.saturating_sub(webhooks.targets.len() as u64);
+    let cut = (ends_with_problem && unlisted > 0).then(|| {
+        let what = format!("{unlisted} more targets are not listed, and may have problems, too");
+        Problem::new(Part::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
+    });
+    stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).chain(cut).collect()
 }
 
 fn no_deliverer(config: &Config) -> Problem {

@@ -32,6 +32,8 @@ pub struct Effects {
     pub targets: Vec<Step>,
     /// Some consumers that do not want it, and some targets that would get an event of its tenant.
     pub passed_over: Vec<PassedOver>,
+    /// How many more of those there are.
+    pub more_passed_over: usize,
     /// A sentence, if it is in the stream and nobody wants it.
     pub unwanted: Option<String>,
 }
@@ -70,6 +72,8 @@ type Verdicts = Vec<(usize, Verdict)>;
 enum Verdict {
     Wants(Step),
     PassesOver(PassedOver),
+    /// So many others pass over it, too.
+    MorePassOver(usize),
 }
 
 impl Verdict {
@@ -132,15 +136,18 @@ fn unwanted(Names { event_type, tenant_id, .. }: Names, is_own: bool) -> String 
 impl Followed {
     fn add(&mut self, part: Part, answer: Result<Verdicts, String>) {
         for (index, verdict) in answer.map_err(|why| self.unread.push(why)).unwrap_or_default() {
-            let Effects { consumers, targets, passed_over, .. } = &mut self.effects[index];
+            let Effects { consumers, targets, passed_over, more_passed_over, .. } = &mut self.effects[index];
             match verdict {
                 Verdict::Wants(step) if part == Part::Target => targets.push(step),
                 Verdict::Wants(step) => consumers.push(step),
                 Verdict::PassesOver(other) => {
                     if passed_over.iter().filter(|known| known.part == other.part).count() < MOST_PASSING {
                         passed_over.push(other);
+                    } else {
+                        *more_passed_over += 1;
                     }
                 }
+                Verdict::MorePassOver(count) => *more_passed_over += count,
             }
         }
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, command};
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
@@ -113,6 +113,11 @@ pub(super) async fn run(
     }
     let began = Instant::now();
     Box::pin(stream::search(config, request, &templates, &mut results, reporter)).await?;
+    let unstored = results.findings.all.iter().filter(|found| found.row.is_some() && found.message.is_none()).count();
+    // A search can be continued only in the stream.
+    if !results.has_the_id() && unstored >= request.limit {
+        results.warnings.push(format!("only the newest {unstored} rows of the outbox are listed; it may have more"));
+    }
     results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
     let has_nothing = request.before.is_none() && results.is_empty();
     if let Some(id) = request.wanted.id().filter(|_| has_nothing) {
@@ -165,8 +170,12 @@ impl Results {
     }
 
     async fn add_timers(&mut self, config: &Config, SearchRequest { wanted, limit, .. }: &SearchRequest) {
-        match timers::find(config, wanted.id(), wanted.aggregate(), *limit).await {
-            Ok((with_id, of_aggregate)) => {
+        match timers::find(config, wanted.id(), wanted.aggregate(), limit + 1).await {
+            Ok((with_id, mut of_aggregate)) => {
+                if of_aggregate.len() > *limit {
+                    of_aggregate.truncate(*limit);
+                    self.warnings.push(format!("only {limit} timers are listed; for all: {}", command("timers list")));
+                }
                 self.id = with_id.as_ref().map(|timer| timer.names.id.clone());
                 self.timers = with_id.into_iter().chain(of_aggregate).collect();
             }
@@ -206,7 +215,7 @@ impl Results {
 
     /// A store that is missing counts as empty.
     async fn add_letters(&mut self, relay: &RelayOptions, request: &SearchRequest, templates: &Templates) {
-        let mut room = request.limit;
+        let (mut room, mut left_out) = (request.limit, 0_u64);
         let each = |DeadLetterRecord { number, letter, .. }| {
             let text = letter.event.map(|value| String::from_utf8_lossy(&value).into_owned());
             let (aggregate_type, aggregate_id) = (text.aggregate_type, text.aggregate_id);
@@ -216,7 +225,11 @@ impl Results {
             if request.wanted.has_id_of(&event) {
                 self.id.get_or_insert(names.id);
             } else if self.findings.get(event.id()).is_none() {
-                if room == 0 || !request.wanted.takes(&event, templates) {
+                if !request.wanted.takes(&event, templates) {
+                    return;
+                }
+                if room == 0 {
+                    left_out += 1;
                     return;
                 }
                 room -= 1;
@@ -228,6 +241,10 @@ impl Results {
             && fault.code != DEAD_LETTERS_MISSING
         {
             self.warnings.push(format!("the dead letters could not be read: {}", why_unread(&fault)));
+        }
+        if left_out > 0 {
+            self.warnings
+                .push(format!("{left_out} more dead letters are not listed: {}", command("dead-letters list --all")));
         }
     }
 

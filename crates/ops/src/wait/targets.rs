@@ -14,9 +14,6 @@ use super::report::Unfinished;
 use crate::overview::Part;
 use crate::streams::Streams;
 
-/// So many targets are listed. Those with waiting events come first.
-const MOST_LISTED: usize = 50;
-
 /// Has a row if the database has ever had a target. It needs no privilege, and the table need not exist.
 const IS_USED: &str = "SELECT 1 FROM pg_class
     WHERE relname = 'target' AND relnamespace = to_regnamespace('waljet') AND pg_relation_size(oid) > 0";
@@ -103,7 +100,7 @@ impl<'a> Targets<'a> {
                             (SELECT count(*) FROM waljet.target_event WHERE target = t.id AND state = 'dead')
                                 AS dead_letters
                         FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id) judged
-                    WHERE waits OR dead_letters > 0 ORDER BY waits DESC, name LIMIT {MOST_LISTED}) listed))"#
+                    WHERE waits OR dead_letters > 0 ORDER BY waits DESC, name) listed))"#
         );
         let found = self.database.first_column("read how far the targets are", &query).await.map_err(|fault| {
             let hint = format!(

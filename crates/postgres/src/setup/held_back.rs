@@ -16,7 +16,7 @@ use crate::sql::quote_literal;
 const PREPARED: Duration = Duration::from_secs(5);
 /// After this time, an open transaction of a session is reported.
 const OPEN: Duration = Duration::from_secs(60);
-/// The largest number of reported transactions or slots.
+/// The largest number of reported transactions.
 const MOST: usize = 10;
 
 /// Something that keeps WAL on the server.
@@ -33,11 +33,15 @@ pub struct WalHolder {
 pub(crate) async fn read(control: &Control, slot: &str) -> Result<Vec<WalHolder>, Fault> {
     let old = old_transactions(control, PREPARED, OPEN).await?;
     let mut all: Vec<WalHolder> = old.iter().take(MOST).map(OldTransaction::holder).collect();
+    all.extend((old.len() > MOST).then(|| WalHolder {
+        what: format!("{} more transactions", old.len() - MOST),
+        remedy: "the views pg_stat_activity and pg_prepared_xacts list them".to_owned(),
+    }));
     let sql = format!(
         "SELECT s.slot_name AS name, pg_wal_lsn_diff(own.restart_lsn, s.restart_lsn)::bigint AS more \
          FROM pg_replication_slots s, pg_replication_slots own \
          WHERE own.slot_name = {} AND s.restart_lsn < own.restart_lsn \
-         AND NOT s.active AND NOT s.temporary AND NOT pg_is_in_recovery() ORDER BY s.restart_lsn LIMIT {MOST}",
+         AND NOT s.active AND NOT s.temporary AND NOT pg_is_in_recovery() ORDER BY s.restart_lsn",
         quote_literal(slot)
     );
     let slots = control.rows("look for slots that nobody reads", &sql).await?;

@@ -7,7 +7,9 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
-use waljet_ops::dead_letters::{self, Decisions, Details, FailedTry, LetterResult, Owner, ShowRequest, Summary};
+use waljet_ops::dead_letters::{
+    self, Decisions, Details, FailedTry, LetterResult, Listing, Owner, ShowRequest, Summary,
+};
 use waljet_ops::error::DEAD_LETTER;
 use waljet_ops::servers::Access;
 use waljet_ops::{ExactJson, overview};
@@ -83,7 +85,7 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
         match &args.command {
             Command::List(args) => {
                 let filter = args.which.filter(args.code.as_ref());
-                let mut listed = letters.list(filter, args.states(), args.limit).await?.map(|listing| listing.letters);
+                let mut listed = letters.list(filter, args.states(), args.limit).await?.map(Listing::into_array);
                 if matches!(owner, Owner::Relay) {
                     // Nobody must overlook the failed events of consumers and targets.
                     let problems = overview::problems(&config).await?.report;

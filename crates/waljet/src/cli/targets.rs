@@ -190,7 +190,7 @@ fn list(targets: &[Target]) -> String {
     })
 }
 
-fn details(TargetDetails { target, attempts }: &TargetDetails) -> String {
+fn details(TargetDetails { target, attempts, .. }: &TargetDetails) -> String {
     let (options, of) = (&target.options, &target.status);
     let failure =
         of.last_reason.map(|reason| format!("{}, {}", seconds(of.last_failure_at), reason.explain(of.last_status)));

@@ -47,17 +47,19 @@ pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoro
             }
             let verdict = match answer {
                 Ok(progress) => deliverer.step(&status, found, progress).map(Verdict::Wants),
-                // There can be thousands of targets.
-                Err(_) if passing[index] == MOST_PASSING => None,
-                Err(mismatch) => why_not(&target, mismatch).map(|why| {
+                Err(mismatch) => why_not(&target, mismatch).and_then(|why| {
                     passing[index] += 1;
-                    Verdict::passes_over(Part::Target, &target.name, why)
+                    // There can be thousands of targets.
+                    (passing[index] <= MOST_PASSING).then(|| Verdict::passes_over(Part::Target, &target.name, why))
                 }),
             };
             verdicts.extend(verdict.map(|verdict| (index, verdict)));
         }
     };
     targets.progress(options, &places, each).await?;
+    verdicts.extend(
+        passing.into_iter().map(|all: usize| Verdict::MorePassOver(all.saturating_sub(MOST_PASSING))).enumerate(),
+    );
     let source = OnceCell::new();
     for (place, target) in with_logs {
         let (index, verdict) = &mut verdicts[place];

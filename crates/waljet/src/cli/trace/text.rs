@@ -115,7 +115,7 @@ fn of_relay(RelayAnswer { reason, readiness, .. }: &RelayAnswer) -> Rows {
     [("relay", answer)].into_iter().chain(hint.map(|hint| ("hint", hint))).collect()
 }
 
-fn of_effects(Effects { consumers, targets, passed_over, unwanted }: &Effects) -> Rows {
+fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwanted }: &Effects) -> Rows {
     let mut rows = Rows::new();
     for (part, steps) in [("consumer", consumers), ("target", targets)] {
         for step in steps {
@@ -127,6 +127,7 @@ fn of_effects(Effects { consumers, targets, passed_over, unwanted }: &Effects) -
         rows.push(("unwanted", unwanted.clone()));
         let line = |PassedOver { part, name, why }: &PassedOver| ("not for", format!("{} {name}: {why}", word(part)));
         rows.extend(passed_over.iter().map(line));
+        rows.extend((*more_passed_over > 0).then(|| ("not for", format!("{more_passed_over} more"))));
     }
     rows
 }
