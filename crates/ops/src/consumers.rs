@@ -2,6 +2,7 @@
 
 pub(crate) mod causes;
 pub mod cleanup;
+mod dry_run;
 pub(crate) mod failed_events;
 mod gap;
 pub mod gaps_at_start;
@@ -18,6 +19,7 @@ mod skip;
 mod timers;
 mod type_index;
 mod unprocessed;
+pub(crate) mod unread;
 mod workers;
 
 use futures_util::future::join_all;
@@ -33,6 +35,7 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
 
 pub use self::causes::Cause;
+use self::dry_run::DryRun;
 pub use self::failed_events::{FailedEvents, ListedEvent};
 pub use self::given_up::GivenUp;
 pub use self::handlers::{Handler, HandlerState};
@@ -47,6 +50,7 @@ pub use self::skip::{SkipRequest, Skipped};
 pub use self::unprocessed::Unprocessed;
 pub use self::workers::{GapAcceptance, GapDecision, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
+use crate::loss::Loss;
 use crate::problem::why_unread;
 use crate::streams::Streams;
 use crate::{Effect, Operation, Outcome};
@@ -100,6 +104,8 @@ pub struct Removal {
     pub owner: Option<String>,
     /// Its events that wait in the database.
     pub waiting: u64,
+    /// Its events that wait in the stream, if a dry run could count them.
+    pub in_stream: Option<u64>,
     /// Its dead letters.
     pub dead_letters: u64,
     /// The timers of its types that wait, if they can be read.
@@ -221,6 +227,9 @@ impl Consumers {
             }
             let types: Vec<&str> = declaration.iter().flat_map(|row| &row.types).map(String::as_str).collect();
             let timers = if types.is_empty() { None } else { self.waiting_timers(&types, None).await };
+            let before =
+                DryRun { consumers: self, tables: &tables, row: consumer.as_ref(), declaration: declaration.as_ref() };
+            let loss = Loss::count(effect, Box::pin(before.in_stream())).await;
             let removed = effect.is_confirmed();
             match &consumer {
                 Some(consumer) if removed => tables.remove(consumer, declaration.is_some()).await?,
@@ -229,14 +238,21 @@ impl Consumers {
             }
             let (owner, Backlog { waiting, dead_letters, .. }) =
                 consumer.map(|consumer| (consumer.owner, consumer.backlog)).unwrap_or_default();
-            let report = Removal { name: name.to_owned(), owner, waiting, dead_letters, timers, removed };
+            let report = Removal {
+                name: name.to_owned(),
+                owner,
+                waiting,
+                in_stream: loss.events(),
+                dead_letters,
+                timers,
+                removed,
+            };
             let again = "if the service starts after the removal, it is a new consumer and processes the events of the \
                 stream again";
             let what = format!(
                 "consumer {name:?} would be removed with {} unprocessed events in the database, and would not get \
-                 the events that still wait in the stream (`{}` shows its lag)",
-                waiting + dead_letters,
-                command("consumers")
+                 {loss} from the stream",
+                waiting + dead_letters
             );
             Ok(Outcome::of(report).remark(again).and(effect.confirm(&what)))
         })

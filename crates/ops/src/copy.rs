@@ -21,6 +21,7 @@ use crate::admission::unfinished_restore;
 use crate::consumers::reading::database_name;
 use crate::error::DATABASE_IN_USE;
 use crate::init::relay_alone;
+use crate::loss::Loss;
 use crate::{Effect, Outcome};
 
 /// The name of the command's sessions. With a pooler they outlive it, and must not look like those of a relay.
@@ -79,7 +80,10 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
         let would = format!("{name} would lose its positions and its unfinished events; make sure that it is the copy");
         let next = report::next_steps(config, scope, &contents);
         let stream = starts_relay.then(|| relay.stream.stream.clone());
-        let outcome = Outcome::of(Separation::new(name, contents, stream, scope, effect));
+        let outbox: Vec<_> = relay.tables().map(|(_, name)| name.clone()).collect();
+        let skipped_rows = Loss::count(effect, Box::pin(installation.outbox_rows(&outbox))).await.events();
+        let outcome =
+            Outcome::of(Separation { skipped_rows, ..Separation::new(name, contents, stream, scope, effect) });
         if !effect.is_confirmed() {
             return Ok(outcome.and(effect.confirm(&would)));
         }

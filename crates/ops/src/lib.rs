@@ -18,6 +18,7 @@ pub mod error;
 mod history;
 pub mod init;
 mod json;
+mod loss;
 pub mod metrics;
 pub mod nats_permissions;
 mod outcome;

@@ -90,7 +90,7 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             let what = if to <= at {
                 format!("would get the messages from sequence {to} to {at} again")
             } else {
-                format!("would never get the messages between sequence {at} and {to}")
+                format!("would never get up to {} messages between sequence {at} and {to}", to - at - 1)
             };
             request.effect.confirm(&format!("consumer {name:?} {what}, and its clients would have to bind again"))
         });

@@ -16,12 +16,14 @@ use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::{Fault, command, shell_operand, shell_option};
 use waljet_job::{Failure, halt};
+use waljet_stream::{Event, Message};
 
 pub use self::monitor::WebhooksStatus;
 use self::patterns::of_patterns;
 pub use self::settings_page::{
     AttemptReport, Attempts, DeadLettersDiscarded, DeadLettersResent, EventResent, TargetState,
 };
+use crate::loss::Loss;
 use crate::streams::Streams;
 use crate::webhooks::{attempts, prepared};
 use crate::{Effect, Operation, Outcome, Redaction};
@@ -112,8 +114,10 @@ pub struct Resend {
 pub struct Removal {
     /// The target.
     pub name: String,
-    /// Its events that wait in the database.
+    /// Its events that the deliverer has read, and that wait.
     pub waiting: u64,
+    /// Those that the deliverer has not read yet, if a dry run could count them.
+    pub unread: Option<u64>,
     /// Its dead letters.
     pub dead_letters: u64,
     /// `false` in a dry run.
@@ -298,17 +302,34 @@ impl<'a> Targets<'a> {
                 let deploy = if self.config.servers.is_store_elsewhere { ", start waljet serve again" } else { "" };
                 return Err(fault.hint(format!("remove it from [[targets]]{deploy}, then repeat this command")).into());
             }
+            let loss = Loss::count(effect, Box::pin(self.unread(&row))).await;
             let removed = effect.is_confirmed();
             if removed {
                 self.store.remove(&row).await?;
             }
             let what = format!(
-                "target {name:?} would be removed with {} events that wait in the database, and would not get the \
-                 events that still wait in the stream",
+                "target {name:?} would be removed with {} unfinished events, and would not get {loss} that the \
+                 deliverer has not read yet",
                 waiting + dead_letters
             );
-            Ok(Outcome::of(Removal { name, waiting, dead_letters, removed }).and(effect.confirm(&what)))
+            Ok(Outcome::of(Removal { name, waiting, unread: loss.events(), dead_letters, removed })
+                .and(effect.confirm(&what)))
         })
+    }
+
+    /// Counts the events of a target after the deliverer's position.
+    async fn unread(&self, target: &TargetRow) -> Result<u64, Fault> {
+        let (stream, replays) = (&self.config.relay.stream, &self.config.deliver.options.replays);
+        let head = self.store.overview().await?.head.unwrap_or_default();
+        let search = Streams::new(self.config).search(&stream.stream, &stream.subject_space).await?;
+        let mut count = 0;
+        let mut take = |message: Message| {
+            let (stored_at, event) = (Time(message.position.stored_at), Event::new(message, &stream.stream));
+            let is_delivered = event.replay().is_none_or(|run| replays.iter().any(|accepted| *accepted == *run));
+            count += u64::from(is_delivered && target.mismatch(&event, stored_at).is_none());
+        };
+        search.read(search.sequences().start.max(head + 1)..search.sequences().end, &mut take).await?;
+        Ok(count)
     }
 
     /// Finds a target. One of the configuration gets its row now, if no deliverer has seen it yet.

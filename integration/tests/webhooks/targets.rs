@@ -42,7 +42,7 @@ async fn a_removed_target_gets_no_retry_and_leaves_no_row() -> Result<()> {
     world.reply(|request| if request.path() == "a" { Reply::Status(500) } else { OK });
     world.commit("a", 1..=20, "n").await?;
     world.has("a", "state = 'unhealthy' AND waiting = 20").await?;
-    assert!(world.ends_with(2, "targets remove a").await?.1.contains("with 20 events that wait in the database"));
+    assert!(world.ends_with(2, "targets remove a").await?.1.contains("with 20 unfinished events"));
     world.sql("DELETE FROM waljet.target WHERE name = 'a'").await?;
     world.logs("\"dropped_events\":20").await?;
     world.until("NOT EXISTS (SELECT FROM waljet.target_event)").await?;

@@ -33,7 +33,8 @@ impl TargetRow {
     }
 
     /// Returns why it does not take an event, if it does not.
-    pub(crate) fn mismatch(&self, event: &Event, stored_at: Time) -> Option<Mismatch> {
+    #[must_use]
+    pub fn mismatch(&self, event: &Event, stored_at: Time) -> Option<Mismatch> {
         if !self.wants_tenant(event) {
             Some(Mismatch::Tenant)
         } else if !self.wants_type(&event.full_type()) {

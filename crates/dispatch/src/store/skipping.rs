@@ -4,7 +4,7 @@ use waljet_engine::database::Skip;
 use waljet_fault::Fault;
 use waljet_schema::journal;
 use waljet_schema::waiting::{IS_BLOCKED, KEPT_WHEN_DISCARDED};
-use waljet_stream::{JournalEnd, StoredHead};
+use waljet_stream::{Event, JournalEnd, StoredHead};
 
 use super::{ConsumerRow, ConsumerTables};
 
@@ -13,6 +13,9 @@ const PAGE: usize = 500;
 
 /// Whether `entry`, an element of `accepted_gaps`, is a [`Skip`]. In a `CASE`, so that no other entry is read as JSON.
 const IF_SKIP: &str = r#"CASE WHEN entry LIKE '{%"skip_id":%' THEN"#;
+
+/// Says whether a waiting event is meant, by its sequence and its head.
+type IsMeant<'a> = &'a (dyn Fn(u64, &Event) -> bool + Sync);
 
 /// Returns an expression for the accepted gaps, without the skips that a consumer at this position has left behind.
 pub(super) fn without_passed_skips(position: u64) -> String {
@@ -48,7 +51,8 @@ impl ConsumerTables {
     }
 
     /// Returns those of these messages that the consumer has neither processed nor moved into the database.
-    pub async fn unfinished(&self, consumer: &ConsumerRow, sequences: &[i64]) -> Result<Vec<u64>, Fault> {
+    pub async fn unfinished(&self, consumer: &ConsumerRow, sequences: &[u64]) -> Result<Vec<u64>, Fault> {
+        let sequences: Vec<_> = sequences.iter().map(|sequence| sequence.cast_signed()).collect();
         let sql = "SELECT wanted FROM unnest($2::bigint[]) wanted
             WHERE wanted > (SELECT done_to FROM waljet.consumer_position WHERE consumer = $1)
                 AND NOT EXISTS (SELECT FROM waljet.consumer_done WHERE consumer = $1 AND sequence = wanted)";
@@ -56,24 +60,18 @@ impl ConsumerTables {
         self.query("count the events", sql, &[&consumer.id, &sequences], read).await
     }
 
-    /// Counts the events of a skip that wait in the database, except those whose sequence `is_counted` already. Dead
-    /// letters do not wait.
-    pub async fn count_skipped(
-        &self,
-        consumer: &ConsumerRow,
-        skip: &Skip,
-        is_counted: impl Fn(u64) -> bool,
-    ) -> Result<u64, Fault> {
+    /// Counts some of the events that wait in the database. Dead letters do not wait.
+    pub async fn count_waiting(&self, consumer: &ConsumerRow, is_meant: IsMeant<'_>) -> Result<u64, Fault> {
         let (mut count, mut after) = (0, Some(0));
         while let Some(number) = after {
-            let Page { rows, next } = self.page_of_skip(consumer, skip, number).await?;
-            count += rows.iter().filter(|(_, sequence)| !is_counted(*sequence)).count() as u64;
+            let Page { rows, next } = self.page(consumer, is_meant, number).await?;
+            count += rows.len() as u64;
             after = next;
         }
         Ok(count)
     }
 
-    /// Discards them, except those that a handler has just claimed. Returns their number.
+    /// Discards those of a skip, except those that a handler has just claimed. Returns their number.
     ///
     /// The next event of each aggregate becomes due, since a dispatcher looks only for rows with a time.
     pub async fn discard_skipped(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<u64, Fault> {
@@ -93,8 +91,8 @@ impl ConsumerTables {
         );
         let (mut count, mut after) = (0, Some(0));
         while let Some(number) = after {
-            let Page { rows, next } = self.page_of_skip(consumer, skip, number).await?;
-            let numbers: Vec<_> = rows.into_iter().map(|(number, _)| number).collect();
+            let Page { rows: numbers, next } =
+                self.page(consumer, &|sequence, event| skip.includes_event(sequence, event), number).await?;
             let history = skip.history.as_bytes();
             let gone = self.query("skip the events", &sql, &[&consumer.id, &numbers, &history], |_| Ok(())).await?;
             (count, after) = (count + gone.len() as u64, next);
@@ -103,7 +101,7 @@ impl ConsumerTables {
     }
 
     /// Only the head of a row has its tenant, and in a row of an older program also its type.
-    async fn page_of_skip(&self, consumer: &ConsumerRow, skip: &Skip, after: i64) -> Result<Page, Fault> {
+    async fn page(&self, consumer: &ConsumerRow, is_meant: IsMeant<'_>, after: i64) -> Result<Page, Fault> {
         let sql = format!(
             "SELECT number, coalesce(sequence, 0), CASE WHEN consumer = $1 AND NOT dead THEN head END
             FROM waljet.consumer_event WHERE number > $2 ORDER BY number LIMIT {PAGE}"
@@ -112,20 +110,18 @@ impl ConsumerTables {
             let sequence = row.try_get::<_, i64>(1)?.cast_unsigned();
             let head = row.try_get::<_, Option<&[u8]>>(2)?.and_then(|head| StoredHead::parse(head).ok());
             let event = head.map(|head| head.with_payload(Vec::new()));
-            let is_meant =
-                event.is_some_and(|event| skip.includes(sequence, &event.full_type(), event.tenant_id().as_deref()));
-            Ok((row.try_get::<_, i64>(0)?, is_meant.then_some(sequence)))
+            Ok((row.try_get::<_, i64>(0)?, event.is_some_and(|event| is_meant(sequence, &event))))
         };
         let rows = self.query("read the waiting events", &sql, &[&consumer.id, &after], read).await?;
         let next = rows.get(PAGE - 1).map(|(number, _)| *number);
-        Ok(Page { rows: rows.into_iter().filter_map(|(number, sequence)| Some((number, sequence?))).collect(), next })
+        Ok(Page { rows: rows.into_iter().filter_map(|(number, is_meant)| is_meant.then_some(number)).collect(), next })
     }
 }
 
-/// Some rows of a skip.
+/// Some of the rows that are meant.
 struct Page {
-    /// The number of each, and the sequence of its event.
-    rows: Vec<(i64, u64)>,
+    /// Their numbers.
+    rows: Vec<i64>,
     /// The number after which the next page begins, if there may be one.
     next: Option<i64>,
 }

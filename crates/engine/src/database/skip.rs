@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use waljet_event::matches_pattern;
+use waljet_stream::Event;
 
 /// The events of one type that an operator has given up, as far as they were in the stream.
 ///
@@ -27,6 +28,11 @@ pub struct Skip {
 }
 
 impl Skip {
+    /// Returns whether it [includes](Self::includes) the event with this sequence.
+    pub fn includes_event(&self, sequence: u64, event: &Event) -> bool {
+        self.includes(sequence, &event.full_type(), event.tenant_id().as_deref())
+    }
+
     /// Returns whether it is about the events of this type and tenant, up to this sequence.
     pub fn includes(&self, sequence: u64, kind: &str, tenant: Option<&str>) -> bool {
         sequence <= self.to

@@ -3,30 +3,28 @@
 //! The dispatcher discards those of the stream as it comes to them, and this operation those of the database. It begins
 //! with these when the dispatcher has confirmed that it stores no further ones.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use waljet_dispatch::Skip;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclaredType};
-use waljet_event::headers::MARKER_REASON;
-use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
+use waljet_event::{check_pattern, patterns_overlap};
 use waljet_fault::Remedy::StartDispatcher;
 use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{halt, now};
 use waljet_stream::Event;
-use waljet_stream::reader::Position;
 
 use super::Consumers;
 use super::reading::report_of;
+use super::unread::{Sequences, Unread};
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
 use crate::{Caller, Effect, Operation, Outcome};
 
-/// The pause between two looks for the dispatcher's confirmation, or at a stream that sends nothing.
-const POLL: Duration = Duration::from_millis(200);
-/// How long the stream and the dispatcher may be silent.
+/// The pause between two looks for the dispatcher's confirmation, or at the journal.
+const POLL: Duration = Duration::from_millis(100);
+/// How long the dispatcher may be silent.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How long a skip waits for the journal, which is usually a second behind.
@@ -93,7 +91,9 @@ impl Consumers {
             };
             let in_stream = self.find_in_stream(&tables, &consumer, &mut skip).await?;
             // The dispatcher may have moved some of these into the database since they were counted.
-            let in_database = tables.count_skipped(&consumer, &skip, |sequence| in_stream.contains(sequence)).await?;
+            let is_meant =
+                |sequence, event: &Event| skip.includes_event(sequence, event) && !in_stream.contains(sequence);
+            let in_database = tables.count_waiting(&consumer, &is_meant).await?;
             let events = in_stream.count() + in_database;
             let skipped = effect.is_confirmed();
             if skipped {
@@ -124,53 +124,17 @@ impl Consumers {
         consumer: &ConsumerRow,
         skip: &mut Skip,
     ) -> Result<Sequences, Fault> {
-        let name = &consumer.name;
-        let (types, replays) = (tables.declared_types(name).await?, tables.accepted_replays(name).await?);
-        let stream = self.streams.events(&consumer.stream, ">").await?;
-        skip.to = stream.last().await?.sequence;
-        let mut pages = stream.pages(Position { sequence: consumer.position, ..Position::default() }, 2, POLL).await;
-        let (mut found, mut read_to) = (Sequences::default(), consumer.position);
-        while read_to < skip.to {
-            let Ok(Ok(page)) = timeout(PATIENCE, pages.next()).await else {
-                let what = format!("stream {:?} cannot be read after sequence {read_to}", consumer.stream);
-                return Err(
-                    halt(CONSUMER, what).hint(format!("see whether the consumer has a gap: {}", command("consumers")))
-                );
-            };
-            let mut sequences = Vec::new();
-            for (position, event) in &page.events {
-                let committed = event.commit_time().unwrap_or(position.stored_at);
-                if skip.includes(position.sequence, &event.full_type(), event.tenant_id().as_deref())
-                    && is_wanted(event, committed, &types, &replays)
-                {
-                    skip.committed_by = skip.committed_by.max(committed);
-                    sequences.push(position.sequence.cast_signed());
-                }
+        let unread = Unread::open(&self.streams, tables, Some(consumer), &consumer.stream).await?;
+        let mut unread = unread.of_workers(&consumer.name).await?;
+        skip.to = unread.rest.end - 1;
+        let found = unread.all(|event, position| {
+            let is_meant = skip.includes_event(position.sequence, event);
+            if is_meant {
+                skip.committed_by = skip.committed_by.max(event.commit_time().unwrap_or(position.stored_at));
             }
-            if !sequences.is_empty() {
-                tables.unfinished(consumer, &sequences).await?.into_iter().for_each(|sequence| found.insert(sequence));
-            }
-            read_to = page.to.sequence;
-        }
-        Ok(found)
-    }
-}
-
-/// A set with one bit for each sequence, so that millions of events need little memory.
-#[derive(Default)]
-struct Sequences(BTreeMap<u64, u64>);
-
-impl Sequences {
-    fn insert(&mut self, sequence: u64) {
-        *self.0.entry(sequence / 64).or_default() |= 1 << (sequence % 64);
-    }
-
-    fn contains(&self, sequence: u64) -> bool {
-        self.0.get(&(sequence / 64)).is_some_and(|bits| bits & (1 << (sequence % 64)) != 0)
-    }
-
-    fn count(&self) -> u64 {
-        self.0.values().map(|bits| u64::from(bits.count_ones())).sum()
+            is_meant
+        });
+        found.await
     }
 }
 
@@ -183,15 +147,6 @@ fn check_type(name: &str, pattern: &str, declared: &[String]) -> Result<(), Faul
         return Err(halt(CONSUMER, what).hint("name one of these"));
     }
     Ok(())
-}
-
-/// Returns whether the consumer would get this event.
-fn is_wanted(event: &Event, committed: i64, types: &[DeclaredType], replays: &[String]) -> bool {
-    let is_declared = |DeclaredType { pattern, since, .. }: &DeclaredType| {
-        since.is_none_or(|since| since.0 <= committed) && matches_pattern(pattern, &event.full_type())
-    };
-    let is_taken = event.replay().is_none_or(|run| replays.iter().any(|accepted| *accepted == *run));
-    is_taken && event.header(MARKER_REASON).is_none() && types.iter().any(is_declared)
 }
 
 /// Waits until the sequences of a skip would mean the same events in the next store of `waljet serve`.

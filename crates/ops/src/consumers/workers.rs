@@ -11,9 +11,11 @@ use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
+use super::dry_run::DryRun;
 use super::location::{Location, locate};
 use super::reading::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
+use crate::loss::Loss;
 use crate::{Effect, Operation, Outcome};
 
 /// A dispatcher that has just started needs a moment to find a gap.
@@ -61,6 +63,8 @@ pub struct TypeRemoval {
     pub pattern: String,
     /// Those that stay.
     pub types: Vec<String>,
+    /// The waiting events that are skipped, if a dry run could count them.
+    pub events: Option<u64>,
     /// The timers of that type that wait, if they can be read. Their events are skipped, too.
     pub timers: Option<u64>,
     /// `false` in a dry run.
@@ -79,14 +83,20 @@ impl Consumers {
                 declaration =
                     tables.declarations().await?.into_iter().find(|row| row.name == name).unwrap_or(declaration);
             }
-            let Some(gap) = declaration.gap else {
+            let Some(gap) = declaration.gap.clone() else {
                 let what = format!("no dispatcher has stopped at a gap of consumer {name:?}");
                 let hint =
                     "if the list of consumers shows a gap, start the dispatcher and a worker, and repeat the command";
                 return Err(halt(NO_GAP, what).hint(hint).into());
             };
             if gap.starts_with(UNSURE_TYPE_GAP) {
-                return Ok(decide_about_types(&tables, decision, gap, effect).await?);
+                let before = DryRun {
+                    consumers: self,
+                    tables: &tables,
+                    row: consumer.as_ref(),
+                    declaration: Some(&declaration),
+                };
+                return Ok(decide_about_types(before, decision, gap, effect).await?);
             }
             if was_restored {
                 let what =
@@ -100,8 +110,9 @@ impl Consumers {
     /// Removes a declared type. Its waiting events are skipped.
     pub fn drop_type<'a>(&'a self, name: &'a str, pattern: &'a str, effect: Effect) -> Operation<'a, TypeRemoval> {
         Box::pin(async move {
-            let (tables, declaration, _) = self.declared(name).await?;
-            let DeclarationRow { mut types, crew, .. } = with_known_workers(&tables, declaration).await?;
+            let (tables, declaration, consumer) = self.declared(name).await?;
+            let declaration = with_known_workers(&tables, declaration).await?;
+            let DeclarationRow { mut types, crew, .. } = declaration.clone();
             let Some(index) = types.iter().position(|declared| declared == pattern) else {
                 let what = format!("consumer {name:?} has no type {pattern:?}; found {types:?}");
                 return Err(halt(CONSUMER, what).hint("name it exactly as it was declared").into());
@@ -111,15 +122,27 @@ impl Consumers {
                 let what = format!("a worker of consumer {name:?} has a handler for {pattern:?}");
                 return Err(halt(CONSUMER_IN_USE, what).hint("deploy the workers without this handler first").into());
             }
+            let before =
+                DryRun { consumers: self, tables: &tables, row: consumer.as_ref(), declaration: Some(&declaration) };
+            let loss = Loss::count(effect, Box::pin(before.only_of(&pattern))).await;
             let dropped = effect.is_confirmed();
             if dropped {
                 let narrower: Vec<_> = types.iter().filter(|other| matches_pattern(&pattern, other)).collect();
                 tables.drop_type(name, &pattern, &narrower).await?;
             }
-            let what = format!("consumer {name:?} would skip the events of {pattern:?} that no other type matches");
+            let what = format!(
+                "consumer {name:?} would skip {loss} of {pattern:?} now, and all later ones that no other type matches"
+            );
             let timers = self.waiting_timers(&[&pattern], None).await;
-            Ok(Outcome::of(TypeRemoval { name: name.to_owned(), pattern, types, timers, dropped })
-                .and(effect.confirm(&what)))
+            Ok(Outcome::of(TypeRemoval {
+                name: name.to_owned(),
+                pattern,
+                types,
+                events: loss.events(),
+                timers,
+                dropped,
+            })
+            .and(effect.confirm(&what)))
         })
     }
 
@@ -155,11 +178,12 @@ pub(super) async fn with_known_workers(
 
 /// Lets a consumer continue that has stopped at a type which may be older than its declaration.
 async fn decide_about_types(
-    tables: &ConsumerTables,
+    before: DryRun<'_>,
     GapDecision { name, replays, was_restored }: GapDecision<'_>,
     gap: String,
     effect: Effect,
 ) -> Result<Outcome<GapAcceptance>, Fault> {
+    let (tables, earlier) = (before.tables, Loss::count(effect, Box::pin(before.before_declaration())).await);
     let accepted = effect.is_confirmed();
     if accepted {
         tables.decide_unsure_types(name, was_restored).await?;
@@ -175,8 +199,15 @@ async fn decide_about_types(
         )
     });
     let verb = if was_restored { "process" } else { "skip" };
-    let what = format!("consumer {name:?} would {verb} the events from before the declaration of its new types");
+    let what = format!("consumer {name:?} would {verb} {earlier} from before the declaration of its new types");
     let replays = replays.to_vec();
-    let report = GapAcceptance { name: name.to_owned(), gap, replays, missed: None, repeated: None, accepted };
+    let report = GapAcceptance {
+        name: name.to_owned(),
+        gap,
+        replays,
+        missed: earlier.events().filter(|_| !was_restored),
+        repeated: None,
+        accepted,
+    };
     Ok(Outcome::of(report).remarks(choice).and(effect.confirm(&what)))
 }

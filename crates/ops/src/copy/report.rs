@@ -24,6 +24,9 @@ pub struct Separation {
     pub timers: u64,
     /// The waiting events and dead letters of the original, which are removed.
     pub removed_events: Unfinished,
+    /// The rows of the outbox, if a dry run could count them. None takes effect in the copy, whether or not it has in
+    /// the original. Only the original's stream could tell these apart.
+    pub skipped_rows: Option<u64>,
     /// The slots that came with the copy, which are dropped.
     pub dropped_slots: Vec<String>,
     /// The stream with which the relay begins; `None` if the command sets up no relay.
@@ -57,6 +60,7 @@ impl Separation {
             targets: of.targets,
             timers: of.timers,
             removed_events: of.unfinished,
+            skipped_rows: None,
             dropped_slots: of.slots,
             stream,
             done: effect.is_confirmed(),

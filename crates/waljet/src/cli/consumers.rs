@@ -210,7 +210,8 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
             print(wait(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
                 let dropped = (if of.dropped { "dropped" } else { "type" }, of.pattern.clone());
                 let rows = [("consumer", of.name.clone()), dropped, ("other types", of.types.join(", "))];
-                lines(rows.into_iter().chain(timers(of.timers)))
+                let waiting = of.events.map(|events| ("waiting", format!("{events} events")));
+                lines(rows.into_iter().chain(waiting).chain(timers(of.timers)))
             })
         }
     }
@@ -304,10 +305,11 @@ fn move_to(consumers::Move { name, from, to, left_behind, messages, moved }: &co
 }
 
 fn removal(of: &consumers::Removal) -> String {
+    let in_stream = of.in_stream.map(|events| format!(", {events} in the stream")).unwrap_or_default();
     let rows = [
         (if of.removed { "removed" } else { "consumer" }, of.name.clone()),
         ("owner", of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned()),
-        ("waiting", format!("{} in the database", of.waiting)),
+        ("waiting", format!("{} in the database{in_stream}", of.waiting)),
         ("dead letters", of.dead_letters.to_string()),
     ];
     lines(rows.into_iter().chain(timers(of.timers)))

@@ -73,6 +73,9 @@ fn separation(of: &Separation) -> String {
     let Unfinished { relay, consumers, targets } = of.removed_events;
     let counts = format!("{relay} of the relay, {consumers} of consumers and {targets} of targets");
     rows.push(("unfinished events", format!("{counts} {removed}")));
+    let skipped =
+        |rows| format!("all {rows} rows would be skipped, also those that are not published or processed yet");
+    rows.extend(of.skipped_rows.filter(|rows| *rows > 0).map(|rows| ("outbox", skipped(rows))));
     rows.extend(of.dropped_slots.iter().map(|slot| ("old slot", format!("{slot} {dropped}"))));
     rows.extend(of.stream.iter().map(|stream| ("relay", format!("{begins} with the next event, in stream {stream}"))));
     lines(rows)

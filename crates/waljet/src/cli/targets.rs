@@ -284,7 +284,7 @@ fn key_acceptance(of: &KeyAcceptance) -> String {
 fn removal(of: &Removal) -> String {
     lines([
         (if of.removed { "removed" } else { "target" }, of.name.clone()),
-        ("waiting", format!("{} in the database", of.waiting)),
+        ("waiting", (of.waiting + of.unread.unwrap_or_default()).to_string()),
         ("dead letters", of.dead_letters.to_string()),
     ])
 }

@@ -1,0 +1,60 @@
+//! Counts the events that a command would take from a consumer.
+
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
+use waljet_event::matches_pattern;
+use waljet_fault::Fault;
+use waljet_stream::Event;
+
+use super::Consumers;
+use super::unread::{Unread, counts_for};
+
+/// A consumer before a change.
+#[derive(Clone, Copy)]
+pub(super) struct DryRun<'a> {
+    pub(super) consumers: &'a Consumers,
+    pub(super) tables: &'a ConsumerTables,
+    pub(super) row: Option<&'a ConsumerRow>,
+    pub(super) declaration: Option<&'a DeclarationRow>,
+}
+
+impl<'a> DryRun<'a> {
+    /// Counts all its events in the stream.
+    pub(super) async fn in_stream(self) -> Result<u64, Fault> {
+        Ok(self.unread().await?.all(|_, _| true).await?.count())
+    }
+
+    /// Counts the events that it gets only because of a pattern, in the stream and in the database.
+    pub(super) async fn only_of(self, pattern: &str) -> Result<u64, Fault> {
+        let mut unread = self.unread().await?;
+        let mut others = unread.types.clone().unwrap_or_default();
+        others.retain(|other| other.pattern != pattern);
+        // A narrower type inherits the time of the dropped one.
+        others.iter_mut().filter(|other| matches_pattern(pattern, &other.pattern)).for_each(|other| other.since = None);
+        let in_stream = unread.all(|event, position| !counts_for(&others, event, position)).await?;
+        let Some(row) = self.row else { return Ok(in_stream.count()) };
+        let is_meant = |sequence, event: &Event| {
+            let matches = |pattern: &str| matches_pattern(pattern, &event.full_type());
+            !in_stream.contains(sequence) && matches(pattern) && !others.iter().any(|other| matches(&other.pattern))
+        };
+        Ok(in_stream.count() + self.tables.count_waiting(row, &is_meant).await?)
+    }
+
+    /// Counts the events in the stream that are older than the declaration of their type.
+    pub(super) async fn before_declaration(self) -> Result<u64, Fault> {
+        let mut unread = self.unread().await?;
+        let declared = unread.types.clone().unwrap_or_default();
+        unread.types.iter_mut().flatten().for_each(|one| one.since = None);
+        Ok(unread.all(|event, position| !counts_for(&declared, event, position)).await?.count())
+    }
+
+    async fn unread(self) -> Result<Unread<'a>, Fault> {
+        let Self { consumers, tables, row, declaration } = self;
+        let named = declaration.and_then(|declaration| declaration.settings.as_ref()?.stream.as_ref());
+        let unread =
+            Unread::open(&consumers.streams, tables, row, named.unwrap_or(&consumers.relay.stream.stream)).await?;
+        match declaration {
+            Some(declaration) => unread.of_workers(&declaration.name).await,
+            None => Ok(unread),
+        }
+    }
+}
