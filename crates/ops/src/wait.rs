@@ -13,6 +13,7 @@ mod consumers;
 mod relay;
 mod report;
 mod targets;
+mod without_workers;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

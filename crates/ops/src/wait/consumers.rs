@@ -1,5 +1,7 @@
 //! Whether the consumers have processed a stream up to its end.
 
+use std::collections::HashMap;
+
 use waljet_config::Config;
 use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -9,6 +11,7 @@ use waljet_postgres::sql::quote_literal;
 
 use super::Ends;
 use super::report::{State, Unfinished};
+use super::without_workers::Search;
 use crate::consumers::ConsumerState;
 use crate::consumers::failed_events::{Kind, Lister};
 use crate::consumers::reading::Reader;
@@ -26,6 +29,8 @@ struct Database {
     session: Option<SqlSession>,
     /// Whether the role has only the privileges of a watcher, which do not include the rows of events.
     is_only_watched: bool,
+    /// By the names of the consumers.
+    searches: HashMap<String, Search>,
 }
 
 impl<'a> Consumers<'a> {
@@ -34,6 +39,7 @@ impl<'a> Consumers<'a> {
             reader: Reader::new(database, streams.clone()),
             session: None,
             is_only_watched: false,
+            searches: HashMap::new(),
         };
         Self {
             config,
@@ -61,7 +67,10 @@ impl<'a> Consumers<'a> {
                     },
                 };
                 ends.insert(stream.clone(), end);
-                let has_passed = consumer.position >= end || consumer.lag_messages == Some(0);
+                let search = database.searches.entry(consumer.name.clone()).or_default();
+                let has_passed = consumer.position >= end
+                    || consumer.lag_messages == Some(0)
+                    || search.finds_nothing((&database.reader.database, self.streams), &consumer, (stream, end)).await;
                 if consumer.gap.is_some() || !has_passed || database.has_waiting_rows(&consumer, end).await? {
                     unfinished.push(waiting(&consumer));
                 }
