@@ -19,6 +19,10 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
             None => explanations.push(what),
         }
     }
+    // The oldest event may wait for an operator, and then no limit is the reason.
+    if consumer.behind_dead_letters > 0 || consumer.of_workers.as_ref().is_some_and(|of| !of.paused_types.is_empty()) {
+        explanations.clear();
+    }
     if let Some(age) = late(consumer.lag_seconds) {
         let what = if explanations.is_empty() { age } else { format!("{age}: {}", explanations.join("; ")) };
         let late = problem(Attention, "late", what);
@@ -101,8 +105,11 @@ mod tests {
         for (hindrance, why) in [("limited", "limited to 10/s"), ("paused", "for a pause"), ("conflicts", "conflict")] {
             let consumer = reported(&handler(hindrance));
             assert_eq!(states(&consumer), [""; 0]);
-            let late = &problems(&ConsumerState { lag_seconds: Some(LATE), ..consumer })[0].what;
+            let late = &problems(&ConsumerState { lag_seconds: Some(LATE), ..consumer.clone() })[0].what;
             assert!(late.contains("has waited for 1m") && late.contains(why), "{late}");
+            let mut paused = ConsumerState { lag_seconds: Some(LATE), ..consumer };
+            paused.of_workers.as_mut().unwrap().paused_types.push("c.d".to_owned());
+            assert!(problems(&paused).iter().all(|problem| !problem.what.contains(why)));
         }
     }
 }
