@@ -52,13 +52,13 @@ def second_relay(service: Service, stream: str) -> Iterator[None]:
         "WALJET_NATS__STREAM": stream,
         "WALJET_ROUTE__SUBJECT": "second.{id}",
     }
-    service.waljet("init", **variables)
+    service.waljet("init", code=0, **variables)
     relay, _ = service.start("second-relay", "run", **variables)
     try:
         yield
     finally:
         relay.stop()
-        service.waljet("slot", "drop", "--yes", **variables)
+        service.waljet("slot", "drop", "--yes", code=0, **variables)
 
 
 @pytest.mark.long

@@ -68,8 +68,8 @@ class Service:
         cursor = self.connection.execute(statement.encode(), values)
         return cursor.fetchall() if cursor.description else []
 
-    def waljet(self, *arguments: str, **variables: str) -> str:
-        """Runs a command that has to succeed, and returns its output."""
+    def waljet(self, *arguments: str, code: int = 0, **variables: str) -> str:
+        """Runs a command that has to end with `code`, and returns its output."""
         result = subprocess.run(
             [program("WALJET_PROGRAM"), *arguments],
             env=environment() | self._variables | variables,
@@ -78,7 +78,7 @@ class Service:
             text=True,
             timeout=PATIENCE,
         )
-        assert result.returncode == 0, f"waljet {' '.join(arguments)}:\n{result.stdout}{result.stderr}"
+        assert result.returncode == code, f"waljet {' '.join(arguments)}:\n{result.stdout}{result.stderr}"
         return result.stdout
 
     def crash_database(self) -> None:
