@@ -166,7 +166,10 @@ CREATE TABLE waljet.consumer_declaration (
     resumed_type      text             NOT NULL DEFAULT '*',
 
     stream            text,
-    bound_role        text
+    bound_role        text,
+
+    former_types      jsonb            NOT NULL DEFAULT '[]',
+    recorded_since    timestamptz      DEFAULT now()
 );
 COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
@@ -175,6 +178,8 @@ COMMENT ON COLUMN waljet.consumer_declaration.resumes IS 'How often waljet consu
 COMMENT ON COLUMN waljet.consumer_declaration.resumed_type IS 'The type or pattern of the last of those commands.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its workers have named. NULL: nats.stream of the dispatcher.';
 COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
+COMMENT ON COLUMN waljet.consumer_declaration.former_types IS 'The types that were dropped, each with the events that it has covered.';
+COMMENT ON COLUMN waljet.consumer_declaration.recorded_since IS 'Types that were dropped before this time are unknown. NULL: all are known.';
 
 CREATE TABLE waljet.consumer_type (
     name               text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
@@ -186,12 +191,21 @@ CREATE TABLE waljet.consumer_type (
     unsure_until       timestamptz,
 
     -- The default comes later, since it is not true for the rows that exist.
-    oldest_transaction text             DEFAULT waljet.oldest_transaction()
+    oldest_transaction text             DEFAULT waljet.oldest_transaction(),
+
+    backfill           jsonb,
+    original_since     timestamptz,
+    needs_check        boolean          NOT NULL DEFAULT false,
+    skipped            jsonb
 );
 COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
 COMMENT ON COLUMN waljet.consumer_type.counts_after IS 'All events after this sequence count, whenever they were committed. A restore or a rewind sets it.';
 COMMENT ON COLUMN waljet.consumer_type.unsure_until IS 'While this equals since, the type may be older, because the database may have been restored.';
 COMMENT ON COLUMN waljet.consumer_type.oldest_transaction IS 'What waljet.oldest_transaction returned when the type was declared.';
+COMMENT ON COLUMN waljet.consumer_type.backfill IS 'The backfill that is requested or running, and how far it has come.';
+COMMENT ON COLUMN waljet.consumer_type.original_since IS 'What since was before a backfill lowered it.';
+COMMENT ON COLUMN waljet.consumer_type.needs_check IS 'The dispatcher has yet to look for events from shortly before the declaration.';
+COMMENT ON COLUMN waljet.consumer_type.skipped IS 'What it has found, for waljet status.';
 
 -- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
 CREATE TABLE waljet.consumer_dispatch (
@@ -897,17 +911,119 @@ BEGIN
 END
 $$;
 
+-- The same as the function without first_types. If one of those types is new, it also gets its earlier events.
+-- It has only the caller's privileges, so the roles of workers need no further grant.
+CREATE OR REPLACE FUNCTION waljet.add_consumer(
+    name text, types text[], start text, attempts integer, stream text, first_types text[]
+) RETURNS text
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    subject text;
+BEGIN
+    IF NOT first_types <@ types THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = 'waljet.add_consumer: first_types has a type that is not among the types';
+    END IF;
+    -- The trigger note_new_type reads this.
+    PERFORM set_config('waljet.first_types', first_types::text, true);
+    IF stream IS NULL THEN
+        subject := waljet.add_consumer($1, $2, $3, $4);
+    ELSE
+        subject := waljet.add_consumer($1, $2, $3, $4, $5);
+    END IF;
+    PERFORM set_config('waljet.first_types', '', true);
+    RETURN subject;
+END
+$$;
+
+-- The record of a new consumer is complete. If it was a service with the crate, that may have processed any event.
+CREATE OR REPLACE FUNCTION waljet.note_new_consumer() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.recorded_since := NULL;
+    IF EXISTS (SELECT FROM waljet.consumer WHERE name = NEW.name) THEN
+        NEW.former_types := jsonb_build_array(jsonb_build_object('pattern', '*', 'noticed', NULL,
+            'dropped_at', (extract(epoch FROM clock_timestamp() - '2000-01-01 00:00+00') * 1e6)::bigint));
+    END IF;
+    RETURN NEW;
+END
+$$;
+
+-- Lets the dispatcher look for the earlier events of a new type.
+CREATE OR REPLACE FUNCTION waljet.note_new_type() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.needs_check := true;
+    IF NEW.pattern = ANY (nullif(current_setting('waljet.first_types', true), '')::text[]) THEN
+        NEW.backfill := jsonb_build_object('pattern', NEW.pattern, 'holds_new_events', true);
+    END IF;
+    RETURN NEW;
+END
+$$;
+
+-- Remembers which events a type has covered. That includes those which the dispatcher reads until it has noticed.
+CREATE OR REPLACE FUNCTION waljet.note_dropped_type() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    UPDATE waljet.consumer_declaration SET former_types = former_types || jsonb_build_object(
+        'pattern', OLD.pattern, 'counts_after', OLD.counts_after, 'oldest_transaction', OLD.oldest_transaction,
+        'since', (extract(epoch FROM OLD.since - '2000-01-01 00:00+00') * 1e6)::bigint, 'noticed', NULL,
+        'dropped_at', (extract(epoch FROM clock_timestamp() - '2000-01-01 00:00+00') * 1e6)::bigint)
+    WHERE name = OLD.name;
+    RETURN OLD;
+END
+$$;
+
+-- A running backfill must end at or before the consumer's position, since the consumer reads the later events itself.
+-- In another stream, nothing is left of it.
+CREATE OR REPLACE FUNCTION waljet.shorten_backfills() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    consumer_name text;
+    last_sequence bigint := 0;
+BEGIN
+    IF TG_TABLE_NAME = 'consumer' THEN
+        consumer_name := OLD.name;
+    ELSE
+        SELECT name, NEW.done_to INTO consumer_name, last_sequence FROM waljet.consumer WHERE id = NEW.consumer;
+    END IF;
+    UPDATE waljet.consumer_type SET backfill = backfill || jsonb_build_object('to', last_sequence)
+    WHERE name = consumer_name AND (backfill ->> 'to')::bigint > last_sequence;
+    RETURN NULL;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 13, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 14, '0.1.0' $$;
 
 -- ==== Triggers ====
 
+CREATE TRIGGER end_backfills AFTER DELETE OR UPDATE OF stream ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.shorten_backfills();
 CREATE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
     FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
 CREATE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
     FOR EACH ROW WHEN (NEW.workers > 0) EXECUTE FUNCTION waljet.note_database_history();
+CREATE TRIGGER note_dropped_type BEFORE DELETE ON waljet.consumer_type
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_dropped_type();
+CREATE TRIGGER note_new_consumer BEFORE INSERT ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_new_consumer();
+CREATE TRIGGER note_new_type BEFORE INSERT ON waljet.consumer_type
+    FOR EACH ROW WHEN (NEW.since IS NOT NULL AND NEW.backfill IS NULL) EXECUTE FUNCTION waljet.note_new_type();
 CREATE TRIGGER pass_jobs_on BEFORE UPDATE OF owner ON waljet.consumer
     FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_jobs_on();
+CREATE TRIGGER shorten_backfills AFTER UPDATE OF done_to ON waljet.consumer_position
+    FOR EACH ROW WHEN (NEW.done_to < OLD.done_to) EXECUTE FUNCTION waljet.shorten_backfills();
 
 -- ==== Privileges ====
 
@@ -931,6 +1047,9 @@ GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION waljet.pass_jobs_on FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, waljet.note_dropped_type,
+    waljet.shorten_backfills FROM PUBLIC;
 
 -- ==== Owners ====
 
@@ -943,7 +1062,8 @@ DECLARE
         consumer_discarded, consumer_dispatch, consumer_done, consumer_event,
         consumer_job, consumer_position, consumer_type, consumers_version,
         database_history, is_being_restored, keep_declared_stream, note_database_history,
-        oldest_transaction, pass_jobs_on, refuse_commit, stream_marks,
+        note_dropped_type, note_new_consumer, note_new_type, oldest_transaction,
+        pass_jobs_on, refuse_commit, shorten_backfills, stream_marks,
         work_subject}';
     statement text;
 BEGIN

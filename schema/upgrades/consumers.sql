@@ -295,3 +295,46 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 14 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS former_types jsonb NOT NULL DEFAULT '[]',
+    ADD COLUMN IF NOT EXISTS recorded_since timestamptz DEFAULT now();
+COMMENT ON COLUMN waljet.consumer_declaration.former_types IS 'The types that were dropped, each with the events that it has covered.';
+COMMENT ON COLUMN waljet.consumer_declaration.recorded_since IS 'Types that were dropped before this time are unknown. NULL: all are known.';
+ALTER TABLE waljet.consumer_type
+    ADD COLUMN IF NOT EXISTS backfill jsonb,
+    ADD COLUMN IF NOT EXISTS original_since timestamptz,
+    ADD COLUMN IF NOT EXISTS needs_check boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS skipped jsonb;
+COMMENT ON COLUMN waljet.consumer_type.backfill IS 'The backfill that is requested or running, and how far it has come.';
+COMMENT ON COLUMN waljet.consumer_type.original_since IS 'What since was before a backfill lowered it.';
+COMMENT ON COLUMN waljet.consumer_type.needs_check IS 'The dispatcher has yet to look for events from shortly before the declaration.';
+COMMENT ON COLUMN waljet.consumer_type.skipped IS 'What it has found, for waljet status.';
+GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) TO PUBLIC;
+CREATE OR REPLACE TRIGGER note_new_consumer BEFORE INSERT ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_new_consumer();
+CREATE OR REPLACE TRIGGER note_new_type BEFORE INSERT ON waljet.consumer_type
+    FOR EACH ROW WHEN (NEW.since IS NOT NULL AND NEW.backfill IS NULL) EXECUTE FUNCTION waljet.note_new_type();
+CREATE OR REPLACE TRIGGER note_dropped_type BEFORE DELETE ON waljet.consumer_type
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_dropped_type();
+CREATE OR REPLACE TRIGGER shorten_backfills AFTER UPDATE OF done_to ON waljet.consumer_position
+    FOR EACH ROW WHEN (NEW.done_to < OLD.done_to) EXECUTE FUNCTION waljet.shorten_backfills();
+CREATE OR REPLACE TRIGGER end_backfills AFTER DELETE OR UPDATE OF stream ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.shorten_backfills();
+REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, waljet.note_dropped_type,
+    waljet.shorten_backfills FROM PUBLIC;
+-- The new functions get the owner of the tables.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_type'::regclass);
+    name text;
+BEGIN
+    FOREACH name IN ARRAY ARRAY['add_consumer(text, text[], text, integer, text, text[])', 'note_new_consumer',
+        'note_new_type', 'note_dropped_type', 'shorten_backfills']
+    LOOP
+        EXECUTE format('ALTER FUNCTION waljet.%s OWNER TO %s', name, owner);
+    END LOOP;
+END
+$$;
+$sql$; END IF;

@@ -49,6 +49,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0034_unusual_declarations",
     "0037_id_hashes",
     "0041_long_jobs",
+    "0044_backfills",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -79,6 +80,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0037_id_hashes.up.sql"),
     "\n",
     include_str!("../migrations/0041_long_jobs.up.sql"),
+    "\n",
+    include_str!("../migrations/0044_backfills.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

@@ -9,6 +9,7 @@ use super::shop::{Shop, url};
 
 /// Takes the tables back to version 5.
 pub(super) const WITHOUT_LIMITS: &str = concat!(
+    include_str!("../../../migrations/0044_backfills.down.sql"),
     include_str!("../../../migrations/0024_consumer_streams.down.sql"),
     include_str!("../../../migrations/0022_limits.down.sql")
 );

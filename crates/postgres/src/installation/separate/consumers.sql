@@ -9,6 +9,11 @@ SET consumer = NULL, identity = gen_random_uuid(), paused_types = '{*}', accepte
     first_declared_at = now(), stream_marks = NULL;
 WITH declared AS (DELETE FROM waljet.consumer_type RETURNING name, pattern)
 INSERT INTO waljet.consumer_type (name, pattern, since) SELECT name, pattern, now() FROM declared;
+DO $$ BEGIN
+    -- So no backfill reaches an event from before the copy. Older tables have no backfills.
+    UPDATE waljet.consumer_declaration SET former_types = '[]', recorded_since = NULL;
+EXCEPTION WHEN undefined_column THEN NULL;
+END $$;
 DELETE FROM waljet.consumer WHERE name IN (SELECT name FROM waljet.consumer_declaration);
 
 -- A service with the crate knows no pause, and its code may name the original's stream. Without its row, it would
