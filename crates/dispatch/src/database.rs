@@ -70,6 +70,10 @@ fn snapshot_query(known_version: &str) -> String {
                 'types', coalesce((
                     SELECT json_object_agg(pattern, (extract(epoch FROM since - '2000-01-01 00:00+00') * 1e6)::bigint)
                     FROM waljet.consumer_type t WHERE t.name = d.name), '{{}}'),
+                'original_times', coalesce((
+                    SELECT json_object_agg(pattern, (extract(epoch FROM original - '2000-01-01 00:00+00') * 1e6)::bigint)
+                    FROM waljet.consumer_type t, CAST(to_jsonb(t) ->> 'original_since' AS timestamptz) original
+                    WHERE t.name = d.name AND original IS NOT NULL), '{{}}'),
                 'last_declared_at', extract(epoch FROM declared_at),
                 'named_stream', to_jsonb(d) -> 'stream', 'read_stream', c.stream,
                 'is_in_copy', {COPIED_AT} IS NOT NULL,

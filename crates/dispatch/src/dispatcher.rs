@@ -6,6 +6,7 @@
 
 #[cfg(test)]
 mod cost;
+mod earlier_events;
 mod former_owner;
 mod hints;
 mod known_handlers;
@@ -60,6 +61,8 @@ pub(crate) struct DeclaredConsumer {
     pub(crate) subject: String,
     /// What it gets.
     pub(crate) types: Types,
+    /// The times that some of those had before a backfill.
+    pub(crate) original_times: Types,
     /// When it was first declared, in microseconds since 2000.
     pub(crate) declared_at: i64,
     /// What the checkpoints of its database said then.
@@ -255,7 +258,7 @@ impl Dispatcher {
                 post,
                 Dispatch::new(&mut flow, beginning),
                 Arc::clone(&ownership),
-                (service.broker.clone(), takeover.created),
+                (&service, takeover.created),
                 (last_read.clone(), changes, stop_reason.clone()),
                 role,
                 results::ResultLog::new(service.name.clone()),

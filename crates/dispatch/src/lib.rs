@@ -9,6 +9,7 @@
 //! | `dispatcher` | serves one consumer: it runs `waljet-engine`, and gives the events to workers |
 //! | `dispatcher::rules` | which worker gets an event, and what its answer means. It has no I/O |
 //! | `simulation` | runs those rules and the engine's with crashes at each step |
+//! | [`backfill`] | finds the events that a consumer has passed over |
 //! | [`store`] | what the commands of operators read and change in the tables of consumers |
 //!
 //! This crate must not see `waljet-consumer`, the library for services. `docs/contributing/dispatcher.md` follows an
@@ -16,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backfill;
 mod consumer;
 mod database;
 mod dispatcher;
@@ -35,7 +37,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
-pub use waljet_engine::database::{Failures, HandlerReport, Hindrance, Report, Skip, StoredTry};
+pub use waljet_engine::database::{
+    Backfill, Coverage, Failures, HandlerReport, Hindrance, Report, Skip, SkippedEvents, StoredTry, TypeRange,
+};
 pub use waljet_engine::rules::AttemptCounts;
 use waljet_fault::Fault;
 use waljet_jetstream::NatsOptions;

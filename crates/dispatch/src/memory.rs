@@ -26,8 +26,11 @@ impl Memory {
             }
         }
         self.0.retain(|_, (had, _)| had != incarnation);
-        for DeclaredConsumer { name, types, .. } in declared {
-            self.0.insert(name.clone(), (incarnation.to_owned(), types.clone()));
+        for DeclaredConsumer { name, types, original_times, .. } in declared {
+            // A database that has lost a backfill has lost its effects, too, so its events must not count as covered.
+            let mut types = types.clone();
+            types.0.extend(original_times.0.clone());
+            self.0.insert(name.clone(), (incarnation.to_owned(), types));
         }
         None
     }

@@ -11,6 +11,7 @@ mod digest;
 mod directed;
 mod dispatcher;
 mod process;
+mod releases;
 mod stream;
 mod timed;
 mod world;
@@ -25,6 +26,7 @@ use self::world::World;
 const SEEDS: u64 = 2_000;
 const SEEDS_WITH_WORKERS: u64 = 150;
 const SEEDS_WITH_DEPLOYMENTS: u64 = 25;
+const SEEDS_WITH_RELEASES: u64 = 12;
 const SEEDS_WITH_RESTORES: u64 = 40;
 
 /// Names the seed if the rules themselves panic.
@@ -102,6 +104,15 @@ fn a_job_that_outlives_its_dispatcher_has_its_effect_once_and_in_order() {
     let is_whole = run(SEEDS_WITH_DEPLOYMENTS, |seed| World::new(seed).with_workers().with_deployments(), add);
     println!("{survivors} jobs have committed under a later owner");
     assert!(!is_whole || survivors > 0);
+}
+
+#[test]
+fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deployed_first() {
+    let mut backfilled = 0;
+    let new = |seed| World::new(seed).with_workers().with_releases();
+    let is_whole = run(SEEDS_WITH_RELEASES, new, |world| backfilled += world.backfilled());
+    println!("backfills have given {backfilled} events");
+    assert!(!is_whole || backfilled > 0);
 }
 
 #[test]

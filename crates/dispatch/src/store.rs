@@ -1,5 +1,6 @@
 //! What an operator reads and changes in the tables of consumers, in a service's database.
 
+mod backfills;
 mod backlog;
 mod declarations;
 mod progress;
@@ -20,7 +21,7 @@ use waljet_schema::{CONSUMER_LEASE, LOCK};
 use waljet_stream::StreamPosition;
 
 pub use self::backlog::Backlog;
-pub use self::declarations::{Crew, DeclarationRow, Pauses, Settings};
+pub use self::declarations::{Crew, DeclarationRow, LateType, Pauses, Settings};
 pub use self::progress::DeclaredType;
 pub use self::settings::{NewPosition, TypesAtRewind};
 pub use self::unfinished::Unfinished;

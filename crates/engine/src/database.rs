@@ -3,6 +3,8 @@
 //!
 //! `waljet consumers` and `waljet dead-letters --consumer` use the same tables and the same lock.
 
+mod backfills;
+mod coverage;
 mod due;
 mod failed_tries;
 mod long_jobs;
@@ -15,6 +17,8 @@ mod waiting;
 pub(crate) mod watchdog;
 mod workers;
 
+pub use self::backfills::CoverageChange;
+pub use self::coverage::{Backfill, Coverage, EarlierEvent, SkippedEvents, TypeRange, TypeState};
 pub use self::due::{DueCursor, DuePage, InventoryPage};
 pub use self::failed_tries::StoredTry;
 pub use self::long_jobs::{JobChanges, JobReport, JobTable, NewJob, StoredJob, TicketId};

@@ -12,8 +12,8 @@ use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
 use crate::database::{
-    Abandoned, Declaration, DueCursor, DuePage, InventoryPage, Issuer, JobChanges, JobReport, JobTable, Listing, Owned,
-    OwnerStatus, Takeover, add, journal_end, look, prepare, take_over,
+    Abandoned, CoverageChange, Declaration, DueCursor, DuePage, InventoryPage, Issuer, JobChanges, JobReport, JobTable,
+    Listing, Owned, OwnerStatus, Takeover, add, journal_end, look, prepare, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::rules::{Command, EventLocation, Loaded, MovedMark, Opened, Position};
@@ -100,6 +100,8 @@ pub enum Job {
     Issue(Owned, Position),
     /// Read what workers have declared.
     Declaration(Owned),
+    /// Change what its types cover, and then read what workers have declared.
+    ChangeCoverage(Owned, CoverageChange<Event>),
     /// Read what the last owner has left for its successor.
     ReadHandover(Owned),
     /// Leave this JSON for the next owner.
@@ -295,6 +297,7 @@ impl Job {
             | Self::Release(owned)
             | Self::Issue(owned, _)
             | Self::Declaration(owned)
+            | Self::ChangeCoverage(owned, _)
             | Self::Check(owned, _)
             | Self::EndOthers { issuer: Issuer { owned, .. }, .. }
             | Self::Report { owned, .. } => Some(*owned),
@@ -367,6 +370,10 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
             Issuer::begin(*owned, tx, *position).await.map(Reply::Issuer)
         }
         Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),
+        Job::ChangeCoverage(owned, change) => {
+            Box::pin(owned.change_coverage(tx, change)).await?;
+            Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration))
+        }
         Job::Check(owned, events) => owned.committed(tx, events).await.map(Reply::Committed),
         Job::EndOthers { issuer, open, last } => issuer.end_others(tx, open, *last).await.map(done),
         Job::Report { owned, status, gap } => owned.report(tx, status, gap.as_deref()).await.map(done),

@@ -11,7 +11,7 @@
 //! - [`Schedule`]: those methods of a flow that cannot finish or discard an event.
 //! - `Window`: up to where everything is finished.
 //! - `Marks`: what earlier owners have finished after that.
-//! - `Recent`: whether the stream has an event twice.
+//! - [`Recent`]: whether the stream has an event twice.
 //! - [`Tries`]: when a failed event is tried again.
 //! - `Lease`: whether this process still is the owner.
 //! - [`gap`]: whether the stream still has what was not read.
@@ -41,7 +41,7 @@ pub(crate) use marks::ASIDE;
 pub use marks::{IdHash, MovedMark};
 pub use origin::Origin;
 pub use queues::{Queue, QueuePosition, Tenant};
-pub use recent::REMEMBERED;
+pub use recent::{REMEMBERED, Recent};
 pub(crate) use retry::LONGEST_PAUSE;
 pub use retry::{FailedTry, Failure, Record, Retries, Tried, Tries};
 pub use waljet_stream::StreamPosition as Position;

@@ -23,7 +23,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, Repeats};
-use waljet_stream::{Event, EventKey, Journaled, Message, Refused};
+use waljet_stream::{Event, Journaled, Message, Refused};
 
 use self::holes::{HoleCheck, Holes};
 use self::quick_retries::QuickRetries;
@@ -293,14 +293,8 @@ impl<O: Outlet> Session<O> {
     }
 
     fn read(&mut self, position: Position, event: Event, service: &Service) {
-        let EventKey { full: key, without_type: short_key } = EventKey::of(&event);
-        let is_copy = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
-        let ignored = is_copy || event.header(waljet_event::headers::MARKER_REASON).is_some();
-        let id = event.shared_id();
-        let kind = event.full_type().into();
-        let size = event.size();
-        let tenant = event.tenant_id().map(Arc::from);
-        let arrived = Arrived { position, id, key, short_key, kind, tenant, ignored, size, message: Arc::new(event) };
+        let arrived = Arrived::of_event(position, event, &service.replays);
+        let is_copy = arrived.ignored && arrived.message.replay().is_some();
         let read = self.outlet.read(&mut self.flow, arrived);
         if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_logged_copies, true) {
             tracing::info!(

@@ -1,5 +1,6 @@
 //! The consumers of workers and of the crate `waljet-consumer`: list, rewind and remove.
 
+mod backfill;
 pub(crate) mod causes;
 pub mod cleanup;
 mod dry_run;
@@ -25,6 +26,7 @@ mod workers;
 use futures_util::future::join_all;
 use serde::Serialize;
 use waljet_config::Config;
+use waljet_dispatch::backfill::backfill_command;
 use waljet_dispatch::store::{Backlog, TypesAtRewind};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
@@ -34,6 +36,7 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
 
+pub use self::backfill::{BackfillRequest, Backfilled};
 pub use self::causes::Cause;
 use self::dry_run::DryRun;
 pub use self::failed_events::{FailedEvents, ListedEvent};
@@ -201,7 +204,8 @@ impl Consumers {
                 let declared_at = commit_time(*declared_at).unwrap_or_default();
                 plain_text(&format!(
                     "events of {pattern} from before {declared_at} do not come, because the type was declared only \
-                     then; to get them, too, add --before-declaration"
+                     then; to get them, too, add --before-declaration; to get only them, and repeat nothing: {}",
+                    backfill_command(name, pattern, "")
                 ))
             });
             let later_types = later.iter().map(|(pattern, _)| pattern.clone()).collect();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
+use waljet_engine::database::{Declaration, DeclaredType};
 use waljet_engine::protocol::REVISION_WITH_HANDLER_RULES;
 use waljet_engine::rules::{Arrived, Flow, Limits, Opened, Position, Retries, Time};
 
@@ -84,8 +84,7 @@ impl Service {
         let handlers: Vec<_> = [json!({ "types": ["limited"], "rate": "1/h" })].into_iter().chain(usual).collect();
         let types =
             patterns.into_iter().chain(["limited".to_owned()]).map(|one| DeclaredType::new(one, None)).collect();
-        let declaration =
-            Declaration { types, attempts: 3, pauses: OperatorPauses::default(), skips: Vec::new(), gap: None };
+        let declaration = Declaration { types, attempts: 3, ..Declaration::default() };
         let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
         // Busy workers get an eighth of the memory. There is no database here that could take the waiting events.
         flow.limits.queued += 8 * shape.waiting as usize;

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses};
+use waljet_engine::database::{Declaration, DeclaredType};
 use waljet_engine::protocol::REVISION_WITH_GROUPS;
 use waljet_engine::rules::{Arrived, EventLocation, Flow, Limits, Opened, Position, Retries, Time};
 use waljet_event::matches_pattern;
@@ -25,8 +25,7 @@ const AGGREGATES: u64 = 3;
 pub fn check(lines: &[u8]) -> u64 {
     let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
     let types = vec![DeclaredType::new("*", None)];
-    let declaration =
-        Declaration { types, attempts: 3, pauses: OperatorPauses::default(), skips: Vec::new(), gap: None };
+    let declaration = Declaration { types, attempts: 3, ..Declaration::default() };
     let beginning = Beginning {
         declaration,
         handover: None,

@@ -12,10 +12,12 @@ use waljet_engine::keeper::{Job, Reply};
 use waljet_engine::outlet::{End, Outlet};
 use waljet_engine::ownership::Ownership;
 use waljet_engine::rules::{Arrived, Failure, Flow, Position, Read};
+use waljet_engine::service::Service;
 use waljet_engine::ticks;
 use waljet_fault::{Repeats, command};
 use waljet_stream::{Broker, Event};
 
+use super::earlier_events::EarlierEvents;
 use super::post::{Mail, Post};
 use super::results::ResultLog;
 use super::rules::{Answer, Answered, Assignment, Beat, CAUSES_OF_SILENCE, Dispatch, RunningJobs, Stop};
@@ -34,6 +36,7 @@ pub(super) struct RemoteWorkers {
     ownership: Arc<Ownership>,
     broker: Broker,
     scout: Scout,
+    earlier: Box<EarlierEvents>,
     role: watch::Sender<Role>,
     results: ResultLog,
     refusals: Repeats,
@@ -62,9 +65,9 @@ pub(super) struct RemoteWorkers {
 impl RemoteWorkers {
     pub(super) fn new(
         post: Post,
-        rules: Dispatch<Event>,
+        mut rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
-        (broker, created): (Broker, i64),
+        (service, created): (&Service, i64),
         (consumer, changes, stop_reason): (
             watch::Receiver<DeclaredConsumer>,
             watch::Receiver<()>,
@@ -73,6 +76,9 @@ impl RemoteWorkers {
         role: watch::Sender<Role>,
         results: ResultLog,
     ) -> Self {
+        let broker = service.broker.clone();
+        let mut earlier = Box::new(EarlierEvents::new(service, created));
+        earlier.follow(rules.backfills().coverage(), Vec::new());
         let scout = Scout::new(broker.clone(), created);
         let last_beat = ownership.since - BEAT;
         Self {
@@ -81,6 +87,7 @@ impl RemoteWorkers {
             ownership,
             broker,
             scout,
+            earlier,
             role,
             results,
             refusals: Repeats::default(),
@@ -227,6 +234,9 @@ impl RemoteWorkers {
         {
             return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
         }
+        if let Some(change) = self.earlier.next_change(self.rules.next_coverage_change(flow)) {
+            return Some(Job::ChangeCoverage(issuer.owned, change));
+        }
         let may_have_changed = self.changes.has_changed().unwrap_or(true);
         let is_outdated = std::mem::take(&mut self.is_outdated);
         let age = if is_outdated { Beat::MAX } else { self.declaration_age };
@@ -257,6 +267,7 @@ impl Outlet for &mut RemoteWorkers {
         }
         let resumption = self.rules.next_assignment(flow).filter(|_| may_start);
         self.scout.run_after(self.rules.scout_after(flow), flow.done_to());
+        self.earlier.run(self.rules.backfills());
         tokio::select! {
             mail = self.post.next() => {
                 self.take(flow, mail.ok_or(End::TakenOver)?);
@@ -267,6 +278,7 @@ impl Outlet for &mut RemoteWorkers {
             }
             sightings = self.scout.next() => sightings.for_each(|sighting| self.rules.sight(flow, sighting)),
             Ok(()) = self.consumer.changed() => self.is_outdated = true,
+            batch = self.earlier.next() => batch.into_iter().for_each(|batch| self.rules.backfills().offer(batch)),
             _ = self.ticks.tick() => self.post.echo(),
             () = sleep_until(self.ownership.since + resumption.unwrap_or_default()), if resumption.is_some() => {}
         }
@@ -300,14 +312,10 @@ impl Outlet for &mut RemoteWorkers {
         self.rules.wants_message(flow)
     }
 
-    fn read(&mut self, flow: &mut Flow<Event>, mut arrived: Arrived<Event>) -> Read {
-        // For workers, a replay only fills a gap. It mostly covers more, and those events must not take effect twice.
-        if !arrived.ignored && arrived.message.replay().is_some() {
-            arrived.id = arrived.message.original_id().into();
-        }
+    fn read(&mut self, flow: &mut Flow<Event>, arrived: Arrived<Event>) -> Read {
         // Declarations have their time from a database, too, and mostly from the same one.
         let committed = DeclaredType::time_of(self.rules.types(), &arrived.message, arrived.position.stored_at);
-        self.rules.read(flow, arrived, committed)
+        self.rules.read(flow, arrived.with_original_id(), committed)
     }
 
     fn job(&mut self, flow: &Flow<Event>) -> Option<Job> {
@@ -326,13 +334,8 @@ impl Outlet for &mut RemoteWorkers {
                 if has_changed {
                     self.declaration = Some(declaration.clone());
                 }
-                for pattern in self.rules.declared(flow, declaration) {
-                    let hint = format!(
-                        "deploy workers before producers; {} reaches them",
-                        command("consumers rewind --before-declaration")
-                    );
-                    tracing::warn!(pattern, hint, "skipping events that are older than their type's declaration");
-                }
+                let late_types = self.rules.declared(flow, declaration);
+                self.earlier.follow(self.rules.backfills().coverage(), late_types);
                 // The commands `pause` and `resume` wait for this.
                 if has_changed {
                     self.report(flow);

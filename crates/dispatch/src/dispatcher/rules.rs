@@ -31,6 +31,7 @@
 //! | it has just become the owner, and a worker of the last one has not said yet what it runs | [`RollCall`] |
 //! | it is not read yet: memory is full, all workers are busy, or the database holds the most moved events | [`Flow::is_full`] and [`Prefetch::wants_message`] |
 //! | it is not certain that its type is unwanted, or it follows such an event of its aggregate | [`Declared::read`] |
+//! | a backfill looks for the earlier events of its type, or it follows such an event | [`Backfills`] |
 //! | an earlier event of its aggregate is not done | its lane in the [`Flow`] |
 //! | it belongs to a long job of a former owner | [`RunningJobs::hold_events`] |
 //! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`Flow::failed`] |
@@ -66,7 +67,7 @@ mod workers;
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses, StoredJob};
+use waljet_engine::database::{CoverageChange, Declaration, DeclaredType, OperatorPauses, StoredJob};
 use waljet_engine::rules::{Arrived, EventLocation, Failure, Flow, Read, Time};
 
 use self::blame::Blame;
@@ -75,6 +76,7 @@ pub(crate) use self::clock::Beat;
 use self::clock::Clock;
 use self::counts::Counts;
 use self::crashes::Crashes;
+pub(crate) use self::declared::Backfills;
 use self::declared::Declared;
 use self::gates::{Gates, Pass};
 use self::handler::GateId;
@@ -138,7 +140,8 @@ impl<M> Dispatch<M> {
         let mut rules = Self {
             clock: Clock { now, beat: 0 },
             tasks: Tasks::default(),
-            declared: Declared::new(flow, declaration.types, declaration.attempts).with_skips(declaration.skips),
+            declared: Declared::new(flow, (declaration.types, declaration.coverage), declaration.attempts)
+                .with_skips(declaration.skips),
             gates: Gates::inherit(handover.gates, handover.resumes, age, now),
             workers: Workers::default(),
             scheduler: Scheduler::default(),
@@ -206,9 +209,24 @@ impl<M> Dispatch<M> {
                 self.handover.mark_outdated();
             }
         }
-        let late_types = self.declared.finish_reading(flow, declaration.types, declaration.attempts);
+        // A skip finds only the events that have reached the flow.
+        if declaration.skips.iter().any(|skip| !skip.is_finished) {
+            self.declared.backfills.end_hold();
+        }
+        let types = (declaration.types, declaration.coverage);
+        let late_types = self.declared.finish_reading(flow, types, declaration.attempts, self.clock);
         self.declared.follow_skips(flow, declaration.skips);
         late_types
+    }
+
+    /// Returns the backfills, for which the caller searches the stream.
+    pub(crate) fn backfills(&mut self) -> &mut Backfills<M> {
+        &mut self.declared.backfills
+    }
+
+    /// Returns what the database has to do for them. If there is anything, answer with [`Dispatch::declared`].
+    pub(crate) fn next_coverage_change(&mut self, flow: &Flow<M>) -> Option<CoverageChange<M>> {
+        if self.stop.is_some() { None } else { self.declared.backfills.next_change(flow, self.clock.beat) }
     }
 
     /// Returns a type that may or may not count for an event that was read. The consumer has to stop then.
@@ -298,6 +316,7 @@ impl<M> Dispatch<M> {
         self.workers.notice_silence(self.clock);
         self.follow_workers(flow);
 
+        self.declared.backfills.update_flow(flow, self.clock);
         self.gates.tidy(flow, now);
         self.count_inherited_calls();
         self.follow_deployments(flow);

@@ -95,6 +95,17 @@ impl Crew {
     pub(super) fn calm_down(&mut self, database: &Database) {
         self.is_calm = true;
         self.workers.iter_mut().for_each(|worker| worker.is_frozen = false);
+        self.start_for_all_types(database);
+    }
+
+    /// A step of a rolling deployment: a worker dies, and one with all declared types starts.
+    pub(super) fn replace_oldest(&mut self, database: &mut Database) {
+        let tasks = self.workers.remove(0).tasks;
+        tasks.iter().flat_map(|task| &task.claims).for_each(|claim| _ = database.roll_back(*claim));
+        self.start_for_all_types(database);
+    }
+
+    pub(super) fn start_for_all_types(&mut self, database: &Database) {
         let patterns = database.types.iter().map(|declared| vec![declared.pattern.clone()]);
         let handlers = patterns.map(|types| Handler::new(types, Duration::from_secs(30), 1)).collect::<Vec<_>>().into();
         self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });

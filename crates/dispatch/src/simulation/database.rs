@@ -1,12 +1,13 @@
 //! The database, with the rules that the SQL of the crate has.
 
+mod coverage;
 mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use waljet_engine::database::{Declaration, DeclaredType, OperatorPauses, Skip, TicketId};
+use waljet_engine::database::{Coverage, Declaration, DeclaredType, OperatorPauses, Skip, TicketId};
 use waljet_engine::rules::{
     Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
     Waiting,
@@ -81,6 +82,9 @@ pub(super) struct Database {
     pub(super) created: i64,
     pub(super) position: Position,
     pub(super) types: Vec<DeclaredType>,
+    pub(super) coverage: Coverage,
+    /// The events of each batch of a backfill.
+    pub(super) backfilled: Vec<Vec<(usize, u32)>>,
     pub(super) attempts: u32,
     pub(super) pauses: OperatorPauses,
     pub(super) skips: Vec<Skip>,
@@ -116,7 +120,7 @@ impl Database {
 
     pub(super) fn declaration(&self) -> Declaration {
         let (types, pauses, skips) = (self.types.clone(), self.pauses.clone(), self.skips.clone());
-        Declaration { types, attempts: self.attempts, pauses, skips, gap: None }
+        Declaration { types, attempts: self.attempts, pauses, skips, gap: None, coverage: Some(self.coverage.clone()) }
     }
 
     pub(super) fn beginning(&self, now: Time) -> Beginning {

@@ -2,12 +2,13 @@
 
 use std::collections::HashSet;
 
-use waljet_engine::database::{Declaration, JobTable};
+use waljet_engine::database::{Declaration, EarlierEvent, JobTable};
 use waljet_engine::rules::{EventLocation, Flow, Time};
 
 use super::crew::Crew;
 use super::database::Database;
 use super::stream::{Message, Stream};
+use crate::backfill::Search;
 use crate::dispatcher::rules::{Dispatch, Stop};
 
 /// A batch has room for three events.
@@ -38,6 +39,21 @@ impl Dispatcher {
     /// Returns whether it has stopped, and releases the consumer.
     pub(super) fn has_left(&self) -> bool {
         self.is_stopping && self.jobs.is_none() && self.rules.is_drained()
+    }
+
+    /// Reads a part of the stream for the backfills, as a search does that begins anew.
+    fn search(&mut self, stream: &Stream, random: &mut fastrand::Rng) {
+        let backfills = self.rules.backfills();
+        if !backfills.wants_batch() {
+            return;
+        }
+        let mut search = Search::new(backfills.all().cloned().collect());
+        let to = search.positions().start + random.u64(1..30);
+        let messages = stream.messages.iter().filter(|message| message.event.is_some());
+        for message in messages.take_while(|message| message.position.sequence <= to) {
+            search.read(EarlierEvent { arrived: message.arrived(), time: message.position.stored_at, row: None });
+        }
+        backfills.offer(search.take_batch(to));
     }
 
     pub(super) fn step(
@@ -84,6 +100,11 @@ impl Dispatcher {
             12..15 => match self.declaration.take() {
                 Some(declaration) => database.digest.add(self.rules.declared(flow, declaration)),
                 None => {
+                    self.search(stream, random);
+                    if let Some(change) = self.rules.next_coverage_change(flow) {
+                        database.change_coverage(self.epoch, change, stream.clock);
+                        return self.declaration = Some(database.declaration());
+                    }
                     self.declaration =
                         self.rules.needs_declaration(flow, random.u64(1..4), true).then(|| database.declaration());
                 }

@@ -11,6 +11,7 @@ use super::counts::Counts;
 use super::crew::Crew;
 use super::database::Database;
 use super::process::{End, Process};
+use super::releases::Releases;
 use super::stream::{KINDS, Message, Stream, kind};
 
 const AGGREGATES: usize = 5;
@@ -28,6 +29,8 @@ pub(super) struct World {
     processes: Vec<Process>,
     /// Set if the processes are dispatchers.
     pub(super) crew: Option<Crew>,
+    /// Set if types come later than their events.
+    releases: Option<Releases>,
     /// The events whose type was not declared when they were stored.
     undeclared: BTreeSet<(usize, u32)>,
     now: Time,
@@ -50,6 +53,7 @@ impl World {
             database,
             processes: Vec::new(),
             crew: None,
+            releases: None,
             undeclared: BTreeSet::new(),
             now: Time::ZERO,
             lost: BTreeSet::new(),
@@ -81,16 +85,39 @@ impl World {
         self
     }
 
+    /// Lets the handlers of those workers come before or after their events.
+    pub(super) fn with_releases(mut self) -> Self {
+        self.loses = false;
+        self.releases = Some(Releases::new(&mut self.database));
+        self.crew.iter_mut().for_each(|crew| crew.start_for_all_types(&self.database));
+        self
+    }
+
+    /// Returns how many events the backfills have given.
+    pub(super) fn backfilled(&self) -> usize {
+        self.database.backfilled.iter().map(Vec::len).sum()
+    }
+
     pub(super) fn run(&mut self) -> Result<(), String> {
         for _ in 0..STEPS {
             self.now += Time::from_millis(self.random.u64(..20));
             self.happen();
             // The way of an event through a worker has more steps.
-            (0..if self.crew.is_some() { 3 } else { 1 }).for_each(|_| self.step(true));
+            let steps = if self.releases.is_some() {
+                12
+            } else if self.crew.is_some() {
+                3
+            } else {
+                1
+            };
+            (0..steps).for_each(|_| self.step(true));
         }
         self.processes.iter_mut().for_each(|process| process.frozen = false);
         if self.crew.is_none() || self.random.bool() {
             self.processes.clear();
+        }
+        if self.releases.is_some() {
+            Releases::deploy_all(&mut self.database, &self.stream);
         }
         if let Some(crew) = &mut self.crew {
             crew.calm_down(&self.database);
@@ -101,9 +128,11 @@ impl World {
             self.now += Time::from_millis(100);
             self.step(false);
             self.counts.dead_letters += self.database.retry_dead_letters(self.now);
+            self.releases.iter_mut().for_each(|releases| releases.repair(&mut self.database));
             // Only where the position has come to the end, too, was everything checked that was read.
-            let is_settled =
-                self.database.position.sequence >= self.stream.last.sequence && self.database.stored() == 0;
+            let is_settled = self.database.position.sequence >= self.stream.last.sequence
+                && self.database.stored() == 0
+                && self.database.coverage.backfills().next().is_none();
             if is_settled && self.processes.last().is_some_and(|owner| owner.is_idle(&self.stream)) {
                 return self.compare();
             }
@@ -149,7 +178,9 @@ impl World {
                 self.lose(lost);
             }
             // A type counts from the time of a message here, which a restore changes.
-            529..533 if self.database.types.len() == 3 && self.stream.journal_end.is_none() => {
+            529..533
+                if self.releases.is_none() && self.database.types.len() == 3 && self.stream.journal_end.is_none() =>
+            {
                 let pattern = KINDS[3].to_owned();
                 let since = Some(self.stream.clock + 1);
                 self.database.types.push(DeclaredType::new(pattern, since));
@@ -159,6 +190,12 @@ impl World {
             604..612 => self.database.resume(KINDS[self.random.usize(..3)]),
             612..650 => self.write_journal(),
             650..660 => self.restore(),
+            660..690 => {
+                if let (Some(releases), Some(crew)) = (&mut self.releases, &mut self.crew) {
+                    releases.happen(&mut self.database, &mut self.stream, &mut self.random);
+                    crew.replace_oldest(&mut self.database);
+                }
+            }
             _ => {}
         }
     }
@@ -247,6 +284,9 @@ impl World {
     fn compare(&mut self) -> Result<(), String> {
         if !self.loses && self.counts.gaps > 0 {
             return Err("a gap was reported, but nothing was lost".to_owned());
+        }
+        if self.releases.is_some() {
+            return Releases::compare(&self.database, &self.stream);
         }
         self.counts.effects = self.database.effects.len() as u64;
         for (aggregate, events) in self.stream.events.iter().enumerate() {

@@ -1,6 +1,8 @@
 //! What workers have declared, and what their dispatcher knows about them.
 
+use serde::Deserialize;
 use tokio_postgres::Row;
+use waljet_engine::database::{Backfill, SkippedEvents};
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::COPIED_AT;
@@ -20,6 +22,14 @@ const REPORT: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.r
 const SETTINGS: &str = "d.stream, d.bound_role,
     CASE WHEN d.stream IS NULL AND s.rival_seen_at > now() - interval '30 s' THEN s.rival_stream END AS rival_stream";
 
+/// The JSON of the [`LateType`]s. Skipped events are reported for a day, unless a rewind has reached them.
+const LATE_TYPES: &str = "to_json(ARRAY(
+    SELECT json_build_object('pattern', pattern, 'backfill', backfill - 'except', 'skipped', skipped)
+    FROM waljet.consumer_type t WHERE t.name = d.name AND (backfill IS NOT NULL
+        OR timestamptz '2000-01-01 00:00+00' + (skipped ->> 'since')::bigint * interval '1 us'
+            BETWEEN now() - interval '1 day' AND since - interval '1 us')
+    ORDER BY pattern))::text";
+
 /// A consumer of workers, as its database knows it.
 #[derive(Clone, Debug)]
 pub struct DeclarationRow {
@@ -27,6 +37,8 @@ pub struct DeclarationRow {
     pub name: String,
     /// The types and patterns that it gets.
     pub types: Vec<String>,
+    /// Those of them that were declared after some of their events.
+    pub late_types: Vec<LateType>,
     /// What its dispatcher sees, if it has one now.
     pub crew: Option<Crew>,
     /// Whether a worker has declared it in the last seconds. Workers repeat that while no dispatcher answers.
@@ -41,6 +53,17 @@ pub struct DeclarationRow {
     pub pauses: Option<Pauses>,
     /// `None` if the tables are too old for these.
     pub settings: Option<Settings>,
+}
+
+/// A type that has an unfinished backfill, or may need one.
+#[derive(Clone, Debug, Deserialize)]
+pub struct LateType {
+    /// The type or pattern.
+    pub pattern: String,
+    /// Its backfill.
+    pub backfill: Option<Backfill>,
+    /// Its events from shortly before its declaration.
+    pub skipped: Option<SkippedEvents>,
 }
 
 /// Which events a consumer gets, and who may process them.
@@ -86,20 +109,21 @@ impl ConsumerTables {
     /// Reads all declarations. There are none if the tables do not exist, or the role may not read them.
     pub async fn declarations(&self) -> Result<Vec<DeclarationRow>, Fault> {
         let context = "read the declarations of workers";
-        let Some((declared, dispatched)) = self.readable_declarations().await? else { return Ok(Vec::new()) };
+        let Some([declared, dispatched, types]) = self.readable_declarations().await? else { return Ok(Vec::new()) };
         let has_pauses = declared.has(&["paused_types", "resumes"]);
         let pauses = if has_pauses { PAUSES } else { "NULL::text[] AS paused_types" };
         let report = if dispatched.has(&["report"]) { REPORT } else { "NULL::text" };
         let has_settings =
             declared.has(&["stream", "bound_role"]) && dispatched.has(&["rival_stream", "rival_seen_at"]);
         let settings = if has_settings { SETTINGS } else { "NULL" };
+        let late_types = if types.has(&["since", "backfill", "skipped"]) { LATE_TYPES } else { "'[]'" };
         let sql = format!(
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
                 CASE WHEN {IS_OWNED} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
                 d.declared_at >= now() - $1::float8 * interval '1 s' AS is_just_declared,
                 (NOT ({IS_OWNED}) AND p.seen_at >= now() - interval '1 s'
                     * CASE WHEN s.workers > 0 THEN $1::float8 ELSE {HANDOVER_SECONDS} END) IS TRUE AS is_between_owners,
-                {COPIED_AT} IS NOT NULL AS is_in_copy,
+                {COPIED_AT} IS NOT NULL AS is_in_copy, {late_types} AS late_types,
                 CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
@@ -119,14 +143,15 @@ impl ConsumerTables {
         Err(with_grant(Fault::new(PRIVILEGE, format!("role {role:?} may not read which consumers have workers")), role))
     }
 
-    /// Returns the readable columns of `consumer_declaration` and `consumer_dispatch`, unless a necessary one is missing.
-    async fn readable_declarations(&self) -> Result<Option<(Columns, Columns)>, Fault> {
+    /// Returns the readable columns of the three tables of workers, unless a necessary one is missing.
+    async fn readable_declarations(&self) -> Result<Option<[Columns; 3]>, Fault> {
         let declared = self.readable_columns("consumer_declaration").await?;
         let dispatched = self.readable_columns("consumer_dispatch").await?;
+        let types = self.readable_columns("consumer_type").await?;
         let is_enough = declared.has(&["name", "declared_at", "accepted_gaps"])
             && dispatched.has(&["consumer", "workers", "unserved", "gap"])
-            && self.readable_columns("consumer_type").await?.has(&["name", "pattern"]);
-        Ok(is_enough.then_some((declared, dispatched)))
+            && types.has(&["name", "pattern"]);
+        Ok(is_enough.then_some([declared, dispatched, types]))
     }
 
     /// Lets a consumer continue after a gap, and get the copies of some runs of `waljet replay`.
@@ -194,6 +219,7 @@ fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_po
         settings,
         name: row.try_get("name")?,
         types: row.try_get("types")?,
+        late_types: serde_json::from_str(row.try_get("late_types")?).unwrap_or_default(),
         crew,
         is_just_declared: row.try_get("is_just_declared")?,
         is_between_owners: row.try_get("is_between_owners")?,

@@ -1,12 +1,12 @@
 //! How far a consumer is with some events. A success leaves no row, so it follows from the position.
 
 use tokio_postgres::Row;
-use waljet_engine::database;
+use waljet_engine::database::{self, Backfill, EarlierEvent};
 use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 use waljet_schema::waiting::shown_reason;
-use waljet_stream::Event;
+use waljet_stream::{Event, StreamPosition};
 
 use super::waiting::history;
 use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
@@ -20,6 +20,7 @@ pub struct DeclaredType {
     pub since: Option<Timestamp>,
     /// What `waljet.oldest_transaction` has returned at the declaration.
     oldest_transaction: String,
+    backfill: Option<Backfill>,
 }
 
 impl DeclaredType {
@@ -30,6 +31,12 @@ impl DeclaredType {
         let declared =
             database::DeclaredType::new(&self.pattern, since).with_oldest_transaction(&self.oldest_transaction);
         since <= Some(database::DeclaredType::time_of(&[declared], event, stored_at))
+    }
+
+    /// Returns whether a running backfill of this type has yet to give an event.
+    #[must_use]
+    pub fn will_backfill(&self, event: &Event, position: StreamPosition) -> bool {
+        self.backfill.as_ref().is_some_and(|own| own.will_give(&EarlierEvent::new(position, event.clone(), &[])))
     }
 }
 
@@ -84,11 +91,12 @@ impl ConsumerTables {
     /// Reads the types and patterns of a consumer of workers.
     pub async fn declared_types(&self, name: &str) -> Result<Vec<DeclaredType>, Fault> {
         let sql = "SELECT pattern, (extract(epoch FROM since) * 1e6)::bigint,
-                coalesce(to_jsonb(t) ->> 'oldest_transaction', '')
+                coalesce(to_jsonb(t) ->> 'oldest_transaction', ''), coalesce(to_jsonb(t) ->> 'backfill', '')
             FROM waljet.consumer_type t WHERE name = $1 ORDER BY 1";
         let read = |row: &Row| {
             let since = row.try_get::<_, Option<i64>>(1)?.map(Timestamp::from_unix_micros);
-            Ok(DeclaredType { pattern: row.try_get(0)?, since, oldest_transaction: row.try_get(2)? })
+            let backfill = serde_json::from_str(row.try_get(3)?).ok();
+            Ok(DeclaredType { pattern: row.try_get(0)?, since, oldest_transaction: row.try_get(2)?, backfill })
         };
         self.query("read the declared types", sql, &[&name], read).await
     }

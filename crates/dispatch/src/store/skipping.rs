@@ -29,6 +29,9 @@ pub(super) fn without_passed_skips(position: u64) -> String {
 impl ConsumerTables {
     /// Adds a skip to the declaration, or replaces it there.
     pub async fn write_skip(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<(), Fault> {
+        if !skip.is_finished {
+            self.skip_in_backfills(&consumer.name, skip).await?;
+        }
         let sql = format!(
             "UPDATE waljet.consumer_declaration SET accepted_gaps = ARRAY(SELECT entry FROM unnest({}) entry
                 WHERE {IF_SKIP} (entry::json ->> 'skip_id')::bigint <> $2 ELSE true END) || $3::text

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use waljet_event::filter::covers;
 use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, command, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
@@ -215,7 +216,8 @@ pub(crate) async fn take_over(
         WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
         RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text,
             {HAS_LIMITS}::text, {HAS_FINGERPRINTS}::text, coalesce(to_jsonb(p) ->> 'fingerprint', '0'),
-            {HAS_ID_HASHES}::text"
+            {HAS_ID_HASHES}::text,
+            (SELECT encode(subjects, 'base64') FROM waljet.consumer WHERE id = c.id)"
     );
     let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
     let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
@@ -232,7 +234,10 @@ pub(crate) async fn take_over(
         has_fingerprints: row.get(6)?,
         has_id_hashes: row.get(8)?,
     };
-    Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position }))
+    let former_subjects = String::from_utf8_lossy(&row.bytes(9)?).into_owned();
+    let is_added = |subject: &&String| !former_subjects.split(' ').any(|former| covers(former, subject));
+    let added_subjects = subjects.iter().filter(is_added).cloned().collect();
+    Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position, added_subjects }))
 }
 
 /// Renews the leases of those of these owners that still have their epoch and their connection. Returns their indexes.
@@ -272,6 +277,8 @@ pub struct Takeover {
     pub created: i64,
     /// Everything up to here is finished.
     pub position: Position,
+    /// The subjects that the last owner did not read.
+    pub added_subjects: Vec<String>,
 }
 
 impl Owned {

@@ -22,6 +22,8 @@ pub struct Report {
     pub resumes: i32,
     /// The id of the last skip whose events the owner neither starts nor stores any more, or 0. Older owners know none.
     pub last_skip: Option<i64>,
+    /// Whether the owner and its tables know backfills.
+    pub runs_backfills: bool,
     /// Set while the workers return their tasks instead of running them. It is the last reason that one has given.
     pub returning: Option<String>,
     /// Whether events that could start stay in the stream, because the database holds as many as it may.

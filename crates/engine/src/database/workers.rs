@@ -7,8 +7,9 @@ use serde::Deserialize;
 use serde_json::json;
 use waljet_stream::{Event, WrittenRow};
 
+use super::backfills::coverage_columns;
 use super::ownership::{HAS_FINGERPRINTS, HAS_ID_HASHES, HAS_LIMITS};
-use super::{Failures, Owned, Report, Skip};
+use super::{Coverage, Failures, Owned, Report, Skip};
 use crate::rules::AttemptCounts;
 use crate::sql::{Connection, SqlError};
 
@@ -17,7 +18,7 @@ use crate::sql::{Connection, SqlError};
 const IS_AHEAD: &str = "t.since > clock_timestamp()";
 
 /// What workers have declared.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Declaration {
     /// The types and patterns that the consumer gets.
     pub types: Vec<DeclaredType>,
@@ -29,6 +30,8 @@ pub struct Declaration {
     pub skips: Vec<Skip>,
     /// The id of the gap at which the last owner has stopped.
     pub gap: Option<String>,
+    /// `None` if the tables are too old. It is empty while the owner has nothing to do for it.
+    pub coverage: Option<Coverage>,
 }
 
 /// What `waljet consumers pause` and `resume` have written.
@@ -75,11 +78,14 @@ impl DeclaredType {
     /// that is the time of its row, or of the latest declaration that its transaction may have outlasted.
     pub fn time_of(types: &[Self], event: &Event, stored_at: i64) -> i64 {
         let Some(row) = WrittenRow::of(event) else { return event.commit_time().unwrap_or(stored_at) };
-        let outlasted = types.iter().filter_map(|declared| {
-            let oldest = declared.oldest_transaction.filter(|(cluster, _)| row.cluster == Some(*cluster));
-            declared.since.filter(|since| row.may_be_committed_since(*since, oldest.map(|(_, running)| running)))
-        });
-        outlasted.fold(row.at, i64::max)
+        let outlasted = types.iter().filter(|declared| declared.may_be_outlasted_by(row));
+        outlasted.filter_map(|declared| declared.since).fold(row.at, i64::max)
+    }
+
+    /// Returns whether the transaction of a row may have been committed after this declaration.
+    pub(super) fn may_be_outlasted_by(&self, row: WrittenRow) -> bool {
+        let oldest = self.oldest_transaction.filter(|(cluster, _)| row.cluster == Some(*cluster));
+        self.since.is_some_and(|since| row.may_be_committed_since(since, oldest.map(|(_, running)| running)))
     }
 }
 
@@ -126,6 +132,7 @@ impl Owned {
                     if has_fingerprints { format!("t.{name}") } else { format!("(to_jsonb(t) ->> '{name}')::{of}") }
                 },
             );
+        let (coverage, has_same_columns) = coverage_columns(db).await?;
         let statement = format!(
             "PREPARE declaration AS SELECT d.attempts, coalesce(t.pattern, ''),
                 CASE WHEN {counts_after} <= p.done_to OR {IS_AHEAD} THEN ''
@@ -134,11 +141,11 @@ impl Owned {
                 coalesce({unsure_until} = t.since, false)::text, coalesce(s.gap, ''),
                 coalesce({IS_AHEAD} AND {counts_after} IS NULL AND to_jsonb(t) ? 'counts_after', false)::text,
                 CASE WHEN row_number() OVER in_order = 1 THEN to_json(d.accepted_gaps)::text ELSE '' END,
-                coalesce({oldest_transaction}, '')
+                coalesce({oldest_transaction}, ''), {coverage}
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id LEFT JOIN waljet.consumer_type t USING (name)
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
-            WHERE c.id = {consumer} AND c.epoch = {epoch} AND {is_same_version}
+            WHERE c.id = {consumer} AND c.epoch = {epoch} AND {is_same_version} AND {has_same_columns}
             WINDOW in_order AS (ORDER BY t.pattern) ORDER BY t.pattern"
         );
         db.rows(&statement, &[]).await.map(drop)
@@ -171,7 +178,8 @@ impl Owned {
         let pauses = serde_json::from_str(&first.get::<String>(3)?).unwrap_or_default();
         let gap = Some(first.get::<String>(5)?).filter(|gap| !gap.is_empty());
         let skips = Skip::among(&serde_json::from_str::<Vec<String>>(&first.get::<String>(7)?).unwrap_or_default());
-        Ok(Some(Declaration { types, attempts: first.get(0)?, pauses, skips, gap }))
+        let coverage = serde_json::from_str(&first.get::<String>(9)?).map_err(SqlError::of)?;
+        Ok(Some(Declaration { types, attempts: first.get(0)?, pauses, skips, gap, coverage }))
     }
 
     /// Reads the JSON that the last owner has left for its successor, and how old it is.

@@ -8,6 +8,7 @@
 //! An event leaves the flow for good in four ways: [`Flow::succeeded`], [`Flow::pass_over`], [`Flow::discard_first`]
 //! and [`skipping`]. Code that only decides when events start gets a [`Schedule`], which has none of them.
 
+mod backfill;
 mod backlog;
 mod invariants;
 mod loading;
@@ -290,7 +291,7 @@ impl<M> Flow<M> {
 
     /// Returns the key under which the earlier events of an aggregate wait. They may have come without its type, or
     /// were stored by a program that cut long keys off.
-    fn key_in_use(&self, key: Arc<str>, short_key: Option<&Arc<str>>) -> Arc<str> {
+    pub fn key_in_use(&self, key: Arc<str>, short_key: Option<&Arc<str>>) -> Arc<str> {
         if let Some(short) = short_key.filter(|short| self.has_events_of(short)) {
             return short.clone();
         }

@@ -3,6 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use waljet_event::headers::MARKER_REASON;
+use waljet_stream::{Event, EventKey};
+
 use super::{FailedTry, LastTries, Position, Record, Tenant, Tried, Tries};
 
 /// Where an event is, which also tells how the database records that the event is done.
@@ -35,6 +38,29 @@ pub struct Arrived<M> {
     pub size: usize,
     /// The event itself. The rules do not look into it.
     pub message: Arc<M>,
+}
+
+impl Arrived<Event> {
+    /// Describes a message for a consumer that takes the copies of these replays.
+    pub fn of_event(position: Position, event: Event, replays: &[String]) -> Self {
+        let EventKey { full: key, without_type: short_key } = EventKey::of(&event);
+        let is_copy = event.replay().is_some_and(|run| !replays.iter().any(|accepted| *accepted == *run));
+        let ignored = is_copy || event.header(MARKER_REASON).is_some();
+        let id = event.shared_id();
+        let kind = event.full_type().into();
+        let size = event.size();
+        let tenant = event.tenant_id().map(Arc::from);
+        Self { position, id, key, short_key, kind, tenant, ignored, size, message: Arc::new(event) }
+    }
+
+    /// For workers, a replay only fills a gap. It mostly covers more, and those events must not take effect twice.
+    #[must_use]
+    pub fn with_original_id(mut self) -> Self {
+        if !self.ignored && self.message.replay().is_some() {
+            self.id = self.message.original_id().into();
+        }
+        self
+    }
 }
 
 /// An event that has to be stored, to be tried later.

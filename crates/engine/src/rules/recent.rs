@@ -14,7 +14,7 @@ type Fingerprint = [u64; 2];
 ///
 /// They come from the stream itself, so that they cost nothing in the database.
 #[derive(Debug, Default)]
-pub(crate) struct Recent {
+pub struct Recent {
     key: RandomState,
     order: VecDeque<Fingerprint>,
     ids: BTreeSet<Fingerprint>,
@@ -22,7 +22,7 @@ pub(crate) struct Recent {
 
 impl Recent {
     /// Adds an id. Returns false if it is known.
-    pub(crate) fn insert(&mut self, id: &str) -> bool {
+    pub fn insert(&mut self, id: &str) -> bool {
         let id = [0u8, 1].map(|half| self.key.hash_one((half, id)));
         if !self.ids.insert(id) {
             return false;

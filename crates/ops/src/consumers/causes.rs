@@ -1,7 +1,9 @@
 //! Why the events of a consumer wait. The commands, the page and the metrics all take it from here.
 
 use serde::Serialize;
-use waljet_dispatch::not_served_hint;
+use waljet_dispatch::backfill::repair_command;
+use waljet_dispatch::store::LateType;
+use waljet_dispatch::{Backfill, not_served_hint};
 use waljet_event::matches_pattern;
 use waljet_fault::Remedy::{CatchUp, Init, StartDispatcher};
 use waljet_fault::{command, shell_operand, shell_option, shell_word};
@@ -22,6 +24,9 @@ pub(crate) const RETRYING: &str = "retrying";
 pub(super) const ALL_TYPES: &str = "*";
 /// The code of a consumer that has stopped because a restore may have lost the declaration of a type.
 pub(super) const TYPE_UNSURE: &str = "consumer-type-unsure";
+
+/// The cause whose events do not wait, but were passed over.
+const SKIPPED: &str = "skipped events";
 
 /// One reason why events wait. It has no value of an event.
 #[derive(Clone, Debug, Serialize)]
@@ -59,7 +64,7 @@ impl Cause {
     /// Returns whether it holds back any event of a type, and not only certain ones that have failed.
     pub(crate) fn holds_back(&self, event_type: &str) -> bool {
         let matches = |pattern: &String| matches_pattern(pattern, event_type);
-        !self.has_events && (self.types.is_empty() || self.types.iter().any(matches))
+        !self.has_events && self.cause != SKIPPED && (self.types.is_empty() || self.types.iter().any(matches))
     }
 
     /// Returns the type or pattern that an operator can resume to end it for the events of a type.
@@ -81,6 +86,7 @@ pub(crate) fn of(consumer: &ConsumerState) -> Vec<Cause> {
         if is_running {
             causes.extend(of_workers(&consumer.name, workers));
         }
+        causes.extend(workers.late_types.iter().filter_map(|late| of_late_type(&consumer.name, late, workers)));
     }
     causes.extend(failures(consumer));
     causes
@@ -179,6 +185,25 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
         causes.push(Cause::problem(Attention, "move limit", what, hint));
     }
     causes
+}
+
+fn of_late_type(consumer: &str, late: &LateType, workers: &WorkersState) -> Option<Cause> {
+    let pattern = &late.pattern;
+    let cause = match &late.backfill {
+        Some(_) if workers.workers > Some(0) && !workers.runs_backfills => {
+            let what = format!("the backfill of {pattern} waits for a dispatcher of waljet 0.5.0 or later");
+            Cause::problem(Attention, "backfill", what, "upgrade the dispatchers")
+        }
+        Some(Backfill { after, to: Some(to), .. }) => {
+            Cause::normal("backfill", format!("the backfill of {pattern} is at message {} of {to}", after.min(to)))
+        }
+        Some(_) => Cause::normal("backfill", format!("the backfill of {pattern} has not started yet")),
+        None => {
+            let what = format!("the first events of {pattern} came before its handler, and were skipped");
+            Cause::problem(Attention, SKIPPED, what, repair_command(consumer, pattern, late.skipped?))
+        }
+    };
+    Some(cause.of_types(std::slice::from_ref(pattern)))
 }
 
 fn of_handler(consumer: &str, handler: &Handler) -> Option<Cause> {

@@ -65,6 +65,7 @@ mod tests {
         let declaration = DeclarationRow {
             name,
             types,
+            late_types: Vec::new(),
             crew,
             is_just_declared: false,
             is_between_owners: false,

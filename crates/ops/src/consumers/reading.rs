@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, Settings};
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, LateType, Settings};
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::{Fault, command, shell_option};
@@ -100,6 +100,12 @@ pub struct WorkersState {
     /// If no stream is named: the other one that a running dispatcher would have given it.
     #[serde(skip)]
     pub(crate) rival_stream: Option<String>,
+    /// The types that have an unfinished backfill, or may need one.
+    #[serde(skip)]
+    pub(crate) late_types: Vec<LateType>,
+    /// Whether its dispatcher knows backfills.
+    #[serde(skip)]
+    pub(crate) runs_backfills: bool,
     /// Whether the named stream does not exist.
     #[serde(skip)]
     pub(crate) lacks_stream: bool,
@@ -118,7 +124,7 @@ pub struct WorkersState {
 }
 
 impl From<DeclarationRow> for WorkersState {
-    fn from(DeclarationRow { types, crew, pauses, settings, is_in_copy, .. }: DeclarationRow) -> Self {
+    fn from(DeclarationRow { types, late_types, crew, pauses, settings, is_in_copy, .. }: DeclarationRow) -> Self {
         let Settings { stream, rival_stream, bound_role } = settings.unwrap_or_default();
         let report = crew.as_ref().and_then(report_of).unwrap_or_default();
         let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
@@ -133,6 +139,8 @@ impl From<DeclarationRow> for WorkersState {
             named_stream: stream,
             bound_role,
             rival_stream,
+            late_types,
+            runs_backfills: report.runs_backfills,
             lacks_stream: false,
             is_in_copy,
             confirmed_pauses: report.paused_types,
@@ -170,6 +178,11 @@ impl ConsumerState {
     #[must_use]
     pub fn unprocessed(&self) -> Option<&Unprocessed> {
         self.of_workers.as_ref()?.unprocessed.as_ref()
+    }
+
+    /// Returns whether a backfill may still give it events.
+    pub(crate) fn has_backfill(&self) -> bool {
+        self.of_workers.iter().flat_map(|workers| &workers.late_types).any(|late| late.backfill.is_some())
     }
 
     /// Takes what the database knows.
@@ -282,7 +295,8 @@ impl Reader {
             Some(tables) => tables,
             None => connect(&self.database).await?,
         };
-        let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
+        // In this order, the rows include the events of a backfill that has just ended.
+        let (declarations, rows) = (tables.declarations().await?, tables.consumers().await?);
         let mut result = if declarations.is_empty() { tables.check_declarations_readable().await } else { Ok(()) };
         self.tables = Some(tables);
         reports.extend(rows.iter().map(|row| ConsumerState::new(&self.database, row)));

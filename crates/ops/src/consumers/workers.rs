@@ -11,6 +11,7 @@ use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
+use super::backfill::wait_for_drop;
 use super::dry_run::DryRun;
 use super::location::{Location, locate};
 use super::reading::report_of;
@@ -118,7 +119,7 @@ impl Consumers {
                 return Err(halt(CONSUMER, what).hint("name it exactly as it was declared").into());
             };
             let pattern = types.remove(index);
-            if crew.is_some_and(|crew| crew.workers > 0 && !crew.unserved_types.contains(&pattern)) {
+            if crew.as_ref().is_some_and(|crew| crew.workers > 0 && !crew.unserved_types.contains(&pattern)) {
                 let what = format!("a worker of consumer {name:?} has a handler for {pattern:?}");
                 return Err(halt(CONSUMER_IN_USE, what).hint("deploy the workers without this handler first").into());
             }
@@ -129,6 +130,7 @@ impl Consumers {
             if dropped {
                 let narrower: Vec<_> = types.iter().filter(|other| matches_pattern(&pattern, other)).collect();
                 tables.drop_type(name, &pattern, &narrower).await?;
+                wait_for_drop(&tables, name, crew.as_ref()).await?;
             }
             let what = format!(
                 "consumer {name:?} would skip {loss} of {pattern:?} now, and all later ones that no other type matches"

@@ -71,7 +71,11 @@ impl<'a> Consumers<'a> {
                 let has_passed = consumer.position >= end
                     || consumer.lag_messages == Some(0)
                     || search.finds_nothing((&database.reader.database, self.streams), &consumer, (stream, end)).await;
-                if consumer.gap.is_some() || !has_passed || database.has_waiting_rows(&consumer, end).await? {
+                if consumer.gap.is_some()
+                    || consumer.has_backfill()
+                    || !has_passed
+                    || database.has_waiting_rows(&consumer, end).await?
+                {
                     unfinished.push(waiting(&consumer));
                 }
                 if consumer.dead_letters > 0 {

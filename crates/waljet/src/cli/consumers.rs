@@ -8,11 +8,13 @@ use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
 use waljet_ops::Caller;
 use waljet_ops::consumers::{
-    self, ConsumerState, GapDecision, Handler, MoveRequest, PauseChange, PauseRequest, RewindRequest, SkipRequest,
+    self, BackfillRequest, ConsumerState, GapDecision, Handler, MoveRequest, PauseChange, PauseRequest, RewindRequest,
+    SkipRequest,
 };
 use waljet_ops::servers::Access;
 
 use super::{Global, caller, effect, read_quietly, time, wait};
+use crate::progress::Terminal;
 use crate::render::{lines, list_of, print, word};
 
 /// How long `pause` and `resume` wait for the dispatcher. It needs about a second.
@@ -40,6 +42,19 @@ enum Command {
     Pause(Types),
     /// End the pause of a consumer or of one event type, and retry its failed events at once
     Resume(Types),
+    /// Give a consumer the earlier events of a type that it has passed over, because the handler came later; no effect
+    /// is repeated
+    Backfill {
+        #[command(flatten)]
+        consumer: Named,
+        /// The event type, or a pattern such as 'order.*'
+        #[arg(value_name = "TYPE")]
+        pattern: String,
+        /// Only the events that were committed since this time: RFC 3339, or how long ago, such as 10m. Events from
+        /// before the upgrade to waljet 0.5.0 are in doubt, and come only with this flag
+        #[arg(long, value_name = "TIME", value_parser = time)]
+        since: Option<Timestamp>,
+    },
     /// Let a consumer process earlier events again, which repeats their effects; the service can keep running
     Rewind {
         /// Process all events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
@@ -171,6 +186,10 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
         None => print(wait(consumers.list())?, args.json, |all| list(all)),
         Some(Command::Pause(types)) => print(wait(consumers.pause(types.request()))?, args.json, pauses),
         Some(Command::Resume(types)) => print(wait(consumers.resume(types.request()))?, args.json, pauses),
+        Some(Command::Backfill { consumer: Named { name, yes }, pattern, since }) => {
+            let request = BackfillRequest { name, pattern, since: *since };
+            print(wait(consumers.backfill(request, effect(*yes), &Terminal))?, args.json, backfill)
+        }
         Some(Command::Rewind { since, before_declaration, consumer: Named { name, yes } }) => {
             let request = RewindRequest { name, since: *since, before_declaration: *before_declaration };
             print(wait(consumers.rewind(request, effect(*yes)))?, args.json, rewind)
@@ -278,6 +297,12 @@ fn pauses(PauseChange { name, paused_types, .. }: &PauseChange) -> String {
         types => types,
     };
     lines([("consumer", name.clone()), ("paused", paused)])
+}
+
+fn backfill(of: &consumers::Backfilled) -> String {
+    let events = (if of.requested { "requested" } else { "passed over" }, format!("{} events", of.events));
+    let in_doubt = (of.in_doubt > 0).then(|| ("in doubt", format!("{} events", of.in_doubt)));
+    lines([("consumer", of.name.clone()), ("type", of.pattern.clone()), events].into_iter().chain(in_doubt))
 }
 
 fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound, .. }: &consumers::Rewind) -> String {

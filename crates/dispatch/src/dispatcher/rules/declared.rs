@@ -4,28 +4,34 @@
 //! tenants take turns comes from the running workers. This is the only part that lets an event leave the flow without
 //! an effect.
 
+mod backfills;
 mod intake;
 mod skips;
 
 use std::collections::BTreeSet;
 
-use waljet_engine::database::{DeclaredType, Skip};
+use waljet_engine::database::{Coverage, DeclaredType, Skip};
 use waljet_engine::rules::{Arrived, Flow, Queue, Read};
 
+pub(crate) use self::backfills::Backfills;
 use self::intake::Intake;
 use self::skips::Skips;
-use super::clock::Beat;
+use super::clock::{Beat, Clock};
 use super::handler::Handler;
 use super::workers::Workers;
 
 /// The fewest beats between two readings of the declaration while no event waits or runs.
 const IDLE_BEATS: Beat = 3;
 
+/// The declared types, and what they cover.
+type Types = (Vec<DeclaredType>, Option<Coverage>);
+
 /// What the workers of a consumer have asked for.
 #[derive(Debug)]
 pub(super) struct Declared<M> {
     intake: Intake<M>,
     skips: Skips,
+    pub(super) backfills: Backfills<M>,
     /// The types that were reported as declared after some of their events.
     late_types: BTreeSet<String>,
     /// Whether a worker has asked whose types the database has. Until then, no event is passed over.
@@ -38,10 +44,15 @@ pub(super) struct Declared<M> {
 
 /// Which events count.
 impl<M> Declared<M> {
-    pub(super) fn new(flow: &mut Flow<M>, types: Vec<DeclaredType>, attempts: u32) -> Self {
+    pub(super) fn new(flow: &mut Flow<M>, (types, coverage): Types, attempts: u32) -> Self {
         flow.limits.retries.attempts = attempts;
+        let mut intake = Intake::new(types.clone(), Vec::new(), flow.done_to().sequence);
+        let mut backfills = Backfills::new();
+        let holds = backfills.follow((flow, &intake), (&types, coverage), 0);
+        intake.decide(flow, types, holds);
         Self {
-            intake: Intake::new(types),
+            intake,
+            backfills,
             skips: Skips::new(Vec::new()),
             late_types: BTreeSet::new(),
             has_met_worker: false,
@@ -144,15 +155,18 @@ impl<M> Declared<M> {
     pub(super) fn finish_reading(
         &mut self,
         flow: &mut Flow<M>,
-        types: Vec<DeclaredType>,
+        (types, coverage): Types,
         attempts: u32,
+        clock: Clock,
     ) -> Vec<String> {
         flow.limits.retries.attempts = attempts;
         // Events of a dropped type must not wait for a worker any more.
         if self.types() != types && self.types().iter().any(|known| !types.contains(known)) {
             flow.schedule().wake();
         }
-        let late = self.intake.decide(flow, types);
+        let holds = self.backfills.follow((flow, &self.intake), (&types, coverage), clock.beat);
+        self.backfills.update_flow(flow, clock);
+        let late = self.intake.decide(flow, types, holds);
         late.into_iter().filter(|pattern| self.late_types.insert(pattern.clone())).collect()
     }
 
@@ -208,10 +222,13 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use waljet_engine::rules::{Limits, Opened, Position, Retries};
+    use waljet_engine::database::{Backfill, CoverageChange, TypeRange, TypeState};
+    use waljet_engine::rules::{Limits, Opened, Position, Retries, Time};
 
-    fn types(patterns: &[&str]) -> Vec<DeclaredType> {
-        patterns.iter().map(|pattern| DeclaredType::new(*pattern, None)).collect()
+    const START: Clock = Clock { now: Time::ZERO, beat: 0 };
+
+    fn types(patterns: &[&str]) -> Types {
+        (patterns.iter().map(|pattern| DeclaredType::new(*pattern, None)).collect(), None)
     }
 
     /// Returns a consumer of `order.*` that has read one event of the type `user.created`.
@@ -238,7 +255,7 @@ mod tests {
         let (mut declared, mut flow) = with_undecided_event();
         for expected_position in [0, 1] {
             assert!(declared.begin_reading(&flow, 1, false));
-            declared.finish_reading(&mut flow, types(&["order.*"]), 3);
+            declared.finish_reading(&mut flow, types(&["order.*"]), 3, START);
             assert_eq!(flow.done_to().sequence, expected_position);
             declared.meet_worker(&[]);
         }
@@ -249,7 +266,22 @@ mod tests {
         let (mut declared, mut flow) = with_undecided_event();
         declared.meet_worker(&[]);
         assert!(declared.begin_reading(&flow, 1, false));
-        declared.finish_reading(&mut flow, types(&["order.*", "user.*"]), 3);
+        declared.finish_reading(&mut flow, types(&["order.*", "user.*"]), 3, START);
         assert_eq!((flow.done_to().sequence, flow.ready_lanes()), (0, 1));
+    }
+
+    #[test]
+    fn a_backfill_includes_what_was_passed_over_between_the_time_of_a_declaration_and_its_commit() {
+        let (mut declared, mut flow) = with_undecided_event();
+        declared.meet_worker(&[]);
+        declared.begin_reading(&flow, 1, false);
+        declared.finish_reading(&mut flow, types(&["order.*"]), 3, START);
+
+        let backfill = Some(Backfill { wanted: TypeRange::new("user.*", None), ..Backfill::default() });
+        let added = TypeState { range: TypeRange::new("user.*", Some(-1)), backfill, needs_check: true };
+        let coverage = Coverage { types: vec![added], ..Coverage::default() };
+        declared.finish_reading(&mut flow, (vec![DeclaredType::new("user.*", Some(-1))], Some(coverage)), 3, START);
+        let Some(CoverageChange::Backfills { new, .. }) = declared.backfills.next_change(&flow, 0) else { panic!() };
+        assert_eq!((new[0].after, new[0].to, new[0].except[0].known_after), (0, Some(1), Some(1)));
     }
 }

@@ -1,10 +1,11 @@
 //! How far the consumers are with some events: those that keep their position in a database, and the durable ones.
 
 use waljet_config::Config;
+use waljet_dispatch::backfill::backfill_command;
 use waljet_dispatch::store::DeclaredType;
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::Fault;
 use waljet_jetstream::DurableConsumer;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
@@ -102,9 +103,15 @@ impl Consumer {
                 let unseen = || Obstacle::plain("not finished yet: a handler has it now, or it waits for its turn");
                 Step::waiting(name, Some(obstacle.unwrap_or_else(unseen)))
             }
+            (EventProgress::Done, None) if self.will_backfill(found) => Step::waiting(name, obstacle),
             (EventProgress::Done, None) => Step::new(name, StepState::Done, "processed"),
         };
         Some(Verdict::Wants(Step { database: Some(self.state.database.clone()), ..step }))
+    }
+
+    fn will_backfill(&self, found: &Finding) -> bool {
+        let Some(FoundMessage { position, event }) = found.stored() else { return false };
+        self.types.iter().flatten().any(|declared| declared.will_backfill(event, *position))
     }
 
     /// Returns the gap at which it has continued without the events of that time, unless it gets the event anyway.
@@ -133,10 +140,7 @@ impl Consumer {
             Some(declared @ DeclaredType { pattern, .. }) if !declared.applies_to(event, position.stored_at) => {
                 Some(format!(
                     "its workers declared {pattern} only after the event; to get earlier ones: {}",
-                    command(format!(
-                        "consumers rewind --since TIME --before-declaration {}",
-                        shell_operand(&self.state.name)
-                    ))
+                    backfill_command(&self.state.name, pattern, "")
                 ))
             }
             Some(_) => None,

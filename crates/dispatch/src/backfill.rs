@@ -1,0 +1,68 @@
+//! Finds the events of a stream that a consumer has passed over.
+
+mod scan;
+mod search;
+mod skipped;
+
+use waljet_engine::database::{Coverage, SkippedEvents, TypeRange};
+use waljet_event::Timestamp;
+use waljet_event::headers::commit_time;
+use waljet_fault::{Fault, command, shell_word};
+use waljet_job::Progress;
+use waljet_stream::reader::Stream;
+
+pub(crate) use self::scan::Scan;
+pub(crate) use self::search::{Batch, Originals, Search};
+pub(crate) use self::skipped::find_skipped;
+
+/// The events that a backfill would give.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Count {
+    /// Those that the consumer has passed over, or will pass over.
+    pub passed_over: u64,
+    /// Those from before [`Coverage::recorded_since`] that no known type has covered.
+    pub in_doubt: u64,
+}
+
+/// Counts the events of these ranges that neither a type nor a requested backfill covers.
+pub async fn count(
+    (stream, replays): (&Stream, &[String]),
+    coverage: &Coverage,
+    wanted: &[TypeRange],
+    mut progress: Box<dyn Progress>,
+) -> Result<Count, Fault> {
+    let as_started = |range: &TypeRange| TypeRange { since: coverage.earliest(range.since), ..range.clone() };
+    let requested: Vec<_> = coverage.backfills().map(|backfill| as_started(&backfill.wanted)).collect();
+    let mut scan = Scan::open((stream, replays), wanted, 0..stream.last().await?.sequence).await?;
+    let (mut count, mut originals) = (Count::default(), Originals::default());
+    while let Some(events) = scan.next().await? {
+        for event in events.iter().filter(|event| originals.admit(event) && !coverage.covers(event)) {
+            let is_among = |ranges: &[TypeRange]| ranges.iter().any(|range| range.covers(event));
+            if !is_among(wanted) || is_among(&requested) {
+                continue;
+            }
+            let is_in_doubt = Some(event.time) < coverage.recorded_since;
+            *(if is_in_doubt { &mut count.in_doubt } else { &mut count.passed_over }) += 1;
+        }
+        scan.report(&mut *progress);
+    }
+    Ok(count)
+}
+
+/// Returns the command for a backfill. `flags` is empty, or begins with a blank.
+#[must_use]
+pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> String {
+    let operands = format!("{} {}", shell_word(consumer), shell_word(pattern));
+    if consumer.starts_with('-') || pattern.starts_with('-') {
+        command(format!("consumers backfill{flags} -- {operands}"))
+    } else {
+        command(format!("consumers backfill {operands}{flags}"))
+    }
+}
+
+/// Returns the command that gives a consumer its skipped events. If they are in doubt, it is the dry run, which says so.
+#[must_use]
+pub fn repair_command(consumer: &str, pattern: &str, skipped: SkippedEvents) -> String {
+    let since = commit_time(Timestamp(skipped.since)).unwrap_or_default();
+    backfill_command(consumer, pattern, &format!(" --since {since}{}", if skipped.is_in_doubt { "" } else { " --yes" }))
+}

@@ -1,0 +1,87 @@
+//! Notices that a release has published a new type before a worker declared it.
+//!
+//! A handler for a type that has long existed also skips events, but its author expects that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use waljet_engine::database::{Coverage, SkippedEvents, TypeRange};
+use waljet_fault::Fault;
+use waljet_stream::reader::Stream;
+
+use super::scan::Scan;
+
+/// An event is from shortly before a declaration if it is at most so many microseconds older.
+const SHORTLY: i64 = 3_600_000_000;
+/// The most types that are remembered. A type may contain an id.
+const MOST_TYPES: usize = 1_000;
+
+/// When the first skipped event was committed, for each type of event and each index of a pattern that matches it.
+type FirstTimes = BTreeMap<(Arc<str>, usize), i64>;
+
+/// Returns the result for each type that needs a check.
+pub(crate) async fn find_skipped(
+    source: (&Stream, &[String]),
+    coverage: &Coverage,
+) -> Result<Vec<(String, Option<SkippedEvents>)>, Fault> {
+    let unchecked = || coverage.types.iter().filter(|state| state.needs_check).map(|state| &state.range);
+    let shortly_before = |range: &TypeRange| {
+        let since = coverage.earliest(Some(range.since?.saturating_sub(SHORTLY)));
+        (since < range.since).then(|| TypeRange::new(&range.pattern, since))
+    };
+    let recent: Vec<_> = unchecked().filter_map(shortly_before).collect();
+    let mut found = FirstTimes::new();
+    if !recent.is_empty() {
+        found = first_times(source, coverage, &recent).await?;
+    }
+    // Only now is the whole stream read, which a release in the usual order never needs.
+    if !found.is_empty() {
+        remove_old_types(source, coverage, &recent, &mut found).await?;
+    }
+    let result = |range: &TypeRange| {
+        let own = found.iter().filter(|((_, index), _)| recent[*index].pattern == range.pattern);
+        let since = own.map(|(_, time)| *time).min();
+        since.map(|since| SkippedEvents { since, is_in_doubt: Some(since) < coverage.recorded_since })
+    };
+    Ok(unchecked().map(|range| (range.pattern.clone(), result(range))).collect())
+}
+
+async fn first_times(
+    source: (&Stream, &[String]),
+    coverage: &Coverage,
+    recent: &[TypeRange],
+) -> Result<FirstTimes, Fault> {
+    let mut scan = Scan::open(source, recent, 0..source.0.last().await?.sequence).await?;
+    let mut found = FirstTimes::new();
+    while found.len() < MOST_TYPES
+        && let Some(events) = scan.next().await?
+    {
+        for event in events.iter().filter(|event| !event.arrived.ignored && !coverage.covers(event)) {
+            for (index, _) in recent.iter().enumerate().filter(|(_, range)| range.covers(event)) {
+                let first = found.entry((event.arrived.kind.clone(), index)).or_insert(event.time);
+                *first = event.time.min(*first);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Removes the types of which the consumer has also passed over earlier events.
+async fn remove_old_types(
+    source: (&Stream, &[String]),
+    coverage: &Coverage,
+    recent: &[TypeRange],
+    found: &mut FirstTimes,
+) -> Result<(), Fault> {
+    let indexes: BTreeSet<_> = found.keys().map(|(_, index)| *index).collect();
+    let all_times: Vec<_> = indexes.into_iter().map(|index| TypeRange::new(&recent[index].pattern, None)).collect();
+    let mut scan = Scan::open(source, &all_times, 0..source.0.last().await?.sequence).await?;
+    while !found.is_empty()
+        && let Some(events) = scan.next().await?
+    {
+        for event in events.iter().filter(|event| !coverage.covers(event)) {
+            found.retain(|(kind, index), _| *kind != event.arrived.kind || recent[*index].covers(event));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,180 @@
+//! The reader of the stream that runs behind the flow: for backfills, and to look for the skipped events of new types.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+use waljet_engine::database::{Backfill, Coverage, CoverageChange, SkippedEvents};
+use waljet_engine::ready;
+use waljet_engine::service::Service;
+use waljet_fault::Fault;
+use waljet_stream::Event;
+use waljet_stream::reader::Stream;
+
+use super::rules::Backfills;
+use crate::backfill::{Batch, Scan, Search, backfill_command, find_skipped, repair_command};
+
+/// A batch is stored after this time, even if it is empty, so that the next owner need not search that part again.
+const BATCH_TIME: Duration = Duration::from_secs(1);
+/// The pause after the stream could not be read.
+const AFTER_FAILURE: Duration = Duration::from_secs(5);
+
+pub(super) struct EarlierEvents {
+    source: Arc<Source>,
+    /// The coverage for which `reading` was begun.
+    coverage: Option<Coverage>,
+    reading: Option<BoxFuture<'static, Option<Found>>>,
+    /// The search whose last batch is on its way into the database.
+    paused: Option<Box<(Search<Event>, Scan)>>,
+    checked: Option<Vec<(String, Option<SkippedEvents>)>>,
+    to_check_again: Vec<String>,
+    /// Whether a change is under way, so that the coverage is outdated.
+    is_changing: bool,
+}
+
+struct Source {
+    consumer: String,
+    stream: Stream,
+    replays: Vec<String>,
+}
+
+/// The result of a reading.
+enum Found {
+    Batch(Batch<Event>, Box<(Search<Event>, Scan)>),
+    Skipped(Vec<(String, Option<SkippedEvents>)>),
+}
+
+impl EarlierEvents {
+    pub(super) fn new(service: &Service, created: i64) -> Self {
+        let stream = Stream::of(service.broker.clone(), created).waiting_at_holes(&service.replays);
+        Self {
+            source: Arc::new(Source { consumer: service.name.clone(), stream, replays: service.replays.clone() }),
+            coverage: None,
+            reading: None,
+            paused: None,
+            checked: None,
+            to_check_again: Vec::new(),
+            is_changing: false,
+        }
+    }
+
+    /// Takes the coverage of a declaration, and the types whose older events the owner has just passed over.
+    pub(super) fn follow(&mut self, coverage: Option<&Coverage>, late_types: Vec<String>) {
+        self.is_changing = false;
+        if self.coverage.as_ref() != coverage || !late_types.is_empty() {
+            self.log_backfills(coverage);
+            (self.coverage, self.reading, self.checked) = (coverage.cloned(), None, None);
+        }
+        for pattern in late_types {
+            let consumer = &self.source.consumer;
+            let hint = format!("to count them: {}", backfill_command(consumer, &pattern, ""));
+            tracing::info!(consumer, pattern, hint, "skipping events that are older than their type's declaration");
+            self.to_check_again.extend(coverage.map(|_| pattern));
+        }
+    }
+
+    fn log_backfills(&self, coverage: Option<&Coverage>) {
+        let patterns = |coverage: Option<&Coverage>| -> Vec<String> {
+            coverage.into_iter().flat_map(Coverage::backfills).map(|one| one.wanted.pattern.clone()).collect()
+        };
+        let (before, now, consumer) = (patterns(self.coverage.as_ref()), patterns(coverage), &self.source.consumer);
+        for pattern in now.iter().filter(|pattern| !before.contains(pattern)) {
+            tracing::info!(consumer, pattern, "a backfill looks for the earlier events of a type");
+        }
+        for pattern in before.iter().filter(|pattern| !now.contains(pattern)) {
+            tracing::info!(consumer, pattern, "the backfill has ended");
+        }
+    }
+
+    /// Begins the reading that is needed now, unless one is under way.
+    pub(super) fn run(&mut self, backfills: &Backfills<Event>) {
+        let is_busy = self.reading.is_some() || self.checked.is_some() || self.is_changing;
+        let Some(coverage) = self.coverage.as_ref().filter(|_| !is_busy) else { return };
+        if backfills.wants_batch() {
+            let all: Vec<_> = backfills.all().cloned().collect();
+            let paused = self.paused.take().filter(|paused| paused.0.backfills() == all);
+            let source = self.source.clone();
+            self.reading = Some(Box::pin(async move { source.or_pause(source.search(all, paused).await).await }));
+        } else if backfills.all().next().is_none() {
+            self.paused = None;
+            if coverage.types.iter().any(|state| state.needs_check) && coverage.unnoticed_drops().is_empty() {
+                let (source, coverage) = (self.source.clone(), coverage.clone());
+                self.reading = Some(Box::pin(async move {
+                    let found = find_skipped((&source.stream, &source.replays), &coverage).await;
+                    source.or_pause(found.map(Found::Skipped)).await
+                }));
+            }
+        }
+    }
+
+    /// Waits for the end of the reading, and returns its batch if it has one. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Batch<Event>> {
+        let found = ready(self.reading.as_mut()).await;
+        self.reading = None;
+        match found? {
+            Found::Batch(batch, search) => {
+                self.paused = Some(search);
+                Some(batch)
+            }
+            Found::Skipped(checked) => {
+                self.checked = Some(checked);
+                None
+            }
+        }
+    }
+
+    /// Returns the change of the rules, or else one of its own. Answer with [`EarlierEvents::follow`].
+    pub(super) fn next_change(&mut self, of_rules: Option<CoverageChange<Event>>) -> Option<CoverageChange<Event>> {
+        of_rules.or_else(|| self.own_change()).inspect(|_| self.is_changing = true)
+    }
+
+    fn own_change(&mut self) -> Option<CoverageChange<Event>> {
+        if !self.to_check_again.is_empty() {
+            return Some(CoverageChange::CheckAgain(std::mem::take(&mut self.to_check_again)));
+        }
+        let (checked, consumer) = (self.checked.take()?, &self.source.consumer);
+        for (pattern, skipped) in checked.iter().filter_map(|(pattern, skipped)| Some((pattern, (*skipped)?))) {
+            let hint = repair_command(consumer, pattern, skipped);
+            tracing::warn!(
+                consumer,
+                pattern,
+                hint,
+                "the first events of a type came before its handler, and were skipped"
+            );
+        }
+        Some(CoverageChange::Checked(checked))
+    }
+}
+
+impl Source {
+    async fn search(&self, all: Vec<Backfill>, paused: Option<Box<(Search<Event>, Scan)>>) -> Result<Found, Fault> {
+        let mut running = match paused {
+            Some(paused) => paused,
+            None => {
+                let wanted: Vec<_> =
+                    all.iter().filter(|one| one.is_searching()).map(|one| one.wanted.clone()).collect();
+                let search = Search::new(all);
+                let scan = Scan::open((&self.stream, &self.replays), &wanted, search.positions()).await?;
+                Box::new((search, scan))
+            }
+        };
+        let ((search, scan), began) = (&mut *running, Instant::now());
+        while !search.has_full_batch()
+            && began.elapsed() < BATCH_TIME
+            && let Some(events) = scan.next().await?
+        {
+            events.into_iter().for_each(|event| search.read(event));
+        }
+        Ok(Found::Batch(search.take_batch(scan.read_to()), running))
+    }
+
+    async fn or_pause(&self, found: Result<Found, Fault>) -> Option<Found> {
+        if let Err(fault) = &found {
+            let (consumer, error) = (&self.consumer, fault.summary());
+            tracing::warn!(consumer, code = %fault.code, error, "could not read earlier events, trying again");
+            sleep(AFTER_FAILURE).await;
+        }
+        found.ok()
+    }
+}

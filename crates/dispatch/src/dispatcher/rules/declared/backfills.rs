@@ -1,0 +1,205 @@
+//! Gives a type the events that the consumer has passed over.
+//!
+//! 1. The owner finds a request in the declaration. The last event that it has passed over is the *boundary*. It passes
+//!    over no later event of that type.
+//! 2. When the stored position has reached the boundary, the backfill starts: the type counts from the earlier time. So
+//!    every owner, also of an older release, reads the events after the boundary as usual, and none reads those before.
+//! 3. A [`Search`](crate::backfill::Search) finds the events up to the boundary. Each batch joins the events that wait in
+//!    the database, in the transaction that stores how far the backfill has come.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use waljet_engine::database::{Backfill, Coverage, CoverageChange, DeclaredType};
+use waljet_engine::rules::Flow;
+
+use super::super::clock::{Beat, Clock};
+use super::intake::{Hold, Intake};
+use crate::backfill::Batch;
+
+/// The next batch waits while so many aggregates of earlier ones wait for their turn. New events queue behind those.
+const MOST_AGGREGATES: usize = 200;
+/// After so many beats, the events that keep the position from the boundary are moved into the database.
+const BEATS_FOR_POSITION: Beat = 2;
+/// New events wait for a backfill until it has taken so many beats, or has given so many events.
+const LONGEST_HOLD: Beat = 30;
+const MOST_EVENTS_IN_HOLD: usize = 1_000;
+
+#[derive(Debug)]
+pub(crate) struct Backfills<M> {
+    /// `None` if the tables are too old.
+    coverage: Option<Coverage>,
+    /// The boundaries of the requests, by their patterns.
+    boundaries: BTreeMap<String, u64>,
+    /// For each type that was added under this owner: the sequence up to which it had decided without that type. The
+    /// type's time does not say that, since it is from before the commit of the declaration.
+    known_after: BTreeMap<String, u64>,
+    /// When the last request was found, and how many events were given since then.
+    began: Beat,
+    given: usize,
+    is_hold_over: bool,
+    /// The beat at which a change was last tried that may have to be repeated.
+    last_try: Option<Beat>,
+    /// Up to where the stream was read when the declaration arrived.
+    read_to: u64,
+    batch: Option<Batch<M>>,
+    /// The keys of the events that are being stored, that the flow has yet to adopt, and that it works on.
+    storing: Vec<Arc<str>>,
+    to_adopt: BTreeSet<Arc<str>>,
+    adopted: BTreeSet<Arc<str>>,
+}
+
+impl<M> Backfills<M> {
+    pub(super) fn new() -> Self {
+        Self {
+            coverage: None,
+            boundaries: BTreeMap::new(),
+            known_after: BTreeMap::new(),
+            began: 0,
+            given: 0,
+            is_hold_over: false,
+            last_try: None,
+            read_to: 0,
+            batch: None,
+            storing: Vec::new(),
+            to_adopt: BTreeSet::new(),
+            adopted: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the coverage of the last declaration.
+    pub(crate) fn coverage(&self) -> Option<&Coverage> {
+        self.coverage.as_ref()
+    }
+
+    /// Returns the unfinished backfills.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Backfill> {
+        self.coverage.iter().flat_map(Coverage::backfills)
+    }
+
+    /// Returns whether [`Backfills::offer`] should get a batch.
+    pub(crate) fn wants_batch(&self) -> bool {
+        self.batch.is_none() && self.all().any(Backfill::is_searching)
+    }
+
+    /// Takes what a search has found.
+    pub(crate) fn offer(&mut self, batch: Batch<M>) {
+        self.batch = Some(batch);
+    }
+
+    /// Takes a declaration, before the intake does. Returns the events that this has to hold back.
+    pub(super) fn follow(
+        &mut self,
+        (flow, intake): (&Flow<M>, &Intake<M>),
+        (types, coverage): (&[DeclaredType], Option<Coverage>),
+        beat: Beat,
+    ) -> Vec<Hold> {
+        for added in types.iter().filter(|declared| !intake.has_pattern(&declared.pattern)) {
+            self.known_after.insert(added.pattern.clone(), intake.decided_to(flow));
+        }
+        if self.coverage != coverage {
+            (self.coverage, self.last_try) = (coverage, None);
+        }
+        self.read_to = flow.last_read();
+        self.to_adopt.extend(self.storing.drain(..));
+
+        let known = std::mem::take(&mut self.boundaries);
+        for backfill in self.coverage.iter().flat_map(Coverage::backfills) {
+            let pattern = &backfill.wanted.pattern;
+            if backfill.to.is_some() {
+                self.known_after.remove(pattern);
+                continue;
+            }
+            if !known.contains_key(pattern) {
+                (self.began, self.given, self.is_hold_over) = (beat, 0, false);
+            }
+            self.boundaries.insert(pattern.clone(), known.get(pattern).copied().unwrap_or(intake.passed_to()));
+        }
+        let is_in_the_way = intake.is_hold_full() || flow.is_full();
+        self.is_hold_over |= is_in_the_way || beat >= self.began + LONGEST_HOLD || self.given > MOST_EVENTS_IN_HOLD;
+        self.all().filter_map(|backfill| self.hold_of(backfill)).collect()
+    }
+
+    /// Lets the new events go at the next declaration.
+    pub(in super::super) fn end_hold(&mut self) {
+        self.is_hold_over = true;
+    }
+
+    fn hold_of(&self, backfill: &Backfill) -> Option<Hold> {
+        let pattern = backfill.wanted.pattern.clone();
+        let includes_new = backfill.holds_new_events && !self.is_hold_over;
+        let after = self.boundaries.get(&pattern).copied().or(backfill.to.filter(|_| includes_new))?;
+        Some(Hold { pattern, after, includes_new })
+    }
+
+    /// Tells the flow about the events that were stored, and lets the position reach the boundaries.
+    pub(in super::super) fn update_flow(&mut self, flow: &mut Flow<M>, clock: Clock) {
+        for key in std::mem::take(&mut self.to_adopt) {
+            let keys = if flow.adopt(&key) { &mut self.adopted } else { &mut self.to_adopt };
+            keys.insert(key);
+        }
+        // A paused type, or an event that fails, would keep the position where it is.
+        let is_behind = self.boundaries.values().min().is_some_and(|boundary| flow.done_to().sequence < *boundary);
+        if is_behind && clock.beat >= self.began + BEATS_FOR_POSITION {
+            flow.schedule().clear_the_way(clock.now, usize::MAX);
+        }
+    }
+
+    /// Returns what the database has to do. Answer with the declaration.
+    pub(in super::super) fn next_change(&mut self, flow: &Flow<M>, beat: Beat) -> Option<CoverageChange<M>> {
+        if self.last_try != Some(beat)
+            && let Some(change) = self.notice_drops().or_else(|| self.finish()).or_else(|| self.start(flow))
+        {
+            self.last_try = Some(beat);
+            return Some(change);
+        }
+        self.store_batch(flow)
+    }
+
+    fn notice_drops(&self) -> Option<CoverageChange<M>> {
+        let drops = self.coverage()?.unnoticed_drops();
+        (!drops.is_empty()).then_some(CoverageChange::NoticeDrops { drops, read_to: self.read_to })
+    }
+
+    /// The end releases the new events, so the flow has to know all earlier ones by then.
+    fn finish(&self) -> Option<CoverageChange<M>> {
+        let is_complete = |backfill: &Backfill| backfill.to.is_some() && !backfill.is_searching();
+        (self.to_adopt.is_empty() && self.all().any(is_complete))
+            .then(|| self.replace_by(self.all().filter(|backfill| !is_complete(backfill))))
+    }
+
+    /// The types of one release start together, so that their events keep their order.
+    fn start(&self, flow: &Flow<M>) -> Option<CoverageChange<M>> {
+        let boundary = self.boundaries.values().min().filter(|boundary| flow.done_to().sequence >= **boundary)?;
+        let mut coverage = self.coverage.clone()?;
+        for state in &mut coverage.types {
+            state.range.known_after = self.known_after.get(&state.range.pattern).copied();
+        }
+        for request in self.all().filter(|request| self.boundaries.get(&request.wanted.pattern) == Some(boundary)) {
+            coverage.start_backfill(request, *boundary);
+        }
+        Some(self.replace_by(coverage.backfills()))
+    }
+
+    fn replace_by<'a>(&self, new: impl Iterator<Item = &'a Backfill>) -> CoverageChange<M> {
+        CoverageChange::Backfills {
+            old: self.all().cloned().collect(),
+            new: new.cloned().collect(),
+            events: Vec::new(),
+        }
+    }
+
+    fn store_batch(&mut self, flow: &Flow<M>) -> Option<CoverageChange<M>> {
+        let is_outdated = self.all().ne(&self.batch.as_ref()?.old);
+        self.adopted.retain(|key| flow.is_working_on(key));
+        let has_room = self.adopted.len() + self.to_adopt.len() < MOST_AGGREGATES;
+        let batch = self.batch.take_if(|batch| is_outdated || has_room || batch.events.is_empty());
+        let Batch { old, new, mut events } = batch.filter(|_| !is_outdated)?;
+        for event in &mut events {
+            event.key = flow.key_in_use(event.key.clone(), event.short_key.as_ref());
+            self.storing.push(event.key.clone());
+        }
+        self.given += events.len();
+        Some(CoverageChange::Backfills { old, new, events })
+    }
+}

@@ -1,0 +1,197 @@
+//! Gives a consumer of workers the events of a type that it has passed over.
+//!
+//! This operation counts them and stores a request. The dispatcher does the rest, also if it starts only later.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+use waljet_dispatch::backfill::{Count, count};
+use waljet_dispatch::store::{ConsumerTables, Crew};
+use waljet_dispatch::{Backfill, Coverage, TypeRange};
+use waljet_event::headers::commit_time;
+use waljet_event::{Timestamp, check_pattern, matches_pattern};
+use waljet_fault::{Fault, command};
+use waljet_job::{Reporter, halt};
+
+use super::Consumers;
+use super::location::{Location, locate};
+use super::reading::report_of;
+use crate::error::{CONSUMER, CONSUMER_IN_USE};
+use crate::problem::events;
+use crate::{Effect, Operation, Outcome};
+
+/// How long `drop-type` waits for the dispatcher, and the pause between two looks.
+const FOR_DISPATCHER: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(100);
+
+/// Which earlier events a consumer is to get.
+#[derive(Clone, Copy, Debug)]
+pub struct BackfillRequest<'a> {
+    /// The consumer.
+    pub name: &'a str,
+    /// A type or pattern.
+    pub pattern: &'a str,
+    /// Only the events that were committed since this time, but also those in doubt.
+    pub since: Option<Timestamp>,
+}
+
+/// The earlier events that a consumer gets.
+#[derive(Debug, Serialize)]
+pub struct Backfilled {
+    /// The consumer.
+    pub name: String,
+    /// The type or pattern.
+    #[serde(rename = "type")]
+    pub pattern: String,
+    /// Their number.
+    pub events: u64,
+    /// The events from before the record of dropped types. They are among `events` only if a time was given.
+    pub in_doubt: u64,
+    /// `false` in a dry run.
+    pub requested: bool,
+}
+
+/// A type or pattern of the command, and the declared one that includes it.
+struct Target<'a> {
+    pattern: &'a str,
+    declared: &'a TypeRange,
+}
+
+impl Consumers {
+    /// Counts the events that a consumer has passed over, and asks its dispatcher for them.
+    pub fn backfill<'a>(
+        &'a self,
+        request: BackfillRequest<'a>,
+        effect: Effect,
+        reporter: &'a dyn Reporter,
+    ) -> Operation<'a, Backfilled> {
+        Box::pin(async move {
+            let BackfillRequest { name, pattern, since } = request;
+            let since = since.map(|since| since.0);
+            let location = locate(&self.databases, name).await?;
+            let coverage = coverage_of(&location, name).await?;
+            let targets = targets(name, pattern, &coverage)?;
+            // Events in doubt are counted even if they are left out.
+            let counted_since = if coverage.recorded_since.is_some() { since } else { coverage.earliest(since) };
+            let wanted: Vec<_> = targets.iter().map(|target| target.range(counted_since)).collect();
+            let Count { passed_over, in_doubt } =
+                self.count_passed_over((&location, name), &coverage, &wanted, reporter).await?;
+            let given = passed_over + if since.is_some() { in_doubt } else { 0 };
+
+            let mut remarks = Vec::from_iter(about_doubt(&coverage, in_doubt, since));
+            let is_useful = |target: &&Target<'_>| !target.is_narrower() || given > 0;
+            let requests: Vec<_> = targets.iter().filter(is_useful).map(|target| target.request(since)).collect();
+            if given > 0 && targets.iter().any(Target::is_narrower) {
+                remarks.push(format!("the backfill adds {pattern:?} to the consumer's declared types"));
+            }
+            let requested = effect.is_confirmed();
+            if requested && location.tables.request_backfills(name, &requests).await? < requests.len() && given > 0 {
+                let what = format!("an earlier backfill of {pattern:?} for consumer {name:?} is not finished");
+                return Err(halt(CONSUMER_IN_USE, what)
+                    .hint(format!("repeat the command after: {}", command("wait")))
+                    .into());
+            }
+            if requested && given > 0 {
+                remarks
+                    .push(format!("the dispatcher gives them to the workers; to wait for that: {}", command("wait")));
+            }
+            let what = format!("consumer {name:?} would get {} of {pattern:?}", events(given));
+            let (name, pattern) = (name.to_owned(), pattern.to_owned());
+            let report = Backfilled { name, pattern, events: given, in_doubt, requested };
+            Ok(Outcome::of(report).remarks(remarks).and(effect.confirm(&what)))
+        })
+    }
+
+    async fn count_passed_over(
+        &self,
+        (Location { tables, consumer, declaration }, name): (&Location, &str),
+        coverage: &Coverage,
+        wanted: &[TypeRange],
+        reporter: &dyn Reporter,
+    ) -> Result<Count, Fault> {
+        let named = declaration.as_ref().and_then(|row| row.settings.as_ref()?.stream.as_ref());
+        let stream = consumer.as_ref().map(|row| &row.stream).or(named).unwrap_or(&self.relay.stream.stream);
+        let (stream, replays) = (self.streams.events(stream, ">").await?, tables.accepted_replays(name).await?);
+        Box::pin(count((&stream, &replays), coverage, wanted, reporter.begin("reading the stream"))).await
+    }
+}
+
+impl<'a> Target<'a> {
+    fn is_narrower(&self) -> bool {
+        self.pattern != self.declared.pattern
+    }
+
+    fn range(&self, since: Option<i64>) -> TypeRange {
+        TypeRange {
+            oldest_transaction: self.declared.oldest_transaction.clone(),
+            ..TypeRange::new(self.pattern, since)
+        }
+    }
+
+    fn request(&self, since: Option<i64>) -> (&'a str, Backfill) {
+        (&self.declared.pattern, Backfill { wanted: self.range(since), ..Backfill::default() })
+    }
+}
+
+async fn coverage_of(Location { tables, consumer, declaration }: &Location, name: &str) -> Result<Coverage, Fault> {
+    let Some(declaration) = declaration else {
+        let what =
+            format!("consumer {name:?} reads the stream itself, so waljet does not know what it has passed over");
+        let hint = "give the new subject a consumer of its own: under a new name, it begins with the first event";
+        return Err(halt(CONSUMER, what).hint(hint));
+    };
+    let Some(mut coverage) = tables.coverage(name).await? else {
+        let what =
+            format!("the tables of consumer {name:?} are too old for a backfill, expected those of waljet 0.5.0");
+        return Err(halt(CONSUMER, what).hint(format!("as the owner of schema waljet: {}", command("init --consumer"))));
+    };
+    if declaration.crew.is_none() {
+        // The next dispatcher notices the drops at this position.
+        let noticed = Some((i64::MAX, consumer.as_ref().map_or(0, |row| row.position)));
+        coverage.former_types.iter_mut().for_each(|range| range.noticed = range.noticed.or(noticed));
+    }
+    Ok(coverage)
+}
+
+/// Returns the pattern itself if a declared one includes it, or else the declared ones that it includes.
+fn targets<'a>(name: &str, pattern: &'a str, coverage: &'a Coverage) -> Result<Vec<Target<'a>>, Fault> {
+    let declared = || coverage.types.iter().map(|state| &state.range);
+    if let Some(declared) = declared().find(|range| range.pattern == pattern) {
+        return Ok(vec![Target { pattern, declared }]);
+    }
+    check_pattern(pattern).map_err(|why| halt(CONSUMER, format!("the type {pattern:?} {why}")).hint(why.hint()))?;
+    if let Some(declared) = declared().find(|range| matches_pattern(&range.pattern, pattern)) {
+        return Ok(vec![Target { pattern, declared }]);
+    }
+    let included = declared().filter(|range| matches_pattern(pattern, &range.pattern));
+    let targets: Vec<_> = included.map(|declared| Target { pattern: &declared.pattern, declared }).collect();
+    if targets.is_empty() {
+        let known: Vec<_> = declared().map(|range| &range.pattern).collect();
+        let what = format!("consumer {name:?} has no handler for {pattern:?}; it has declared {known:?}");
+        return Err(halt(CONSUMER, what).hint("name one of these, or start a worker with that handler"));
+    }
+    Ok(targets)
+}
+
+fn about_doubt(coverage: &Coverage, in_doubt: u64, since: Option<i64>) -> Option<String> {
+    let upgraded_at = commit_time(Timestamp(coverage.recorded_since.filter(|_| in_doubt > 0)?))?;
+    let result = if since.is_some() { "--since includes them" } else { "to include them, add --since TIME" };
+    Some(format!(
+        "in doubt: {} from before the upgrade at {upgraded_at}. If the consumer has had this type before, and it was \
+         dropped, their effects would repeat; {result}",
+        events(in_doubt)
+    ))
+}
+
+/// Waits until the dispatcher has noticed a dropped type. A backfill can give only the events that it reads after that.
+pub(super) async fn wait_for_drop(tables: &ConsumerTables, name: &str, crew: Option<&Crew>) -> Result<(), Fault> {
+    let deadline = Instant::now() + FOR_DISPATCHER;
+    while crew.and_then(report_of).is_some_and(|report| report.runs_backfills)
+        && Instant::now() < deadline
+        && tables.coverage(name).await?.is_some_and(|coverage| !coverage.unnoticed_drops().is_empty())
+    {
+        sleep(POLL).await;
+    }
+    Ok(())
+}
