@@ -16,8 +16,8 @@ const addConsumer = `SELECT waljet.add_consumer(
 
 const mostTriesOnStandbys = 8
 
-// Declare returns when the worker's types are declared in the database. Events of a new type count from that moment
-// on. So a program that runs a worker and also publishes calls Declare first, after it has added all handlers.
+// Declare returns when the worker's types are declared in the database. Without [FromFirstEvent], the events of a new
+// type count from that moment on. Add all handlers before the call.
 // [Worker.Run] declares the types, too, but does not tell when.
 //
 // Declare needs neither NATS nor a dispatcher. It waits through an outage of the database until ctx ends, and then
@@ -45,7 +45,7 @@ func (c *consumer[Tx]) declareUntilDone(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		if err = explainDeclaration(err, c.stream); isMistake(err) {
+		if err = explainDeclaration(err); isMistake(err) {
 			return err
 		}
 		if line := oneLine(err) + "; trying again"; line != logged {
@@ -73,10 +73,9 @@ func (c *consumer[Tx]) declareInTime(ctx context.Context, result chan<- declarat
 
 // declare makes the consumer and its types known in the database, and returns the subject for requests.
 func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) {
-	unguarded := c.unguardedTypes()
 	// A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets another
 	// one after a rollback.
-	if len(unguarded) > 0 && c.trialSubject.Load() == nil {
+	if c.start == "" && c.trialSubject.Load() == nil {
 		trial, err := c.addConsumer(ctx, func(tx adapter.Transaction[Tx]) error { tx.Rollback(nil); return nil })
 		if err != nil {
 			return "", err
@@ -86,22 +85,38 @@ func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) 
 	if subject, err = c.addConsumer(ctx, adapter.Transaction[Tx].Commit); err != nil {
 		return "", err
 	}
-	if isFirst := !c.wasDeclared.Swap(true); isFirst && len(unguarded) > 0 && subject != *c.trialSubject.Load() {
-		c.warnAboutOldEvents(ctx, unguarded)
+	if isFirst := !c.wasDeclared.Swap(true); isFirst && c.start == "" && subject != *c.trialSubject.Load() {
+		patterns, _ := c.declaredTypes()
+		c.warnAboutOldEvents(ctx, patterns)
 	}
 	return subject, nil
 }
 
-func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transaction[Tx]) error) (subject string, err error) {
-	patterns := make([]string, len(c.routes))
-	for n, route := range c.routes {
-		patterns[n] = route.pattern
+// declaredTypes returns all types, and those of them that also get their earlier events.
+func (c *consumer[Tx]) declaredTypes() (patterns, fromFirst []string) {
+	for _, route := range c.routes {
+		patterns = append(patterns, route.pattern)
+		if route.handler.isFromFirst {
+			fromFirst = append(fromFirst, route.pattern)
+		}
 	}
+	return patterns, fromFirst
+}
+
+func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transaction[Tx]) error) (subject string, err error) {
+	patterns, fromFirst := c.declaredTypes()
 	sql, args := fmt.Sprintf(addConsumer, ""), []any{
 		c.name, jsonArray(patterns), cmp.Or(c.start, "first"), strconv.Itoa(cmp.Or(c.attempts, defaultAttempts)),
 	}
-	if c.stream != "" {
+	// Older tables have only the functions with fewer parameters.
+	var newerOption string
+	if len(fromFirst) > 0 {
+		sql = fmt.Sprintf(addConsumer, ", nullif($5::text, ''), ARRAY(SELECT json_array_elements_text($6::text::json))")
+		args = append(args, c.stream, jsonArray(fromFirst))
+		newerOption = "the option FromFirstEvent needs the tables of waljet 0.5.0"
+	} else if c.stream != "" {
 		sql, args = fmt.Sprintf(addConsumer, ", $5::text"), append(args, c.stream)
+		newerOption = "the option Stream needs the tables of waljet 0.3.0"
 	}
 
 	// After a failover, all idle connections of the pool may lead to the former primary. Each try discards one.
@@ -110,8 +125,19 @@ func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transac
 			break
 		}
 	}
+	if err != nil && newerOption != "" {
+		err = &optionError{err, newerOption}
+	}
 	return subject, err
 }
+
+// An optionError is the error of a declaration with an option that older tables lack.
+type optionError struct {
+	error
+	needs string
+}
+
+func (e *optionError) Unwrap() error { return e.error }
 
 // queryAlone runs a query in a transaction of its own, and discards the connection if it fails.
 func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any, end func(adapter.Transaction[Tx]) error) (string, error) {
@@ -128,7 +154,7 @@ func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any, e
 }
 
 // explainDeclaration returns a [SetupError] or an [InvalidError] if waiting does not fix the error.
-func explainDeclaration(err error, stream string) error {
+func explainDeclaration(err error) error {
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = errors.New("the database did not answer in time")
 	}
@@ -144,8 +170,8 @@ func explainDeclaration(err error, stream string) error {
 		hint = "correct the role and the password of the worker's database URL, or the server's pg_hba.conf"
 	case "3F000", "42883":
 		hint = "run the service's migrations, or: waljet init --consumer"
-		if stream != "" {
-			hint = "the option Stream needs the tables of waljet 0.3.0; " + hint
+		if option := new(*optionError); errors.As(err, option) {
+			hint = (*option).needs + "; " + hint
 		}
 	case "42501":
 		hint = "let the role of the worker call it: waljet init --consumer --grant-to ROLE"

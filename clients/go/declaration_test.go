@@ -67,7 +67,7 @@ func TestDeclareWaitsThroughAnOutageButNotThroughAMistake(t *testing.T) {
 	wantEqual(t, <-patient, nil)
 }
 
-func TestANewConsumerThatCallsOutSaysHowManyOldEventsItGets(t *testing.T) {
+func TestANewConsumerSaysHowManyOldEventsItGets(t *testing.T) {
 	db := openSQL(t)
 	shop := uniqueName()
 	paid := waljet.Message{Type: shop + ".was_paid", AggregateID: "1"}
@@ -86,11 +86,11 @@ func TestANewConsumerThatCallsOutSaysHowManyOldEventsItGets(t *testing.T) {
 	}
 	wantEqual(t, declare(shop, false).count("about 3 old events"), 1)
 	wantEqual(t, declare(uniqueName(), false, waljet.Stream("SHIPPING")).count("all old events that the stream has"), 1)
+	wantEqual(t, declare(uniqueName(), true).count("about 3 old events"), 1)
 	for why, log := range map[string]*lines{
-		"exists":            declare(shop, false),
-		"has a transaction": declare(uniqueName(), true),
-		"starts at new":     declare(uniqueName(), false, waljet.StartAtNew()),
-		"starts at first":   declare(uniqueName(), false, waljet.StartAtFirst()),
+		"exists":          declare(shop, false),
+		"starts at new":   declare(uniqueName(), false, waljet.StartAtNew()),
+		"starts at first": declare(uniqueName(), false, waljet.StartAtFirst()),
 	} {
 		if log.count("old events") > 0 {
 			t.Errorf("a consumer that %s has warned", why)

@@ -27,6 +27,7 @@ type handlerSettings struct {
 	isPerTenant bool
 	burst       int
 	limit       string
+	isFromFirst bool
 }
 
 type handlerOption func(*handlerSettings) error
@@ -53,6 +54,15 @@ func (option timeoutOption) set(timeout *time.Duration) error {
 func AlsoOn(eventTypes ...string) HandlerOption {
 	return handlerOption(func(s *handlerSettings) error {
 		s.types = append(s.types, eventTypes...)
+		return nil
+	})
+}
+
+// FromFirstEvent lets a type that is new to the consumer also get its kept earlier events. So it does not matter whether
+// a release starts its publishers or its workers first.
+func FromFirstEvent() HandlerOption {
+	return handlerOption(func(s *handlerSettings) error {
+		s.isFromFirst = true
 		return nil
 	})
 }

@@ -25,16 +25,6 @@ const (
 
 var asLike = strings.NewReplacer(`\`, `\\`, "%", `\%`, "_", `\_`, "*", "%")
 
-// unguardedTypes returns the types of the handlers that call other services, unless the user has chosen a start.
-func (c *consumer[Tx]) unguardedTypes() (patterns []string) {
-	for _, route := range c.routes {
-		if route.handler.withTx == nil && c.start == "" {
-			patterns = append(patterns, route.pattern)
-		}
-	}
-	return patterns
-}
-
 // warnAboutOldEvents is silent if the database shows that there are none.
 func (c *consumer[Tx]) warnAboutOldEvents(ctx context.Context, patterns []string) {
 	var amount string
@@ -49,9 +39,10 @@ func (c *consumer[Tx]) warnAboutOldEvents(ctx context.Context, patterns []string
 	default:
 		return
 	}
-	c.log.Warn(fmt.Sprintf("this consumer is new, so its handlers without a transaction (%s) get %s. A new consumer "+
+	c.log.Warn(fmt.Sprintf("this consumer is new, so its handlers (%s) get %s. A new consumer "+
 		"with waljet.StartAtNew() gets only the events that follow. To get the old events without this warning, pass "+
-		"waljet.StartAtFirst(). This consumer now keeps its start, until you remove it with `waljet consumers remove`",
+		"waljet.StartAtFirst(). This consumer now keeps its start, until you remove it with `waljet consumers remove`. "+
+		"To give a consumer another name, use `waljet consumers rename`",
 		strings.Join(patterns, ", "), amount))
 }
 

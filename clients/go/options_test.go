@@ -51,7 +51,7 @@ func stageWith(t *testing.T, option sharedOption, value int) *stage {
 	ofHandler := map[string]waljet.HandlerOption{
 		"timeout": waljet.Timeout(length), "rate": waljet.Rate(1, time.Second), "max_running": waljet.MaxRunning(value),
 		"per": waljet.PerTenant(), "group": waljet.Group(value), "attempts": waljet.Attempts(value),
-		"retry_for": waljet.RetryFor(length), "limit": waljet.Limit("mailer"),
+		"retry_for": waljet.RetryFor(length), "limit": waljet.Limit("mailer"), "start": waljet.FromFirstEvent(),
 	}[option.Name]
 	if option.Of == "worker" && ofWorker != nil {
 		s := newStage(t, ofWorker)

@@ -40,7 +40,7 @@ func (s *session) noteDeclaration(ctx context.Context, result declaration) {
 		return
 	}
 	if result.err != nil {
-		if err := explainDeclaration(result.err, s.settings.stream); isMistake(err) && s.subject == "" {
+		if err := explainDeclaration(result.err); isMistake(err) && s.subject == "" {
 			s.stop(err)
 		} else {
 			s.change(slog.LevelWarn, oneLine(err)+"; trying again")

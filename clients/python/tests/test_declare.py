@@ -115,7 +115,7 @@ def test_it_waits_through_an_outage(nats_url: str, monkeypatch: pytest.MonkeyPat
     asyncio.run(play())
 
 
-def test_a_new_consumer_that_calls_other_services_names_its_old_events(url: str, postgres, caplog) -> None:
+def test_a_new_consumer_names_its_old_events(url: str, postgres, caplog) -> None:
     def warning(name: str, pattern: str, login: str = url, transaction: bool = False, **options) -> str:
         caplog.clear()
         worker = waljet.Worker(name, waljet.psycopg.Database(login), **options)
@@ -129,7 +129,8 @@ def test_a_new_consumer_that_calls_other_services_names_its_old_events(url: str,
     assert "get about 3 old events" in warning("mail", "*.signed_up")
     assert warning("mail", "*.signed_up") == ""
     assert warning("first", "user.*", start="first") == warning("new", "user.*", start="new") == ""
-    assert warning("billing", "user.*", transaction=True) == warning("refunds", "order.refunded") == ""
+    assert "get about 4 old events" in warning("billing", "user.*", transaction=True)
+    assert warning("refunds", "order.refunded") == ""
     assert "get all old events that the stream has" in warning("tracking", "user.*", stream="SHIPPING")
 
     role = f"mailer_{os.getpid()}"

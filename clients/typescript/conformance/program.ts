@@ -67,6 +67,7 @@ interface HandlerSettings {
   rate?: string;
   max_running?: number;
   per?: "tenant";
+  start?: "first";
   burst?: number;
   limit?: string;
   attempts?: number;

@@ -3,8 +3,14 @@ import { checkLimit, checkLimitName, checkSwitch } from "./limits.js";
 import { checkPatterns } from "./names.js";
 import { checkRate, type Rate } from "./rate.js";
 import { checkSchema, type Schema } from "./schema.js";
+import { warnOnce } from "./warnings.js";
 
 export interface HandlerOptions<Data = unknown, RateText extends string = string> {
+  /**
+   * With `"first"`, a type that is new to the consumer also gets its kept earlier events. So it does not matter whether
+   * a release starts its publishers or its workers first.
+   */
+  start?: "first" | undefined;
   /** After how many milliseconds an attempt has failed. Default: the worker's `timeout`. */
   timeout?: number | undefined;
   /** With `false`, no transaction is open while the handler runs. It then runs at least once for each event. */
@@ -44,6 +50,7 @@ export interface Handler {
   types: string[];
   /** Set if the call of `on` has several types. By it, the dispatcher knows that its entries share their limits. */
   name: string | undefined;
+  startsAtFirst: boolean;
   timeout: number;
   transaction: boolean;
   batch: number | undefined;
@@ -76,6 +83,7 @@ export class Handlers {
     const { timeout, transaction = true, batch, schema, rate = null, maxRunning = null, per = null } = options;
     const { group = null, burst = null, limit = null, retryFor = null, attempts = null } = options;
     checkPatterns(types);
+    checkStart(options.start);
     checkSwitch("transaction", transaction);
     checkSwitch("bigints", options.bigints);
     if (typeof run !== "function") throw new TypeError(`the handler of ${types} is no function: options come last`);
@@ -94,6 +102,7 @@ export class Handlers {
       name: types.length > 1 ? types.toSorted().join(", ") : undefined,
       run,
       origin: options.origin,
+      startsAtFirst: options.start === "first",
       transaction,
       timeout: checkLimit("timeout", timeout),
       batch: batch === undefined ? undefined : checkLimit("batch", batch),
@@ -120,4 +129,12 @@ export class Handlers {
   types(): string[] {
     return this.list().flatMap((handler) => handler.types);
   }
+}
+
+function checkStart(start: unknown): void {
+  if (start === undefined || start === null || start === "first") return;
+  const complaint = `option start of a handler is ${describe(start)}, expected "first"`;
+  // Earlier releases have ignored it here, so a program may pass the options of its worker.
+  if (start !== "new") throw new TypeError(complaint);
+  warnOnce(`${complaint}; only a Worker can have "new"`, "UnknownOptionWarning");
 }

@@ -30,10 +30,10 @@ export async function warningAboutOldEvents(
   const amount = amountOf(stream ? NO_ROWS : await rowsOf(ask, patterns), await storedIn(ask, stream));
   return (
     amount &&
-    `this consumer is new, so its handlers without a transaction (${patterns.join(", ")}) get ${amount}. ` +
+    `this consumer is new, so its handlers (${patterns.join(", ")}) get ${amount}. ` +
       'A new consumer with start: "new" gets only the events that follow. To get the old events without this ' +
       'warning, set start: "first". This consumer now keeps its start, until you remove it with ' +
-      "`waljet consumers remove`"
+      "`waljet consumers remove`. To give a consumer another name, use `waljet consumers rename`"
   );
 }
 

@@ -144,15 +144,18 @@ export function decodeReply(message: Uint8Array): Reply {
 export interface Declaration {
   name: string;
   types: string[];
+  /** Those of the types that also get their earlier events. */
+  firstTypes: string[];
   start: "first" | "new";
   attempts: number | undefined;
   stream: string | undefined;
 }
 
 /** Returns the statement whose column `subject` says where to send requests. */
-export function declareStatement({ name, types, start, attempts, stream }: Declaration): string {
+export function declareStatement({ name, types, firstTypes, start, attempts, stream }: Declaration): string {
   const values = [literal(name), `ARRAY[${types.map(literal)}]`, literal(start), attempts ?? DEFAULT_ATTEMPTS];
-  if (stream) values.push(literal(stream));
+  if (firstTypes.length > 0) values.push(stream ? literal(stream) : "NULL", `ARRAY[${firstTypes.map(literal)}]`);
+  else if (stream) values.push(literal(stream));
   return `SELECT waljet.add_consumer(${values}) AS subject`;
 }
 

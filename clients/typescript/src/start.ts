@@ -47,21 +47,21 @@ export class Start<Tx> {
   /**
    * Returns nothing if the worker is stopped meanwhile.
    *
-   * @param callers The types for which a new consumer warns of old events.
+   * @param warnedTypes The types for which a new consumer warns of old events.
    */
-  async reachDatabase(callers: readonly string[]): Promise<Declared | undefined> {
+  async reachDatabase(warnedTypes: readonly string[]): Promise<Declared | undefined> {
     const hintFor = (error: unknown) => setupHint(error, this.#declaration);
     const retry = <T>(action: () => Promise<T>) => this.#retry("call waljet.add_consumer", action, hintFor);
     const sharing = await retry(() => this.#transact(SET_MARK, (tx, _, beforeCommit) => trySharing(tx, beforeCommit)));
     const refusal = sharing === "separate" ? NOT_SHARED : await retry(() => this.#checkClient());
     if (refusal) throw new Error(`${this.#declaration.name}: ${refusal}`);
-    const trialSubject = callers.length > 0 ? await retry(() => this.#tryDeclaration()) : undefined;
+    const trialSubject = warnedTypes.length > 0 ? await retry(() => this.#tryDeclaration()) : undefined;
     const subject = await retry(() => this.declare());
     if (subject === undefined) return undefined;
 
     // A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets
     // another one after a rollback.
-    if (trialSubject !== undefined && trialSubject !== subject) await this.#warnOfOldEvents(callers);
+    if (trialSubject !== undefined && trialSubject !== subject) await this.#warnOfOldEvents(warnedTypes);
     return { subject, usesGuard: sharing === "shared" };
   }
 
@@ -88,9 +88,9 @@ export class Start<Tx> {
     return String(subject);
   }
 
-  async #warnOfOldEvents(callers: readonly string[]): Promise<void> {
+  async #warnOfOldEvents(warnedTypes: readonly string[]): Promise<void> {
     const ask = (statement: string) => this.#transact(statement, async (_, [row]) => row);
-    const warning = await warningAboutOldEvents(ask, callers, this.#declaration.stream);
+    const warning = await warningAboutOldEvents(ask, warnedTypes, this.#declaration.stream);
     if (warning) this.#log.warn(warning);
   }
 
@@ -152,9 +152,11 @@ async function trySharing(tx: unknown, beforeCommit: unknown): Promise<"shared" 
 }
 
 /** Returns what to do about an error of the declaration, unless waiting may help. */
-function setupHint(error: unknown, { stream }: Declaration): string | undefined {
+function setupHint(error: unknown, { stream, firstTypes }: Declaration): string | undefined {
   const code = sqlstate(error);
-  // Older tables have the function, but not its parameter for the stream.
+  // Older tables have the function, but not its parameters for these options.
+  if (code === SQLSTATE.noFunction && firstTypes.length > 0)
+    return "option start of a handler needs the tables of waljet 0.5.0: run `waljet init --consumer` for this database";
   if (code === SQLSTATE.noFunction && stream)
     return "option stream needs the tables of waljet 0.3.0: run `waljet init --consumer` for this database";
   // The messages of these three errors end with the command for this consumer, since some drivers drop the hint.

@@ -38,7 +38,7 @@ export interface WorkerOptions {
   maxSilence?: number | undefined;
   /**
    * Whether a new consumer begins with the stream's first event, or with new ones. Default: `"first"`, with a warning
-   * if a handler without a transaction is about to get old events.
+   * if the consumer is about to get old events.
    */
   start?: "first" | "new" | undefined;
   /** Also records each event's id, so that an event which the stream has twice takes effect once. Default: false. */
@@ -56,7 +56,7 @@ const OPTIONS = "stream concurrency nats retryFor attempts fair timeout maxSilen
   " ",
 );
 const HANDLER_OPTIONS =
-  "timeout schema bigints batch group transaction rate burst maxRunning per limit retryFor attempts".split(" ");
+  "start timeout schema bigints batch group transaction rate burst maxRunning per limit retryFor attempts".split(" ");
 
 type Types = string | readonly string[];
 
@@ -146,8 +146,8 @@ export class Worker<Tx> {
   }
 
   /**
-   * Resolves when the worker's types are declared. A program that also publishes calls it first, since an existing
-   * consumer skips the events of a type that were committed before that type was declared.
+   * Resolves when the worker's types are declared. Unless its handler has `start: "first"`, a new type of an existing
+   * consumer counts from then on.
    *
    * It starts no handler and needs no NATS. It waits while the database is down. It throws for a wrong setup, as `run`
    * does, and if `stop()` comes first.
@@ -204,7 +204,7 @@ export class Worker<Tx> {
     const stop = new AbortController();
     this.#declaring.add(stop);
     try {
-      return await this.#newStart(stop.signal).reachDatabase(this.#callers());
+      return await this.#newStart(stop.signal).reachDatabase(this.#warnedTypes());
     } finally {
       this.#declaring.delete(stop);
       if (!this.#run) await this.database.closeIdle?.().catch(() => {});
@@ -213,14 +213,14 @@ export class Worker<Tx> {
 
   #newStart(stop: AbortSignal): Start<Tx> {
     const { start = "first", attempts, stream } = this.#options;
-    const declaration = { name: this.#name, types: this.handlers.types(), start, attempts, stream };
+    const firstTypes = this.handlers.list().flatMap(({ startsAtFirst, types }) => (startsAtFirst ? types : []));
+    const declaration = { name: this.#name, types: this.handlers.types(), firstTypes, start, attempts, stream };
     return new Start(this.database, declaration, this.#log, stop);
   }
 
-  /** Returns the types of the handlers that call other services, unless the user has chosen where to begin. */
-  #callers(): string[] {
-    if (this.#options.start) return [];
-    return this.handlers.list().flatMap(({ transaction, types }) => (transaction ? [] : types));
+  /** A new consumer warns of old events, unless the user has chosen where it begins. */
+  #warnedTypes(): string[] {
+    return this.#options.start ? [] : this.handlers.types();
   }
 
   async #work(stop: AbortSignal): Promise<void> {
@@ -232,7 +232,7 @@ export class Worker<Tx> {
     const context = new AsyncResource("waljet.worker");
 
     const start = this.#newStart(stop);
-    this.#declared = start.reachDatabase(this.#callers());
+    this.#declared = start.reachDatabase(this.#warnedTypes());
     const declared = await this.#declared;
     if (declared && !declared.usesGuard) {
       log.warn("cannot keep a handler from committing tx: the adapter should pass beforeCommit to work()");

@@ -24,7 +24,7 @@ testEach("declare stores the types, and a new consumer names its old events", as
   const warnings = async (name: string, pattern: string, options: WorkerOptions = {}) => {
     const lines: string[] = [];
     const logger = { info: nothing, warn: (line: string) => void lines.push(line) };
-    await new Worker(name, database, { logger, ...options }).on(pattern, nothing, { transaction: false }).declare();
+    await new Worker(name, database, { logger, ...options }).on(pattern, nothing).declare();
     return lines.join();
   };
   const types = ["user.signed_up", "user.signed_up", "user.signedXup", "order.created"];
@@ -53,7 +53,7 @@ test("declare waits through an outage but not for NATS, and fails if the worker 
     },
   };
   const options = { logger: silent, signals: [], nats: `127.0.0.1:${await freePort()}` };
-  const worker = new Worker("billing", database, options);
+  const worker = new Worker("billing", database, { ...options, start: "first" });
   await assert.rejects(worker.declare(), /has no handler/);
   worker.on("order.*", nothing);
 

@@ -29,6 +29,7 @@ pub(crate) struct Handler {
     rate: Option<String>,
     max_running: Option<usize>,
     per: Option<String>,
+    start: Option<String>,
     burst: Option<u32>,
     limit: Option<String>,
     attempts: Option<u32>,
@@ -80,6 +81,9 @@ impl Handler {
         }
         if let Some(calls) = self.max_running {
             consumer = consumer.max_running(calls);
+        }
+        if self.start.as_deref() == Some("first") {
+            consumer = consumer.start_at_first();
         }
         if let Some(calls) = self.burst {
             consumer = consumer.burst(calls);

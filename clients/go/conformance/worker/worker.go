@@ -26,7 +26,7 @@ type workerOptions struct {
 }
 
 type handlerOptions struct {
-	On, Rate, Per, Limit          string
+	On, Rate, Per, Limit, Start   string
 	Transaction                   *bool
 	Batch, Group, Burst, Attempts int
 	Typed                         bool
@@ -116,6 +116,7 @@ func (o handlerOptions) list() []waljet.HandlerOption {
 	return chosen([]choice[waljet.HandlerOption]{
 		{o.Rate != "", waljet.Rate(starts, units[unit])},
 		{o.MaxRunning != 0, waljet.MaxRunning(o.MaxRunning)},
+		{o.Start == "first", waljet.FromFirstEvent()},
 		{o.Burst != 0, waljet.Burst(o.Burst)},
 		{o.Limit != "", waljet.Limit(o.Limit)},
 		{o.Attempts != 0, waljet.Attempts(o.Attempts)},

@@ -40,9 +40,12 @@ HINTS = {
     "WJ006": "remove the consumers that have no workers any more; `waljet consumers` lists them",
 }
 
-# Older tables have the function, but not its parameter for the stream.
+# Older tables have the function, but not its parameters for these options.
 HINTS_WITH_STREAM = HINTS | {
     "42883": "the option stream needs the tables of waljet 0.3.0; " + INSTALL,
+}
+HINTS_WITH_START = HINTS | {
+    "42883": "the option start of a handler needs the tables of waljet 0.5.0; " + INSTALL,
 }
 
 # libpq drops the code of an error that comes while it connects. With a server in another language, these texts do not
@@ -71,13 +74,18 @@ class Declaration:
         types = ", ".join(literal(handler.pattern) for handler in handlers)
         attempts = str(settings.retries.declared_attempts)
         values = [literal(settings.name), f"ARRAY[{types}]", literal(settings.start or "first"), attempts]
-        if settings.stream is not None:
+        first_types = ", ".join(literal(handler.pattern) for handler in handlers if handler.start == "first")
+        self._hints = HINTS
+        if first_types:
+            values += ["NULL" if settings.stream is None else literal(settings.stream), f"ARRAY[{first_types}]"]
+            self._hints = HINTS_WITH_START
+        elif settings.stream is not None:
             values.append(literal(settings.stream))
+            self._hints = HINTS_WITH_STREAM
         self._sql = f"SELECT waljet.add_consumer({', '.join(values)})"
-        self._hints = HINTS if settings.stream is None else HINTS_WITH_STREAM
         self._access, self._name, self._stream = access, settings.name, settings.stream
-        # The handlers that call other services, unless the user has chosen where a new consumer begins.
-        self._callers = [handler.pattern for handler in handlers if not handler.transaction and settings.start is None]
+        # A new consumer warns of old events, unless the user has chosen where it begins.
+        self._warned_types = [handler.pattern for handler in handlers if settings.start is None]
         self._trial_subject: str | None = None
 
     def explain(self, error: Exception, *, is_first: bool) -> str:
@@ -112,12 +120,12 @@ class Declaration:
         """Returns the subject for the worker's requests."""
         # A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets
         # another one after a rollback.
-        if self._callers and self._trial_subject is None:
+        if self._warned_types and self._trial_subject is None:
             self._trial_subject = str(await self._ask(threads, self._sql, commit=False))
         subject = str(await self._ask(threads, self._sql))
-        callers, self._callers = self._callers, []
-        if callers and subject != self._trial_subject:
-            warning = await warning_about_old_events(partial(self._ask, threads), callers, self._stream)
+        warned_types, self._warned_types = self._warned_types, []
+        if warned_types and subject != self._trial_subject:
+            warning = await warning_about_old_events(partial(self._ask, threads), warned_types, self._stream)
             if warning:
                 log(logging.WARNING, self._name, warning)
         return subject

@@ -23,6 +23,7 @@ class Handler:
     timeout: float
     limits: Limits
     retries: Retries
+    start: str | None
 
     def matches(self, type: str) -> bool:
         """Only for `waljet.testing`. In production the dispatcher chooses the handler."""

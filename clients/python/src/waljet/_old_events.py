@@ -31,10 +31,10 @@ async def warning_about_old_events(ask: Ask, patterns: Sequence[str], stream: st
     else:
         return None
     return (
-        f"this consumer is new, so its handlers without a transaction ({', '.join(patterns)}) get {amount}. "
+        f"this consumer is new, so its handlers ({', '.join(patterns)}) get {amount}. "
         'A new consumer with start="new" gets only the events that follow. To get the old events without this '
         'warning, pass start="first". This consumer now keeps its start, until you remove it with '
-        "`waljet consumers remove`"
+        "`waljet consumers remove`. To give a consumer another name, use `waljet consumers rename`"
     )
 
 

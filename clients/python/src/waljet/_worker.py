@@ -46,7 +46,7 @@ class Worker:
         fair: Tenants take turns, so that the backlog of one does not delay the events of another.
         timeout: Seconds after which a handler has failed.
         start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones. The
-            default is "first", with a warning if a handler without a transaction is about to get old events.
+            default is "first", with a warning if the consumer is about to get old events.
         inbox: Also remembers each event's id, so that an event which the stream gets again has no second effect.
         max_silence: Seconds after which the dispatcher takes a silent worker for dead, from 6 to 3,600. Raise it if a
             handler keeps the GIL or blocks the event loop for longer.
@@ -106,6 +106,7 @@ class Worker:
     def on(
         self,
         *types: str,
+        start: Literal["first"] | None = None,
         transaction: bool = True,
         batch: int | None = None,
         group: int | None = None,
@@ -125,6 +126,8 @@ class Worker:
         in a thread, an `async def` in the event loop. It gets `(event, tx)`, and the worker commits when it returns.
 
         Args:
+            start: With "first", a type that is new to the consumer also gets its kept earlier events. So it does not
+                matter whether a release starts its publishers or its workers first.
             transaction: With False, no transaction is open and the handler gets only the event. It then runs at least
                 once. `event.read()` reads, and `event.transaction()` stores an answer once and finishes the event.
             batch: The handler gets a list of up to so many events that are ready, for one transaction.
@@ -145,6 +148,8 @@ class Worker:
             raise TypeError('on() needs a type, as in @worker.on("order.created")')
         for pattern in types:
             check_pattern(pattern)
+        if start not in (None, "first"):
+            raise ValueError(f"start is {start!r}; expected 'first', since only a Worker can have start='new'")
         check_switch("transaction", transaction)
         if batch is not None:
             check_count("batch", batch, 1000)
@@ -171,7 +176,9 @@ class Worker:
                 if any(handler.pattern == pattern for handler in self._handlers):
                     raise ValueError(f"worker {self.name} has a handler for {pattern}; a second needs its own Worker")
                 self._handlers.append(
-                    Handler(pattern, name, checked, asynchronous, transaction, batch, group, seconds, limits, retries)
+                    Handler(
+                        pattern, name, checked, asynchronous, transaction, batch, group, seconds, limits, retries, start
+                    )
                 )
             self._handlers.sort(key=lambda handler: "*" in handler.pattern)
             return function
@@ -196,9 +203,9 @@ class Worker:
         return wrapper
 
     def declare(self) -> None:
-        """Returns when the worker's types are declared. A program that also publishes calls it first.
+        """Returns when the worker's types are declared.
 
-        An existing consumer skips the events of a type that were committed before that type was declared. The call
+        Unless its handler has `start="first"`, a new type of an existing consumer counts from then on. The call
         starts no handler and needs no NATS. It waits while the database is away.
 
         Raises:

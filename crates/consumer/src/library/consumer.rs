@@ -77,8 +77,8 @@ pub struct Consumer<P> {
     limits: Limits,
     /// Where a new consumer begins, if the service has said so.
     start: Option<Start>,
-    /// Whether this handler has its effect outside the database.
-    calls_provider: bool,
+    /// Whether the types of this handler also get the events from before their declaration.
+    starts_at_first: bool,
     /// Becomes true when the database knows the consumer and its types. All handlers of a worker share it.
     is_declared: watch::Sender<bool>,
     replays: Vec<String>,
@@ -114,7 +114,7 @@ impl<P: Pool + Clone> Consumer<P> {
             claims: Arc::new(ClaimLog::new(Instant::now())),
             limits: Limits::new(DEFAULT_LANES, retries),
             start: None,
-            calls_provider: false,
+            starts_at_first: false,
             is_declared: watch::Sender::new(false),
             replays: Vec::new(),
             accepted: Vec::new(),
@@ -228,16 +228,25 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 
     /// Begins with the oldest event of the stream, which is the default. Without this, a new
-    /// [worker](Self::worker_for) that uses `call` logs a warning, since it would for example mail all past customers.
+    /// [worker](Self::worker_for) logs a warning, since it would for example mail all past customers.
     pub fn with_old_events(mut self) -> Self {
         self.start = Some(Start::First);
         self
     }
 
+    /// Lets this handler of a [worker](Self::worker_for) also get the kept events from before its types were first
+    /// declared. So it does not matter whether a release starts its publishers or its workers first.
+    ///
+    /// It needs the tables and the dispatcher of waljet 0.5.0 or later.
+    pub fn start_at_first(mut self) -> Self {
+        self.starts_at_first = true;
+        self
+    }
+
     /// Returns a future that is ready when the database knows the consumer and its types.
     ///
-    /// A new type counts only for the events that are committed after that. So a program that also publishes has to
-    /// wait for it, while the consumer runs:
+    /// Without [`start_at_first`](Self::start_at_first), a new type counts only for the events that are committed after
+    /// that. A program that also publishes can wait for it, while the consumer runs:
     ///
     /// ```no_run
     /// # async fn serve_requests() -> anyhow::Result<()> { Ok(()) }
@@ -322,12 +331,6 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Asks the dispatcher for up to so many events in a task.
     pub(crate) fn with_batches(mut self, size: usize) -> Self {
         self.batch = Some(size);
-        self
-    }
-
-    /// Notes that the handler has its effect outside the database.
-    pub(crate) fn calling_provider(mut self) -> Self {
-        self.calls_provider = true;
         self
     }
 
@@ -428,15 +431,18 @@ impl<P: Pool + Clone> Consumer<P> {
             group: self.group,
             ..self.handler_limits.read()?
         };
-        let member = Member { handler, deliveries, calls_provider: self.calls_provider };
+        let member = Member { handler, deliveries, starts_at_first: self.starts_at_first };
         let Some(members) = self.team.join(member).await? else { return Ok(None) };
-        let calling = members.iter().filter(|member| member.calls_provider && self.start.is_none());
+        let types_of = |is_meant: &dyn Fn(&Member) -> bool| {
+            members.iter().filter(|member| is_meant(member)).flat_map(|member| member.handler.types.clone()).collect()
+        };
         let declarer = Declarer {
             pool: Arc::new(self.pool),
             name: self.name,
-            types: members.iter().flat_map(|member| member.handler.types.clone()).collect(),
+            types: types_of(&|_| true),
+            first_types: types_of(&|member| member.starts_at_first),
             only_new: self.start == Some(Start::New),
-            warned_types: calling.flat_map(|member| member.handler.types.clone()).collect(),
+            warned_types: types_of(&|_| self.start.is_none()),
             stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
         };

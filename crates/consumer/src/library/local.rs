@@ -34,6 +34,15 @@ pub(crate) async fn run(
         };
         is_declared.send_replace(true);
         may_add = false;
+        if !takeover.added_subjects.is_empty() {
+            tracing::warn!(
+                consumer = service.name,
+                subjects = takeover.added_subjects.join(" "),
+                after = takeover.position.sequence,
+                hint = "to get their earlier events, too, give them a consumer with a name of its own",
+                "new subjects count only from the consumer's position on"
+            );
+        }
         let owned = takeover.owned;
         let guard = Box::pin(service.keeper.guard(owned));
         let stopping = Arc::new(AtomicBool::new(false));

@@ -40,6 +40,7 @@ impl<P> Consumer<P> {
             || self.batch.is_some()
             || self.group.is_some()
             || self.has_inbox
+            || self.starts_at_first
             || self.max_silence.is_some()
             || self.team.has_others();
         let names_stream = !self.subjects.is_empty() || self.stream.is_some();
@@ -55,8 +56,8 @@ impl<P> Consumer<P> {
         } else if reads_stream && !self.types.is_empty() {
             "a worker does not read the stream, expected none of `subject`, `replay`, `accept_gap`".to_owned()
         } else if self.types.is_empty() && needs_worker {
-            "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair`, `group` and limits, \
-             expected for example `.worker_for(\"order.*\")`"
+            "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair`, `group`, \
+             `start_at_first` and limits, expected for example `.worker_for(\"order.*\")`"
                 .to_owned()
         } else if let Some(time) = self.max_silence.filter(|time| !(DEFAULT_SILENCE..=LONGEST_SILENCE).contains(time)) {
             format!("`max_silence` is {time:?}, expected {DEFAULT_SILENCE:?} to an hour")

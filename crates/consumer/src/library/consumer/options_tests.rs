@@ -41,7 +41,8 @@ fn with(worker: Consumer<Database>, option: &str, number: u64) -> Consumer<Datab
         "max_silence" => worker.max_silence(time),
         "retry_for" => worker.retry_for(time),
         "fair" => worker.fair(),
-        "transaction" => worker.calling_provider(),
+        "transaction" => worker,
+        "handler start" => worker.start_at_first(),
         "batch" => worker.with_batches(number as usize),
         "rate" => worker.rate("10/s"),
         "max_running" => worker.max_running(number as usize),
@@ -59,7 +60,7 @@ fn with(worker: Consumer<Database>, option: &str, number: u64) -> Consumer<Datab
 fn works_with(worker: &Consumer<Database>, revision: u64) -> bool {
     let handler = Handler { group: worker.group, ..worker.handler_limits.read().unwrap() };
     let options = Options {
-        members: vec![Member { handler, deliveries: mpsc::channel(1).0, calls_provider: false }],
+        members: vec![Member { handler, deliveries: mpsc::channel(1).0, starts_at_first: false }],
         concurrency: worker.limits.lanes,
         has_inbox: worker.has_inbox,
         max_silence: worker.max_silence,
@@ -76,6 +77,7 @@ async fn each_option_has_its_range_and_its_revision() {
         let name = match (option["of"].as_str().unwrap(), option["name"].as_str().unwrap()) {
             ("handler", "attempts") => "handler attempts",
             ("handler", "retry_for") => "handler retry_for",
+            ("handler", "start") => "handler start",
             (_, name) => name,
         };
         let revision = option["revision"].as_u64().unwrap();

@@ -109,7 +109,7 @@ impl Consumer<PgPool> {
             let ended = call_and_store(handlers, effect, store, &mut delivery).await;
             handlers.report(delivery, ended);
         };
-        handlers.each(self.calling_provider().events().await?, process).await
+        handlers.each(self.events().await?, process).await
     }
 }
 

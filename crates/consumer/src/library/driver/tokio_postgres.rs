@@ -113,7 +113,7 @@ impl Consumer<Database> {
             let ended = call_and_store(handlers, effect, store, &mut delivery).await;
             handlers.report(delivery, ended);
         };
-        handlers.each(self.calling_provider().events().await?, process).await
+        handlers.each(self.events().await?, process).await
     }
 }
 

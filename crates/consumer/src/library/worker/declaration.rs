@@ -17,6 +17,8 @@ pub(crate) struct Declarer {
     pub(crate) pool: Arc<dyn Pool>,
     pub(crate) name: String,
     pub(crate) types: Vec<String>,
+    /// Those of them that also get their earlier events.
+    pub(crate) first_types: Vec<String>,
     pub(crate) only_new: bool,
     /// The patterns of the handlers for which old events deserve a warning.
     pub(crate) warned_types: Vec<String>,
@@ -42,7 +44,7 @@ impl Declarer {
                 Ok(declared) => return Ok(declared),
                 Err(error) => error,
             };
-            if let Some(hint) = hint_at_mistake(&error, self.stream.is_some()) {
+            if let Some(hint) = hint_at_mistake(&error, self) {
                 return Err(Fault::new(DATABASE, self.explain(&error)).hint(hint));
             }
             self.warn_once(&error, &mut has_warned);
@@ -63,16 +65,21 @@ impl Declarer {
     }
 
     async fn add_consumer(&self, end: &str) -> Result<String, SqlError> {
-        // The tables of release 0.2.0 have only the function without a stream.
-        let stream = if self.stream.is_some() { ", $5" } else { "" };
-        let statement = &format!(
-            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{stream})"
-        );
         let start = if self.only_new { "new" } else { "first" };
         let attempts = self.attempts.min(i32::MAX as u32);
         let mut parameters =
             vec![self.name.clone(), json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
-        parameters.extend(self.stream.clone());
+        // Older tables have only the functions with fewer parameters.
+        let more = if self.first_types.is_empty() {
+            parameters.extend(self.stream.clone());
+            if self.stream.is_some() { ", $5" } else { "" }
+        } else {
+            parameters.extend([self.stream.clone().unwrap_or_default(), json!(self.first_types).to_string()]);
+            ", nullif($5, ''), ARRAY(SELECT json_array_elements_text($6::json))"
+        };
+        let statement = &format!(
+            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{more})"
+        );
         timeout(LIMIT, self.transact(statement, &parameters, end)).await.map_err(|_| SqlError::no_answer())??.get(0)
     }
 
@@ -99,9 +106,14 @@ impl Declarer {
 }
 
 /// Returns what to change, if waiting would not help.
-fn hint_at_mistake(error: &SqlError, names_stream: bool) -> Option<&'static str> {
+fn hint_at_mistake(error: &SqlError, declarer: &Declarer) -> Option<&'static str> {
     match error.state.as_deref() {
-        Some("42883") if names_stream => Some("`stream` needs waljet 0.3.0 or later; then run: waljet init --consumer"),
+        Some("42883") if !declarer.first_types.is_empty() => {
+            Some("`start_at_first` needs waljet 0.5.0 or later; then run: waljet init --consumer")
+        }
+        Some("42883") if declarer.stream.is_some() => {
+            Some("`stream` needs waljet 0.3.0 or later; then run: waljet init --consumer")
+        }
         Some("WJ004" | "WJ005" | "WJ006") => {
             Some("correct the worker's settings, or run the command that the error names")
         }

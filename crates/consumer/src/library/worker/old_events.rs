@@ -10,7 +10,7 @@ use crate::library::claim::LIMIT;
 /// A larger outbox would hold the start up.
 const MOST_ROWS: u64 = 1_000_000;
 
-/// Logs how many old events the handlers of `call` get, unless the database shows that there are none.
+/// Logs how many old events the handlers get, unless the database shows that there are none.
 ///
 /// A worker cannot ask the stream itself, so the number is an estimate.
 pub(super) async fn warn(declarer: &Declarer) {
@@ -24,14 +24,9 @@ pub(super) async fn warn(declarer: &Declarer) {
     };
     let hint = "with `.only_new()`, a new consumer gets only the events that follow; to get the old events without \
         this warning, call `.with_old_events()`; this consumer now keeps its start, until you remove it with \
-        `waljet consumers remove`";
+        `waljet consumers remove`; to give a consumer another name, use `waljet consumers rename`";
     let types = patterns.join(", ");
-    tracing::warn!(
-        consumer = declarer.name,
-        types,
-        hint,
-        "this consumer is new, so its handlers of `call` get {amount}"
-    );
+    tracing::warn!(consumer = declarer.name, types, hint, "this consumer is new, so its handlers get {amount}");
 }
 
 /// Returns how many rows of the outbox match, and how many it has.

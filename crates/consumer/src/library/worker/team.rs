@@ -20,8 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) struct Member {
     pub(crate) handler: Handler,
     pub(crate) deliveries: mpsc::Sender<Delivery>,
-    /// Whether it has its effect outside the database.
-    pub(crate) calls_provider: bool,
+    /// Whether its types also get the events from before their declaration.
+    pub(crate) starts_at_first: bool,
 }
 
 /// A handler's link to the others, until it begins.
@@ -81,7 +81,7 @@ mod tests {
 
     fn member(pattern: &str) -> Member {
         let handler = Handler { types: vec![pattern.to_owned()], ..Handler::default() };
-        Member { handler, deliveries: mpsc::channel(1).0, calls_provider: false }
+        Member { handler, deliveries: mpsc::channel(1).0, starts_at_first: false }
     }
 
     #[tokio::test]

@@ -1,0 +1,244 @@
+"""Handlers that come later than their events: `start="first"`, and `waljet consumers backfill`."""
+
+import json
+import os
+import shlex
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any
+
+import pytest
+from rig.consumer import Consumer, Event
+from rig.process import Process, free_port, wait_for
+from rig.programs import Program, registered
+from rig.releases import built
+from rig.servers import program as server
+from rig.service import Service, Setup, running
+from rig.usage import peak_mebibytes
+
+FIRST = {"start": "first"}
+UNFINISHED = """SELECT FROM waljet.consumer_type WHERE name = %s AND (backfill IS NOT NULL OR needs_check)
+    UNION ALL SELECT FROM waljet.consumer_event JOIN waljet.consumer ON id = consumer WHERE name = %s"""
+
+
+def events(kind: str, count: int = 3) -> list[Event]:
+    return [Event(f"{kind}-{n % 2}", event_type=kind) for n in range(count)]
+
+
+def deploy(consumer: Consumer, *kinds: str, first: tuple[str, ...] = (), program: Program | None = None) -> Process:
+    """The workers of earlier releases keep running."""
+    program = program or registered()["psycopg"]
+    return consumer.start(program, kinds=["plain", *kinds, *first], limits=dict.fromkeys(first, FIRST))
+
+
+def pass_over(*consumers: Consumer) -> None:
+    """Returns when the stored positions have passed all events so far."""
+    markers = [Event("marker") for _ in consumers]
+    for consumer, marker in zip(consumers, markers, strict=True):
+        consumer.publish(marker)
+    for consumer, marker in zip(consumers, markers, strict=True):
+        consumer.wait_for_effects(marker)
+    marks = """SELECT FROM waljet.consumer_done JOIN waljet.consumer_position USING (consumer)
+        JOIN waljet.consumer ON id = consumer WHERE name = ANY (%s) AND sequence > done_to"""
+    names = [consumer.name for consumer in consumers]
+    wait_for("the positions", lambda: not consumers[0].service.sql(marks, [names]))
+
+
+def check_effects(consumer: Consumer, *left_out: Event) -> None:
+    expected = [event for event in consumer.published if event not in left_out]
+    consumer.wait_for_effects(*expected)
+    wait_for("the end of the backfills", lambda: not consumer.service.sql(UNFINISHED, [consumer.name] * 2))
+    assert consumer.faults(expected) == {}
+
+
+def backfill(consumer: Consumer, kind: str, *flags: str) -> tuple[int, int]:
+    """Returns the number of its events, and of those in doubt."""
+    command = "consumers", "backfill", consumer.name, f"{consumer.name}.{kind}", "--json", "--yes"
+    report = json.loads(consumer.service.waljet(*command, *flags))
+    return report["events"], report["in_doubt"]
+
+
+def causes(consumer: Consumer) -> dict[str, Any]:
+    [own] = [one for one in json.loads(consumer.service.waljet("consumers", "--json")) if one["name"] == consumer.name]
+    return {cause["cause"]: cause for cause in own["causes"]}
+
+
+def start_waljet(service: Service, name: str, *arguments: str, version: str | None = None) -> Process:
+    variables = {
+        "WALJET_POSTGRES__URL": service.postgres.url(),
+        "WALJET_NATS__URL": service.nats.url,
+        "WALJET_DISPATCH__LISTEN": f"127.0.0.1:{free_port()}",
+    }
+    path = built(version).program if version else server("WALJET_PROGRAM")
+    return Process(service.folder / name, [path, *arguments], variables=variables)
+
+
+@pytest.mark.slow
+def test_a_publisher_may_restart_before_its_worker(service: Service, programs: list[Program]) -> None:
+    one_of_each_language = {program.folder: program for program in reversed(programs)}.values()
+    with ExitStack() as cleanup:
+        pairs = [(cleanup.enter_context(closing(Consumer(service, "late"))), one) for one in one_of_each_language]
+        for consumer, program in pairs:
+            deploy(consumer, program=program)
+            consumer.publish(*(Event("order", event_type=kind) for kind in ["plain", "paid", "sent", "paid"]))
+        pass_over(*(consumer for consumer, _ in pairs))
+        for consumer, program in pairs:
+            deploy(consumer, first=("paid", "sent"), program=program)
+            consumer.publish(Event("order", event_type="sent"), Event("order"))
+        for consumer, _ in pairs:
+            check_effects(consumer)
+
+
+@pytest.mark.slow
+def test_skipped_events_are_reported_with_a_command_that_repeats_nothing(consumer: Consumer) -> None:
+    service, paid = consumer.service, f"{consumer.name}.paid"
+    deploy(consumer)
+    consumer.publish(*events("paid", 5))
+    pass_over(consumer)
+    deploy(consumer, "paid", "unused")
+    hint = wait_for("the report", lambda: causes(consumer).get("skipped events"))["hint"]
+    assert any(hint in dispatcher.log.read_text() for dispatcher in service.dispatchers)
+    assert f"consumers backfill {consumer.name} {paid}" in service.waljet("trace", consumer.published[0].id)
+
+    dry_run = start_waljet(service, f"{consumer.name}-count", "consumers", "backfill", consumer.name, paid)
+    assert dry_run.wait() == 2
+    assert "would get 5 events" in dry_run.log.read_text()
+    for count in 5, 0:
+        assert f"{count} events" in service.waljet(*shlex.split(hint)[1:])
+    check_effects(consumer)
+    assert backfill(consumer, "*") == (0, 0)
+    check_effects(consumer)
+    assert "skipped events" not in causes(consumer)
+
+
+@pytest.mark.slow
+def test_a_wider_pattern_gets_only_what_no_type_has_covered(consumer: Consumer) -> None:
+    service, paid = consumer.service, f"{consumer.name}.paid"
+    before_the_consumer, dropped = events("sent"), events("paid")
+    consumer.publish(*before_the_consumer)
+    deploy(consumer)
+    release = deploy(consumer, "paid")
+    consumer.publish(*events("paid"), *events("sent"))
+    pass_over(consumer)
+
+    # The release is rolled back, but its publisher goes on.
+    release.stop()
+    consumer.publish(*dropped)
+    pass_over(consumer)
+    wait_for("the missing handler", lambda: "no handler" in causes(consumer))
+    service.waljet("consumers", "drop-type", consumer.name, paid, "--yes")
+    check_effects(consumer, *dropped, *(event for event in consumer.published if event.event_type == "sent"))
+    consumer.publish(*events("paid"))
+    service.sql("SELECT waljet.schedule(%s, 'timer', now())", [f"{consumer.name}.due"])
+    fired = "SELECT id::text FROM outbox WHERE aggregate_type = %s AND event_type = 'due'"
+    consumer.published.append(
+        Event("timer", id=wait_for("the timer", lambda: service.sql(fired, [consumer.name]))[0][0])
+    )
+    pass_over(consumer)
+
+    deploy(consumer, first=("*",))
+    check_effects(consumer, *before_the_consumer, *dropped)
+
+
+@pytest.mark.slow
+def test_events_from_before_the_record_need_a_time(consumer: Consumer) -> None:
+    service, old = consumer.service, events("paid-early")
+    deploy(consumer)
+    consumer.publish(*old)
+    service.sql("UPDATE waljet.consumer_declaration SET recorded_since = now() WHERE name = %s", [consumer.name])
+    consumer.publish(*events("paid-late", 2))
+    pass_over(consumer)
+    deploy(consumer, "paid-*")
+    assert "--yes" not in wait_for("the report", lambda: causes(consumer).get("skipped events"))["hint"]
+    assert backfill(consumer, "paid-*") == (2, 3)
+    check_effects(consumer, *old)
+    assert backfill(consumer, "paid-early", "--since", "1h") == (3, 3)
+    check_effects(consumer)
+    assert backfill(consumer, "paid-*", "--since", "1h") == (0, 0)
+    check_effects(consumer)
+
+
+@pytest.mark.slow
+def test_a_handler_for_an_old_type_is_no_problem_and_a_skip_ends_a_backfill(consumer: Consumer) -> None:
+    service, news = consumer.service, f"{consumer.name}.news"
+    unwanted = [Event(str(n), event_type="news") for n in range(1000)]
+    # For a consumer with start="new", a type is old if it has existed before that consumer.
+    consumer.publish(unwanted[0])
+    deploy(consumer)
+    consumer.publish(*unwanted[1:])
+    pass_over(consumer)
+    deploy(consumer, "news")
+    check_effects(consumer, *unwanted)
+    assert "skipped events" not in causes(consumer)
+
+    service.waljet("consumers", "pause", consumer.name, news)
+    assert backfill(consumer, "news") == (999, 0)
+    wait_for("the first batch", lambda: len(service.sql(UNFINISHED, [consumer.name] * 2)) > 1)
+    assert "backfill" in causes(consumer)
+    service.waljet("consumers", "skip", consumer.name, news, "--reason", "a mistake", "--yes")
+    service.waljet("consumers", "resume", consumer.name)
+    assert backfill(consumer, "news") == (0, 0)
+    check_effects(consumer, *unwanted)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_rewound", [False, True])
+def test_release_0_4_0_can_take_over_in_the_middle_of_a_backfill(is_rewound: bool) -> None:
+    with running(Setup()) as service, closing(Consumer(service, "rollback")) as consumer, ExitStack() as cleanup:
+        paid = [Event(str(n), event_type="paid") for n in range(1500)]
+        deploy(consumer)
+        consumer.publish(*paid[:1000])
+        pass_over(consumer)
+        [(middle,)] = service.sql("SELECT now()")
+        consumer.publish(*paid[1000:])
+        service.waljet("wait")
+        service.waljet("consumers", "pause", consumer.name)
+        deploy(consumer, first=("paid",))
+        wait_for("the first batch", lambda: len(service.sql(UNFINISHED, [consumer.name] * 2)) > 1)
+        for dispatcher in service.dispatchers:
+            dispatcher.kill()
+
+        older = start_waljet(service, "older", "dispatch", version="0.4.0")
+        cleanup.callback(older.kill)
+        if is_rewound:
+            rewind = "consumers", "rewind", consumer.name, "--since", middle.isoformat(), "--yes"
+            assert start_waljet(service, "rewind", *rewind, version="0.4.0").wait() == 0
+        service.waljet("consumers", "resume", consumer.name)
+        consumer.publish(*events("paid"))
+        pass_over(consumer)
+        consumer.wait_for_effects(paid[0])
+        assert "0.5.0" in causes(consumer)["backfill"]["what"]
+        older.stop()
+        service.dispatchers[0].start()
+        service.waljet("wait", "--timeout", "50s")
+        assert consumer.faults(consumer.published) == {}
+
+
+@pytest.mark.long
+def test_a_large_backfill_needs_little_memory_and_other_aggregates_continue() -> None:
+    """WALJET_BACKFILL_EVENTS sets the size of the stream. Each tenth event is backfilled."""
+    size = int(os.environ.get("WALJET_BACKFILL_EVENTS", "1000000"))
+    with running(Setup()) as service, closing(Consumer(service, "large")) as consumer:
+        deploy(consumer)
+        service.sql(
+            """INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+            SELECT %s, n, CASE n %% 10 WHEN 0 THEN 'bulk' ELSE 'other' END, jsonb_build_object('text', repeat('x', 200))
+            FROM generate_series(1, %s) n""",
+            [consumer.name, size],
+        )
+        has_passed = partial(service.sql, "SELECT FROM waljet.consumer_position WHERE done_to >= %s", [size])
+        wait_for("the consumer to pass over them", has_passed, 1200)
+        deploy(consumer, first=("bulk",))
+
+        # For each new event: how many events of the backfill have come between its commit and its effect.
+        overtaken: list[int] = []
+        while service.sql(UNFINISHED, [consumer.name] * 2):
+            consumer.publish(event := Event("new"))
+            [(before,)] = service.sql("SELECT coalesce(max(n), 0) FROM effect")
+            own = partial(service.sql, "SELECT n FROM effect WHERE n > %s AND event_id = %s", [before - 5000, event.id])
+            overtaken.append(wait_for("the effect of a new event", own)[0][0] - before)
+        peak, expected = peak_mebibytes(consumer.owner().pid), size // 10 + len(overtaken)
+        print(f"{peak:.0f} MiB; {len(overtaken)} new events, each behind at most {max(overtaken)} earlier ones")
+        assert service.sql("SELECT count(*), count(DISTINCT event_id) FROM effect") == [(expected, expected)]
+        assert max(overtaken) < 5000
+        assert peak <= 64
