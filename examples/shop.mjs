@@ -15,7 +15,7 @@ worker.on("order.created", async (event, tx) => {  // what you write through tx 
   await tx.query("INSERT INTO invoice VALUES ($1, $2)", [event.aggregateId, event.data.total]);
   console.log(`invoice for order ${event.aggregateId}`);
 });
-await worker.declare();                // before the first event of its types
+await worker.declare();                // creates the consumer
 
 const client = await pool.connect();
 await client.query("BEGIN");           // the order and its event are one transaction
