@@ -9,7 +9,6 @@ use crate::pages::{Terminal, prints};
 
 /// Only the process of production has this name. All other commands have another one.
 const PRODUCTION: &str = "WALJET_SERVE__NAME=production waljet serve";
-const DEV: &str = "WALJET_POSTGRES__SOURCE=poll waljet dev";
 const COMMANDS: [&str; 3] = ["init", "check", "status"];
 const PARTS: [&str; 3] = ["run --with dispatch", "deliver", "dispatch"];
 const HAS_HAD_RELAY: &str = "pg_stat_get_tuples_updated('waljet.checkpoint'::regclass) > 0";
@@ -93,15 +92,17 @@ async fn run_after_serve_continues_after_a_crash_until_serve_is_back() -> Result
 }
 
 async fn check(rig: &Rig, source: &str, (kind, flags, answer): (Kind, &str, &str)) -> Result<()> {
-    let (mut terminal, url) = (shell(rig, source)?, rig.postgres.url());
-    let of_dev = refusal(&terminal, DEV, "other-installation").await?;
+    // `waljet dev` refuses any other source.
+    let (mut terminal, url) = (shell(rig, "poll")?, rig.postgres.url());
+    let of_dev = refusal(&terminal, "waljet dev", "other-installation").await?;
     if let Ok(declare) = hint(&of_dev, answer) {
         terminal.run(declare)?;
-        becomes_ready(rig, &terminal, DEV).await?;
+        becomes_ready(rig, &terminal, "waljet dev").await?;
         ensure!(!holds(&url, FIRED).await?);
         return Ok(());
     }
 
+    terminal.run(&format!("export WALJET_POSTGRES__SOURCE={source}"))?;
     let mut refusals = Vec::new();
     if kind == Kind::Original {
         all_work(rig, &mut terminal, flags).await?;
