@@ -30,9 +30,10 @@ pub(crate) use self::settings::CHECKPOINT;
 use self::turn::Turns;
 use crate::machine::command::UserCommand;
 use crate::nats::Nats;
-use crate::plan::{AtFailure, AtGap, Plan, Role};
+use crate::plan::{AtGap, Plan};
 use crate::probes::Probes;
 use crate::process;
+use crate::role::{AtFailure, Role};
 use crate::supervisor::supervise;
 
 /// The program around a [`Dev`].

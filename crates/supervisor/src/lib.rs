@@ -19,6 +19,7 @@ mod parts;
 mod plan;
 mod probes;
 pub mod process;
+mod role;
 pub mod run;
 pub mod serve;
 pub mod servers;
@@ -28,4 +29,5 @@ mod standby;
 mod state;
 mod supervisor;
 
-pub use plan::{AtGap, Role};
+pub use plan::AtGap;
+pub use role::Role;

@@ -22,8 +22,9 @@ use waljet_pipeline::error::NOT_DRAINED;
 use waljet_relay::service::Service;
 
 use self::threads::Threads;
-use crate::plan::{AtFailure, AtGap, Gaps, Plan, Prepared, Role};
+use crate::plan::{AtGap, Gaps, Plan, Prepared};
 use crate::process::{CompanionHandles, MainPart};
+use crate::role::{AtFailure, Role};
 use crate::{deliverer, dispatcher};
 
 /// The pause before a relay starts again that has ended. An operator may have repaired something meanwhile.

@@ -8,7 +8,6 @@ use futures_util::future::LocalBoxFuture;
 use waljet_config::{Config, Inputs};
 use waljet_deliver::Company;
 use waljet_job::{Failure, Job};
-use waljet_ops::init::Parts;
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
 
@@ -16,6 +15,7 @@ use crate::machine::command::UserCommand;
 use crate::nats::Nats;
 use crate::probes::Probes;
 use crate::process::CompanionHandles;
+use crate::role::{AtFailure, Role};
 
 /// What a process runs, and how.
 pub(crate) struct Plan<'a> {
@@ -32,17 +32,6 @@ pub(crate) struct Plan<'a> {
     pub(crate) traces: Option<&'a Traces>,
 }
 
-/// The parts of a process.
-#[derive(Clone, Copy, Debug)]
-pub enum Role {
-    /// The relay, and these parts beside it.
-    Relay(Parts),
-    /// Only the dispatcher.
-    Dispatcher,
-    /// Only the deliverer.
-    Deliverer,
-}
-
 /// What the command line says about gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtGap {
@@ -54,17 +43,6 @@ pub enum AtGap {
     AcceptOnce,
     /// Webhooks never wait at a gap. For the other parts, the set-up decides.
     AcceptForWebhooks,
-}
-
-/// What follows a fault that needs a person.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AtFailure {
-    /// The process ends, and its exit code says whether all events are confirmed.
-    Exit,
-    /// All parts stop, and [`Installation::recover`] decides.
-    Recover,
-    /// The probes show it, and the step is repeated, so that the user's command keeps running.
-    Wait,
 }
 
 /// The database of a process, over all turns.

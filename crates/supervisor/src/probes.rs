@@ -16,8 +16,8 @@ use waljet_relay::assemble::RelayStatus;
 use waljet_relay::service::{OnGap, RelayHandle, Service};
 
 use crate::deliverer;
-use crate::plan::{AtFailure, Role};
 use crate::process::{CompanionHandles, Host, MainPart};
+use crate::role::{AtFailure, Role};
 
 /// The pause before a step is repeated.
 const AGAIN: Duration = Duration::from_secs(1);

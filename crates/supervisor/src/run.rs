@@ -17,9 +17,10 @@ use waljet_relay::service::{OnGap, unreached};
 use waljet_relay::spans::Traces;
 
 use crate::nats::Nats;
-use crate::plan::{AtFailure, AtGap, Installation, Plan, Prepared, Role, Turn};
+use crate::plan::{AtGap, Installation, Plan, Prepared, Turn};
 use crate::probes::Probes;
 use crate::process::Host;
+use crate::role::{AtFailure, Role};
 use crate::supervisor::supervise;
 
 /// For how long the probes stay closed while the database is silent.

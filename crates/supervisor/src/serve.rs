@@ -25,9 +25,10 @@ use self::settings::Base;
 use self::turn::ServeTurn;
 use crate::machine::command::UserCommand;
 use crate::nats::Nats;
-use crate::plan::{AtFailure, AtGap, Installation, Plan, Role, Turn};
+use crate::plan::{AtGap, Installation, Plan, Turn};
 use crate::probes::Probes;
 use crate::process::Host;
+use crate::role::{AtFailure, Role};
 use crate::supervisor::supervise;
 
 /// What the command line asks for.

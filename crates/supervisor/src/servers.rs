@@ -7,9 +7,9 @@ use waljet_config::Config;
 use waljet_job::Job;
 use waljet_ops::servers::{Access, Choice, Load};
 
-use crate::plan::{AtFailure, Role};
 use crate::probes::Probes;
 use crate::process::Host;
+use crate::role::{AtFailure, Role};
 
 /// Makes the final choice. While a server does not answer, the probes of the process say so.
 pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a dyn Host) -> Job<'a, ()> {

@@ -15,7 +15,8 @@ use waljet_pipeline::error::NOT_DRAINED;
 use crate::machine::command::Phases;
 use crate::nats::{Nats, Server};
 use crate::parts::TurnParts;
-use crate::plan::{AtFailure, AtGap, Plan, Turn, Waited};
+use crate::plan::{AtGap, Plan, Turn, Waited};
+use crate::role::AtFailure;
 use crate::state::{Event, Lifecycle, State};
 
 /// Runs until the parts and the user's command have ended. Returns the exit code of that command.
