@@ -38,6 +38,9 @@ const INCIDENTS: usize = 10;
 /// The outbox has so many rows before the installation. They are no events, and stay.
 const OLD_ROWS: usize = 3;
 
+/// No other writer uses this key.
+const SLOW_KEY: u8 = 5;
+
 /// A mistake that is made on purpose, to show that the simulation finds it. Release 0.4.0 has the first two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
@@ -59,13 +62,15 @@ struct Installation {
     capacity: u64,
     /// Otherwise only the messages expire.
     deletes_rows: bool,
+    /// Whether a transaction stays open during every second life of a process.
+    has_slow_writer: bool,
     mistake: Option<Mistake>,
     log: RefCell<Vec<String>>,
 }
 
 impl Installation {
     fn new(seed: u64, mistake: Option<Mistake>) -> Self {
-        let [polls, has_own_broker, deletes_rows] = [1, 2, 4].map(|bit| seed & bit != 0);
+        let [polls, has_own_broker, deletes_rows, has_slow_writer] = [1, 2, 4, 32].map(|bit| seed & bit != 0);
         let mut server = Server::default();
         let xid = server.begin();
         let rows = (0..OLD_ROWS).map(|_| server.insert(0, xid)).collect();
@@ -92,6 +97,7 @@ impl Installation {
             has_own_broker,
             capacity: if seed & 8 == 0 { 4_000 } else { 1 << 30 },
             deletes_rows,
+            has_slow_writer,
             mistake,
             log: RefCell::new(vec![format!("polls: {polls}, own broker: {has_own_broker}, deletes: {deletes_rows}")]),
         }
@@ -104,7 +110,12 @@ impl Installation {
     async fn live(&self, random: &mut Rng) -> Result<(), String> {
         let mut backups: Vec<Backup> = Vec::new();
         self.run_until(sleep(Duration::from_millis(300)), random.fork()).await?;
-        for _ in 0..INCIDENTS {
+        for incident in 0..INCIDENTS {
+            let slow = (self.has_slow_writer && incident % 2 == 0).then(|| {
+                let mut server = self.world.server.lock().unwrap();
+                let xid = server.begin();
+                (xid, server.insert(SLOW_KEY, xid))
+            });
             // A short life ends during the repair. In a quiet one, all events expire.
             let life = if random.u8(..3) == 0 { random.u64(1..400) } else { random.u64(400..8_000) };
             let (mut writers, until) = (JoinSet::new(), Instant::now() + Duration::from_secs(60));
@@ -121,6 +132,9 @@ impl Installation {
             };
             self.run_until(meanwhile, random.fork()).await?;
             writers.shutdown().await;
+            if let Some((xid, row)) = slow {
+                self.world.server.lock().unwrap().end(xid, vec![row]);
+            }
             self.suffer(&mut backups, random);
         }
         self.run_until(sleep(Duration::from_secs(15)), random.fork()).await?;
@@ -158,7 +172,7 @@ fn the_simulation_detects_each_mistake() {
     for (mistake, first) in [
         (CatchUpAsksOnlyTheStream, 0),
         (PositionPassesTheJournal, 93),
-        (BoundaryIgnoresWriters, 152),
+        (BoundaryIgnoresWriters, 32),
         (HolesAreIgnored, 4),
     ] {
         let shows = |seed| simulate(seed, Some(mistake)).err().filter(|_| simulate(seed, None).is_ok());
