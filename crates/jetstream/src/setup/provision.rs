@@ -3,7 +3,6 @@
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde_json::{Map, Value};
-use tracing::warn;
 use waljet_fault::{Action, Fault, command, shell_word};
 use waljet_stream::{Copies, RefillNote, note_copies};
 
@@ -100,6 +99,9 @@ pub struct Done {
     pub what: String,
     /// Whether it was created.
     pub outcome: Outcome,
+    /// What the operator has to know about its settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The result for an object.
@@ -137,21 +139,26 @@ pub fn init<'a>(
     Box::pin(async move {
         let connection = Connection::open(nats, &[], Reconnect::Once).await?;
         let (api, name) = (Api::new(&connection, nats, nats.connect_timeout), &options.stream);
-        let outcome = match api.find_stream("read the stream", name).await? {
+        let (outcome, warning) = match api.find_stream("read the stream", name).await? {
             None => create(&api, options, inherited).await?,
             Some(info) => {
                 let wanted = inherited.filter(|_| info.allows_journal()).map(|_| RefillNote::default());
                 if wanted.is_some() != info.note().is_some() {
                     api.set_note(name, wanted.as_ref()).await.ok();
                 }
-                Outcome::Existed
+                (Outcome::Existed, None)
             }
         };
-        Ok(vec![Done { what: format!("stream {name:?}"), outcome }])
+        Ok(vec![Done { what: format!("stream {name:?}"), outcome, warning }])
     })
 }
 
-async fn create(api: &Api, options: &StreamOptions, inherited: Option<&Inherited>) -> Result<Outcome, Fault> {
+/// Creates the stream, and returns the [warning](Done::warning) with the outcome.
+async fn create(
+    api: &Api,
+    options: &StreamOptions,
+    inherited: Option<&Inherited>,
+) -> Result<(Outcome, Option<String>), Fault> {
     let (name, planned) = (&options.stream, planned(api, options));
     let create = |mut settings: Value| async move {
         if let Some(Inherited { note, copies, .. }) = inherited {
@@ -164,20 +171,25 @@ async fn create(api: &Api, options: &StreamOptions, inherited: Option<&Inherited
     let mut created = create(edited.clone().unwrap_or_else(|| planned.clone())).await;
     // Somebody may have raised them while no relay ran.
     let limits = edited.as_ref().map(|settings| edits::other_limits(settings, &planned).join(", "));
-    if let Some(limits) = limits.filter(|limits| !limits.is_empty() && created.is_ok()) {
-        let hint =
-            format!("if they are out of date, change them before the refill: nats stream edit {}", shell_word(name));
-        warn!(stream = name, limits, hint, "the new stream has the limits that the relay last saw on the lost one");
-    }
+    let mut warning = limits.filter(|limits| !limits.is_empty()).map(|limits| {
+        format!(
+            "stream {name:?} has the limits that the relay last saw on the lost one ({limits}); if they are out of \
+             date, change them before the refill: nats stream edit {}",
+            shell_word(name)
+        )
+    });
     // The new server may be smaller or older than the lost one.
     if let (Some(settings), Err(ApiError::Broker { description, .. })) = (edited, &created) {
-        warn!(stream = name, error = description, %settings, "the server refuses the settings of the lost stream, so the new one gets the configured ones");
+        warning = Some(format!(
+            "stream {name:?} has the configured settings, because the server answered {description:?} to those of the \
+             lost one: {settings}"
+        ));
         created = create(planned).await;
     }
     match created {
-        Ok(()) => Ok(Outcome::Created),
+        Ok(()) => Ok((Outcome::Created, warning)),
         // Another client has just created it with other settings.
-        Err(ApiError::Broker { err_code: 10058, .. }) => Ok(Outcome::Existed),
+        Err(ApiError::Broker { err_code: 10058, .. }) => Ok((Outcome::Existed, None)),
         Err(ApiError::Broker { err_code, description }) => Err(refused(api, options, err_code, &description).await),
         Err(error) => Err(error.fault(&format!("create stream {name:?}"), name)),
     }

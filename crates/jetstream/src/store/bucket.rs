@@ -79,10 +79,10 @@ impl Bucket {
             "allow_direct": true,
         });
         if api.find_stream("read the bucket", &stream).await?.is_some() {
-            return Ok(Done { what, outcome: Outcome::Existed });
+            return Ok(Done { what, outcome: Outcome::Existed, warning: None });
         }
         api.create_stream(&stream, &settings).await.map_err(|error| error.fault("create the bucket", &stream))?;
-        Ok(Done { what, outcome: Outcome::Created })
+        Ok(Done { what, outcome: Outcome::Created, warning: None })
     }
 
     async fn api(&self) -> Result<(Client, Api), Fault> {

@@ -55,6 +55,7 @@ pub(super) async fn create(
     let report = |done: &waljet_jetstream::Done| {
         let is_new = done.outcome == waljet_jetstream::Outcome::Created;
         reporter.step(if is_new { Step::Created(&done.what) } else { Step::Exists(&done.what) });
+        done.warning.iter().for_each(|warning| reporter.warn(warning));
         is_new
     };
     let inherited = journal::for_new_stream(relay).await?;
