@@ -26,19 +26,32 @@ const REST: u32 = 100;
 /// The longest such pause. That time includes the wait for open transactions.
 const LONGEST_REST: Duration = Duration::from_secs(3600);
 
+/// The most intervals between two questions whether a boundary is due.
+const MOST_QUIET: u64 = 64;
+
 /// Looks after the boundary while the relay runs.
+///
+/// A boundary usually becomes due soon after the stream has changed. So the pauses double while the stream stays as it is.
 pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views: &Views) -> Infallible {
     let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
     let servers = Servers { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
-    let mut logged = None;
+    let (mut logged, mut seen, mut quiet) = (None, None, 0_u64);
     servers.checkpoint_changed().await;
     loop {
+        let messages = views.sink.borrow().messages;
+        let now = (views.is_reading(), views.checkpoint().stream_sequence, messages);
+        quiet = if seen.replace(now) == Some(now) { quiet + 1 } else { 1 };
+        let asks = quiet.is_power_of_two() || quiet.is_multiple_of(MOST_QUIET);
         let draw = async {
-            let is_due = views.is_reading() && Boundary::is_due(&journal).await?;
-            if is_due { Boundary::draw(&journal, &servers).await } else { Ok(()) }
+            let is_due = asks && views.is_reading() && Boundary::is_due(&journal).await?;
+            if is_due { Boundary::draw(&journal, &servers).await.map(|()| true) } else { Ok(false) }
         };
-        match draw.await {
-            Ok(()) => logged = None,
+        let was_due = draw.await;
+        if !matches!(was_due, Ok(false)) {
+            quiet = 0;
+        }
+        match was_due {
+            Ok(_) => logged = None,
             // The relay reports a server that is away, and the checks report a journal that cannot be used.
             Err(fault) if !views.is_reading() || fault.code == JOURNAL || logged == Some(fault.code) => {}
             Err(fault) => {

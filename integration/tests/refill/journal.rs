@@ -2,8 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{
-    LIMIT, edit_stream, found_warning, good, insert, newest, remedy, run_cli, sql_on, until_true,
+    LIMIT, broker, edit_stream, found_warning, good, insert, nap, newest, remedy, run_cli, sql_on, until_true,
 };
+use waljet_testbed::STREAM;
 
 use super::losses::{by_sequence, cut_power, lose_disk, until_journaled};
 use crate::workers::url;
@@ -96,5 +97,25 @@ async fn check_says_which_setting_turns_the_journal_off() -> Result<()> {
     ensure!(good(&rig).await?.contains("off, because stream \"OUTBOX\" has a limit for each subject"));
     rig.set("publisher.mode", "lanes")?;
     ensure!(good(&rig).await?.contains("off, because publisher.mode is \"lanes\""));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_relay_rarely_asks_for_its_boundary_and_still_draws_the_next_one() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("retention.interval", "100ms")?;
+    rig.up().await?;
+    until_true(&rig, "SELECT boundary IS NOT NULL FROM waljet.journal").await?;
+    sql_on(&rig, "ALTER SYSTEM SET log_statement = 'all'").await?;
+    sql_on(&rig, "SELECT pg_reload_conf()").await?;
+    let questions = || rig.postgres.log().matches("AS settled_to").count();
+    // Forty intervals.
+    nap(4000).await;
+    ensure!(questions() < 20, "{} questions", questions());
+    insert(&rig, 1..=2).await?;
+    until_journaled(&rig, 2).await?;
+    broker(&rig).await?.get_stream(STREAM).await?.purge().await?;
+    until_true(&rig, "SELECT settled_to = 2 FROM waljet.journal").await?;
+    ensure!(questions() > 0, "the log does not show the question");
     Ok(())
 }
