@@ -57,6 +57,7 @@ pub use setup::check::check;
 pub use setup::consumer::{check_dispatcher, init_consumer};
 pub use setup::deliver::{DELIVER_SQL, init_deliver};
 pub use setup::grant::holders::{Duty, Holders};
+pub use setup::grant::journal::{check_journal_reader, journal_grants, journal_grants_sql};
 pub use setup::grant::{
     CLEAN_UP, CleansUp, Grant, RoleKind, attempt_grant, check_clean_up, connect_grant, connect_grant_sql,
     consumer_grants, deliverer_grants, dispatcher_grants, grant, let_replicate, long_job_grant, mover_grants,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, run_cli, until_true, wal_end};
+use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, run_cli, sql_on, until_true, wal_end};
 use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
 use super::losses::{SMALL_FILES, by_sequence, cut_power, damage_first_file, until_holes, until_journaled};
@@ -140,8 +140,9 @@ async fn a_purge_beside_a_stopped_relay_is_no_hole_while_the_server_keeps_runnin
 }
 
 /// Damages events that workers and webhooks have not read, and repairs the stream once they have reached the hole.
-async fn repair_reaches_readers(pair: &Pair) -> Result<()> {
+async fn repair_reaches_readers(pair: &Pair, owner: &str) -> Result<()> {
     let test = async |shop: &mut Shop| {
+        sql_on(&shop.rig, &format!("ALTER TABLE waljet.journal OWNER TO {owner}")).await?;
         shop.place(1..=2).await?;
         shop.check_effects(2).await?;
         shop.restart(&["run"])?;
@@ -166,12 +167,17 @@ async fn repair_reaches_readers(pair: &Pair) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_the_printed_repair_workers_and_webhooks_get_each_event_in_order() -> Result<()> {
-    repair_reaches_readers(&Pair::newest()?).await
+    repair_reaches_readers(&Pair::newest()?, "postgres").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn webhooks_also_wait_at_a_hole_if_the_journal_has_another_owner() -> Result<()> {
+    repair_reaches_readers(&Pair::newest()?, "waljet").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hole_that_the_oldest_server_does_not_list_is_repaired_too() -> Result<()> {
-    repair_reaches_readers(&Pair::oldest()?).await
+    repair_reaches_readers(&Pair::oldest()?, "postgres").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

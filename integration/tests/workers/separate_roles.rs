@@ -153,3 +153,26 @@ async fn check_requires_the_grants_of_a_part_only_from_the_role_that_runs_it() -
     ensure!(!good(&rig).await?.contains("long jobs"));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_lets_dispatcher_and_deliverer_read_the_journal_and_check_misses_that() -> Result<()> {
+    let mut rig = relay().await?;
+    rig.allow_webhooks()?;
+    declare(&rig).await?;
+    for (role, flags) in [("dispatcher", "--consumer --dispatcher"), ("deliverer", "--deliver --grant-to")] {
+        let may_read = format!("SET ROLE {role}; SELECT FROM waljet.journal, waljet.journal_page, waljet.store_lease");
+        let revoke = format!("REVOKE SELECT ON waljet.journal_page FROM {role}");
+        as_owner(&rig, &format!("init {flags} {role}")).await?;
+        sql_on(&rig, &may_read).await?;
+        sql_on(&rig, &revoke).await?;
+        let checked = run_as(&rig, role, "check").await?.out;
+        let advice = checked.lines().skip_while(|line| !line.contains("does not read the journal")).nth(1);
+        let advice = advice.context(checked.clone())?.replace("hint: ", "");
+        for repair in [advice, as_owner(&rig, &format!("init --print {flags} {role}")).await?] {
+            for sql in [&revoke, &repair, &may_read] {
+                sql_on(&rig, sql).await?;
+            }
+        }
+    }
+    Ok(())
+}

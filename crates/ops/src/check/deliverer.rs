@@ -6,7 +6,7 @@ use waljet_config::Config;
 use waljet_deliver::{Prepared, Targets};
 use waljet_fault::{Check, Fault, command, shell_option, shell_word};
 use waljet_job::units::format_duration;
-use waljet_postgres::{Duty, Holders, deliverer_grants};
+use waljet_postgres::{Duty, Holders, check_journal_reader, deliverer_grants};
 
 use crate::webhooks::{missing_headers, source};
 
@@ -17,6 +17,8 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
     }];
     checks.push(targets(config, duty).await.unwrap_or_else(|fault| Check::fault(TARGETS, fault)));
     checks.push(retention(config).await.unwrap_or_else(|fault| Check::fault(RETENTION, fault)));
+    let database = &config.relay.source.connect;
+    checks.extend(Box::pin(check_journal_reader(database, &deliverer_grants())).await.unwrap_or_default());
     checks.extend(missing_headers(config).map(|(what, hint)| Check::warning("headers", what, hint)));
     checks
 }

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use waljet_config::Config;
 use waljet_dispatch::error::{POOLER, TABLES};
 use waljet_fault::{Check, Fault};
-use waljet_postgres::{Duty, check_dispatcher};
+use waljet_postgres::{Duty, check_dispatcher, check_journal_reader, dispatcher_grants};
 
 /// Checks each database of `dispatch.databases`, whose roles are the dispatcher's. Otherwise it checks that of
 /// `postgres.url`, whose role has this `duty`.
@@ -14,6 +14,7 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
     let databases = config.dispatch.options.databases.iter();
     let results = join_all(databases.clone().map(|database| check_dispatcher(database, duty, TABLES))).await;
     for (database, found) in databases.zip(results) {
+        let is_used = matches!(found, Ok(Some(_)));
         checks.extend(match found {
             Ok(check) => check,
             // A relay that polls may use a pooler, so its checks do not report this.
@@ -26,6 +27,9 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
             // The checks of the relay report the other faults of its database.
             Err(fault) => is_named.then(|| Check::fault("dispatcher", fault)),
         });
+        if is_used {
+            checks.extend(Box::pin(check_journal_reader(database, &dispatcher_grants())).await.unwrap_or_default());
+        }
     }
     checks
 }

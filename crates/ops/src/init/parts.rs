@@ -7,8 +7,8 @@ use waljet_job::Job;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
     ConnectOptions, DELIVER_SQL, Grant, Grantee, attempt_grant, connect_grant, connect_grant_sql, consumer_grants,
-    deliverer_grants, dispatcher_grants, init_consumer, init_deliver, long_job_grant, ownership_warning, signal_grant,
-    target_grants, watcher_grants,
+    deliverer_grants, dispatcher_grants, init_consumer, init_deliver, journal_grants, journal_grants_sql,
+    long_job_grant, ownership_warning, signal_grant, target_grants, watcher_grants,
 };
 use waljet_schema::{OWN_RELATIONS, private_statement};
 
@@ -51,6 +51,7 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
         }
         if let Some(role) = &roles.dispatcher {
             grant_if_allowed(database, role, signal_grant(), "end transactions of frozen workers", reporter).await?;
+            let_read_journal(database, role, reporter).await?;
         }
         Ok(())
     })
@@ -67,6 +68,7 @@ pub fn consumer_sql(roles: &Roles) -> String {
     let signal = service(&roles.dispatcher, vec![signal_grant()]).map(|grantee| format!("\n{}", grants(grantee)));
     crate::schema::of_consumer()
         + &consumer_grantees(roles).into_iter().map(with_connect).chain(signal).collect::<String>()
+        + &roles.dispatcher.as_deref().map(journal_grants_sql).unwrap_or_default()
 }
 
 /// Creates the tables of webhooks, and the rows of the configured targets.
@@ -75,6 +77,9 @@ pub fn webhooks<'a>(config: &'a Config, roles: &'a Roles, reporter: &'a dyn Step
         let (database, grantees) = (&config.relay.source.connect, webhook_grantees(roles));
         reporter.step((&init_deliver(database, &grantees).await?).into());
         grant(database, &grantees, roles.producer.as_deref(), reporter).await?;
+        if let Some(role) = &roles.grant_to {
+            let_read_journal(database, role, reporter).await?;
+        }
         Ok(Targets::new(database).register(&config.deliver.options).await?)
     })
 }
@@ -92,7 +97,8 @@ pub async fn webhook_tables(database: &ConnectOptions, reporter: &dyn StepReport
 pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
     let database = config.relay.source.connect.dbname();
     let grants: String = webhook_grantees(roles).iter().map(|grantee| statements(grantee, database)).collect();
-    format!("{}\n\n{grants}", private_statement(OWN_RELATIONS, DELIVER_SQL))
+    let journal = roles.grant_to.as_deref().map(journal_grants_sql).unwrap_or_default();
+    format!("{}\n\n{grants}{journal}", private_statement(OWN_RELATIONS, DELIVER_SQL))
 }
 
 fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
@@ -110,6 +116,13 @@ fn webhook_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
         service(&roles.producer, target_grants()),
     ];
     named.into_iter().flatten().collect()
+}
+
+async fn let_read_journal(database: &ConnectOptions, role: &str, reporter: &dyn StepReporter) -> Result<(), Fault> {
+    for grant in journal_grants(database).await? {
+        grant_if_allowed(database, role, grant, "follow the journal", reporter).await?;
+    }
+    Ok(())
 }
 
 /// Grants what the owner of the tables may be unable to grant. The rest is of use without it, so a refusal is only a

@@ -1,6 +1,7 @@
 //! Privileges: what a role needs, what it lacks, and the statements that grant it.
 
 pub(crate) mod holders;
+pub(crate) mod journal;
 pub(super) mod sequences;
 
 use std::fmt;

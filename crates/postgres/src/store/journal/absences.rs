@@ -2,6 +2,7 @@
 
 use waljet_fault::Fault;
 use waljet_pipeline::journal::Head;
+use waljet_schema::journal::IS_READABLE;
 
 use super::{JournalTable, copies, ranges};
 use crate::connect::control::{parsed, text};
@@ -22,8 +23,19 @@ impl JournalTable {
         if self.rows(context, may_call).await?.is_empty() {
             return Ok(None);
         }
-        let sql = format!("SELECT * FROM waljet.absences({}, {})", quote_literal(stream), quote_literal(history));
-        let Some(row) = self.rows(context, &sql).await?.pop() else { return Ok(None) };
+        let [stream, history] = [stream, history].map(quote_literal);
+        let mut rows = self.rows(context, &format!("SELECT * FROM waljet.absences({stream}, {history})")).await?;
+        // The function reads no table of another owner, whose code would run with the function's privileges.
+        if rows.is_empty() && !self.rows(context, IS_READABLE).await?.is_empty() {
+            let sql = format!(
+                "SELECT floor, deleted, holes, copies FROM waljet.journal \
+                 WHERE stream = {stream} AND {history} IN (history, stream_created) \
+                 ORDER BY floor DESC, (SELECT sum(upper(run) - lower(run)) FROM unnest(deleted) run) DESC NULLS LAST \
+                 LIMIT 1"
+            );
+            rows = self.rows(context, &sql).await?;
+        }
+        let Some(row) = rows.pop() else { return Ok(None) };
         let (deleted, holes) = (ranges(text(&row, "deleted"))?, ranges(text(&row, "holes"))?);
         Ok(Some(Head { floor: parsed(&row, "floor")?, deleted, holes, copies: copies(&row)?, ..Head::default() }))
     }
