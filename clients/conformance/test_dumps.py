@@ -14,6 +14,13 @@ pytestmark = pytest.mark.slow
 
 USE_IDS = "DO $$ BEGIN FOR n IN 1..2000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
 SHORT_RETENTION = {"WALJET_RETENTION__KEEP": "1s", "WALJET_RETENTION__INTERVAL": "200ms"}
+WITHOUT_LEASES = """
+    CREATE FUNCTION skip_row() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+    CREATE FUNCTION add_trigger() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+        CREATE OR REPLACE TRIGGER skip BEFORE INSERT ON waljet.store_lease
+            FOR EACH ROW EXECUTE FUNCTION public.skip_row();
+    END $$;
+    CREATE EVENT TRIGGER adds ON ddl_command_end WHEN TAG IN ('CREATE PUBLICATION') EXECUTE FUNCTION add_trigger()"""
 
 
 def dump(shop: Installation) -> bytes:
@@ -64,6 +71,24 @@ def test_serve_follows_its_database_to_a_server_with_a_slot_and_to_two_without()
             shop.check_effects()
             assert shop.count("pg_replication_slots") == allows_slot
             assert "correct postgres.url" not in serve.log.read_text()
+
+
+def test_a_dump_from_before_the_first_connection_of_the_relay_loses_no_row() -> None:
+    with installed(has_slot=True) as shop:
+        # Nobody gets the lease, so no relay starts.
+        with psycopg.connect(shop.postgres.url(database="shop"), autocommit=True) as superuser:
+            superuser.execute(WITHOUT_LEASES)
+            first = shop.serve([])
+            first.wait_until("to create its tables", lambda: shop.count("pg_tables WHERE tablename = 'installation'"))
+            shop.wait_for_rows("waljet.installation", 1)
+            first.kill()
+            superuser.execute("DROP FUNCTION add_trigger, skip_row CASCADE")
+        assert shop.count("waljet.journal") == 0
+        shop.place(10)
+        move(shop, allows_slot=True)
+        shop.waljet("serve", "--is-original")
+        shop.lead()
+        shop.check_effects()
 
 
 def test_a_dump_that_is_loaded_in_place_gets_no_later_event_from_the_slot() -> None:

@@ -15,6 +15,7 @@ use waljet_pipeline::poll::POLLED;
 use super::places::{OBJECT_IDS, RUN};
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
 use crate::connect::fence::{Fence, INCARNATION};
+use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
 use crate::options::SourceOptions;
@@ -144,6 +145,21 @@ impl Served {
         );
         let sql = format!("{sql}; DELETE FROM waljet.installation WHERE slot = '{RUN}' || {}", self.slot);
         self.rows("store where the installation runs", &sql).await.map(drop)
+    }
+
+    /// Stores the position of a new slot, so that a backup from before the relay's first connection shows a lost slot, and
+    /// no new installation. It stores nothing if a table has rows, since the catch-up would then publish those, too.
+    pub async fn store_first_checkpoint(&self, source: &SourceOptions) -> Result<(), Fault> {
+        let are_empty =
+            source.tables.iter().map(|table| format!(" AND NOT EXISTS (SELECT FROM {})", table.name.quoted()));
+        let sql = format!(
+            "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn)
+            SELECT slot_name, {SYSTEM_ID}, {TIMELINE}, confirmed_flush_lsn FROM pg_replication_slots
+            WHERE slot_name = {} AND database = current_database(){} ON CONFLICT DO NOTHING",
+            self.slot,
+            are_empty.collect::<String>()
+        );
+        self.rows("store the first checkpoint", &sql).await.map(drop)
     }
 
     /// Makes the relay catch up from the tables if the database comes from a dump. In the same cluster, nothing else shows

@@ -59,6 +59,11 @@ impl SetUp<'_> {
         let request =
             InitRequest { keeps_position: !is_new && polls == config.relay.polls(), with, ..InitRequest::default() };
         init::init(&config, &request, &Changes(*host)).await?;
+        if base.is_creating.get() && base.own_nats.is_some() && !config.relay.polls() {
+            // A role that may not do this leaves it to the relay.
+            let stored = database.store_first_checkpoint(&config.relay.source).await;
+            stored.or_else(|fault| if fault.action == Action::Retry { Err(fault) } else { Ok(()) })?;
+        }
         if !config.deliver.is_used() {
             init::webhook_tables(&config.relay.source.connect, &Changes(*host)).await?;
         }
