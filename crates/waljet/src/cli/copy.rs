@@ -76,6 +76,9 @@ fn separation(of: &Separation) -> String {
     let skipped =
         |rows| format!("all {rows} rows would be skipped, also those that are not published or processed yet");
     rows.extend(of.skipped_rows.filter(|rows| *rows > 0).map(|rows| ("outbox", skipped(rows))));
+    if of.done {
+        rows.push(("other events", "are skipped, also those that were not published or processed yet".to_owned()));
+    }
     rows.extend(of.dropped_slots.iter().map(|slot| ("old slot", format!("{slot} {dropped}"))));
     rows.extend(of.stream.iter().map(|stream| ("relay", format!("{begins} with the next event, in stream {stream}"))));
     lines(rows)
