@@ -117,7 +117,7 @@ impl Service {
         self.perform(Job::Add { name, stream, created, position }).await.map(drop)
     }
 
-    /// Waits until a first position would mean the same in the next store of `waljet serve`.
+    /// Waits until a new position would mean the same in the next store of `waljet serve`.
     async fn wait_for_journal(&self, position: Position) -> Result<(), Fault> {
         let (looks, pause) = LOOKS_AT_JOURNAL;
         for _ in 0..looks {
@@ -205,6 +205,7 @@ impl Service {
                 after = position.sequence,
                 "the gap was accepted, continuing after it"
             );
+            self.wait_for_journal(position).await?;
             takeover.created = seen.created;
             takeover.position = position;
             if let Reply::NotOwner = self.perform(Job::MoveTo(takeover.owned, takeover.created, position)).await? {

@@ -62,8 +62,14 @@ impl Queue {
     ///
     /// If the stream lost events that came before a new dead letter, and the journal lacked them, the source would send
     /// them again. They would then be parked behind that dead letter, although they are older.
+    ///
+    /// Commands take the journal's end for that of a built-in store, so it also has a dead letter before that is closed.
     pub(crate) fn write_journal_before(&self, job: &Job) -> impl Future<Output = Result<(), Fault>> + use<> {
-        let recorder = self.recorder.clone().filter(|_| matches!(job, Job::Put(..)));
+        let comes_first = |recorder: &Arc<Recorder>| match job {
+            Job::Settle(..) => recorder.cache().is_some(),
+            job => matches!(job, Job::Put(..)),
+        };
+        let recorder = self.recorder.clone().filter(comes_first);
         let last = self.last_sequence();
         async move {
             match recorder {
