@@ -1,10 +1,10 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format9`. Only commit 3d9be68c may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format10`. Only commit 51b53cc3 may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format9 3d9be68c
-//! (cd ../format9 && cargo build --package waljet --bin waljet)
+//! git worktree add ../format10 51b53cc3
+//! (cd ../format10 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format9/target/debug/waljet) cargo run --package waljet-integration --example record_format relay shop
+//! WALJET_PROGRAM=$(realpath ../format10/target/debug/waljet) cargo run --package waljet-integration --example record_format relay shop
 //! ```
 //!
 //! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. A release gets all of them. The
@@ -29,7 +29,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::Nine;
+const FORMAT: Format = Format::Ten;
 
 #[tokio::main]
 async fn main() -> Result<()> {

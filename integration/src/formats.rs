@@ -42,6 +42,8 @@ pub enum Format {
     /// Commit 3d9be68c, which stores the same as fe1f9ab0: also which variables have named the servers. Only
     /// stored data is recorded.
     Nine,
+    /// Commit 51b53cc3: also the journal's holes and boundary, marks by id, and long jobs. Only stored data is recorded.
+    Ten,
 }
 
 impl Format {
@@ -58,6 +60,7 @@ impl Format {
             Self::Six => "format6",
             Self::Eight => "format8",
             Self::Nine => "format9",
+            Self::Ten => "format10",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -74,7 +77,7 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Four | Self::Six | Self::Nine => &[],
+            Self::Four | Self::Six | Self::Nine | Self::Ten => &[],
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6, 8 and 9 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6, 8, 9 and 10 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -178,6 +178,16 @@ async fn all_parts_continue_from_format_9_without_init() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn all_parts_continue_from_format_10_without_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Ten, Start::WithoutInit)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn serve_refills_a_lost_stream_from_the_journal_of_format_9() -> Result<()> {
     Box::pin(continues(newest().await?, Format::Nine, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_10() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Ten, Start::ServeWithoutStream)).await
 }
