@@ -61,6 +61,11 @@ impl StreamSearch {
         self.sequences.clone()
     }
 
+    /// Returns whether it can have messages whose rows are gone.
+    pub(crate) fn has_store(&self) -> bool {
+        self.store.is_some()
+    }
+
     /// Reads the first message at or after a sequence. It may have only its position and its id.
     pub(crate) async fn next_id(&self, sequence: u64) -> Result<Option<Message>, Fault> {
         let (stored, mut evicted) = self.next_in_store(sequence).await?;

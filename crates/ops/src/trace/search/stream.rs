@@ -28,7 +28,7 @@ const RADII: [u64; 2] = [64, 8192];
 /// How long the messages of rows are looked for, if the request has less patience.
 const ROWS_TIME: Duration = Duration::from_millis(1500);
 
-/// How long the stream is read backwards if the outbox has answered the question.
+/// How long the stream is read backwards if the outbox has answered the question. That finds the events without rows.
 const GLANCE: Duration = Duration::from_millis(500);
 /// How many messages are read in the first step. The steps are doubled for as long as they are quick, so that a search
 /// ends in time even if each message needs a request of its own.
@@ -137,6 +137,7 @@ impl Search<'_> {
     ) -> Result<u64, Fault> {
         let (mut progress, began) = (reporter.begin("searching the stream"), Instant::now());
         let (mut oldest, mut step, mut room) = (range.end, FIRST_STEP, self.request.limit);
+        let glance = if self.stream.has_store() { GLANCE } else { Duration::ZERO };
         while oldest > range.start && room > 0 && !self.has_the_message() {
             let (from, step_began) = (oldest.saturating_sub(step).max(range.start), Instant::now());
             let (count, cut_at) = self.read(from..oldest, room).await?;
@@ -144,7 +145,7 @@ impl Search<'_> {
             step *= if step_began.elapsed() < QUICK_STEP { 2 } else { 1 };
             progress.show(range.end - oldest, range.end - range.start);
             let is_glance = self.request.since.is_none() && self.outbox_has_answered(covers_stream);
-            if began.elapsed() >= if is_glance { GLANCE.min(self.request.patience) } else { self.request.patience } {
+            if began.elapsed() >= if is_glance { glance.min(self.request.patience) } else { self.request.patience } {
                 break;
             }
         }
