@@ -52,6 +52,8 @@ const USUAL_JSON: usize = 224;
 /// The stream's first limit. It is doubled before the attempts of one target would displace those of another.
 const FIRST_BYTES: i64 = 256 << 20;
 const MOST_BYTES: i64 = 4 << 30;
+/// Its limit if it has only the marks of saves. NATS reserves that room, which a temporary folder may not have.
+const MARKS_BYTES: i64 = 256 << 10;
 /// With this much in memory, attempts are published early. With four times as much, a new one replaces an old one.
 const UNPUBLISHED_BYTES: usize = 2 << 20;
 
@@ -129,13 +131,24 @@ impl Unpublished {
 pub struct AttemptLog {
     context: Context,
     installation: String,
+    first_bytes: i64,
     /// The place of each target's next attempt in its group.
     places: HashMap<TargetId, usize>,
 }
 
 impl AttemptLog {
     pub(crate) fn new(source: &Source, installation: &str) -> Self {
-        Self { context: source.context.clone(), installation: installation.to_owned(), places: HashMap::new() }
+        Self {
+            context: source.context.clone(),
+            installation: installation.to_owned(),
+            first_bytes: FIRST_BYTES,
+            places: HashMap::new(),
+        }
+    }
+
+    /// Lets it create a small stream, since the database gets the attempts.
+    pub(crate) fn only_for_marks(self) -> Self {
+        Self { first_bytes: MARKS_BYTES, ..self }
     }
 
     /// Reads the last attempts of a target, the oldest one first.
@@ -166,7 +179,7 @@ impl AttemptLog {
             subjects: vec![format!("{ATTEMPTS_PREFIX}.>")],
             max_messages_per_subject: MESSAGES_OF_A_SUBJECT,
             max_age: ATTEMPTS_AGE,
-            max_bytes: FIRST_BYTES,
+            max_bytes: self.first_bytes,
             ..Config::default()
         };
         let stream = self.context.get_or_create_stream(config).await.map_err(|error| failed("create").cause(error))?;

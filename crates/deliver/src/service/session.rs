@@ -85,6 +85,7 @@ impl Session {
             let hint = format!("as the owner of the tables: {}", command(format!("init --deliver {grant}")));
             tracing::warn!(code = %ATTEMPTS, hint, "waljet.target_attempt cannot be written, so the log of attempts ends with this process");
         }
+        let log = if keep.is_some() && table.is_some() { log.only_for_marks() } else { log };
         let journaled = lease.journaled().unwrap_or(head);
         let mut session = Self {
             scheduler: Scheduler::new(
