@@ -258,7 +258,8 @@ impl Consumers {
                  {loss} from the stream",
                 waiting + dead_letters
             );
-            Ok(Outcome::of(report).remark(again).and(effect.confirm(&what)))
+            let uncounted = declaration.as_ref().and_then(|row| backfill::about_unfinished(row, causes::ALL_TYPES));
+            Ok(Outcome::of(report).remarks(uncounted).remark(again).and(effect.confirm(&what)))
         })
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_dispatch::backfill::{Count, count};
-use waljet_dispatch::store::{ConsumerTables, Crew};
+use waljet_dispatch::store::{ConsumerTables, Crew, DeclarationRow};
 use waljet_dispatch::{Backfill, Coverage, TypeRange};
 use waljet_event::headers::commit_time;
-use waljet_event::{Timestamp, check_pattern, matches_pattern};
+use waljet_event::{Timestamp, check_pattern, matches_pattern, patterns_overlap};
 use waljet_fault::{Fault, command};
 use waljet_job::{Reporter, halt};
 
@@ -182,6 +182,13 @@ fn about_doubt(coverage: &Coverage, in_doubt: u64, since: Option<i64>) -> Option
          dropped, their effects would repeat; {result}",
         events(in_doubt)
     ))
+}
+
+/// Returns a remark for a command that gives up the events of a pattern, if its count lacks those of a backfill.
+pub(super) fn about_unfinished(declaration: &DeclarationRow, pattern: &str) -> Option<String> {
+    let mut unfinished = declaration.late_types.iter().filter(|late| late.backfill.is_some());
+    let own = &unfinished.find(|late| patterns_overlap(&late.pattern, pattern))?.pattern;
+    Some(format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find"))
 }
 
 /// Waits until the dispatcher has noticed a dropped type. A backfill can give only the events that it reads after that.

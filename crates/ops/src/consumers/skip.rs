@@ -16,6 +16,7 @@ use waljet_job::{halt, now};
 use waljet_stream::Event;
 
 use super::Consumers;
+use super::backfill::about_unfinished;
 use super::reading::report_of;
 use super::unread::{Sequences, Unread};
 use crate::error::{CONSUMER, NOT_CONFIRMED};
@@ -68,6 +69,7 @@ impl Consumers {
             let SkipRequest { name, pattern, tenant, caller } = request;
             let (tables, declaration, consumer) = self.declared(name).await?;
             check_type(name, pattern, &declaration.types)?;
+            let uncounted = about_unfinished(&declaration, pattern);
             let Some(consumer) = consumer else {
                 let what = format!("no dispatcher has served consumer {name:?} yet, so it has no place in a stream");
                 return Err(halt(CONSUMER, what).hint(format!("start one: {StartDispatcher}")).into());
@@ -113,7 +115,10 @@ impl Consumers {
             let (name, pattern, tenant) = (name.to_owned(), pattern.to_owned(), tenant.map(str::to_owned));
             let what = format!("consumer {name:?} would never process {events} events of {pattern:?}");
             let report = Skipped { name, pattern, tenant, events, timers, skipped };
-            Ok(Outcome::of(report).remarks(later).and(effect.confirm_with("--yes --reason TEXT", &what)))
+            Ok(Outcome::of(report)
+                .remarks(uncounted)
+                .remarks(later)
+                .and(effect.confirm_with("--yes --reason TEXT", &what)))
         })
     }
 

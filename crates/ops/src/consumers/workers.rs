@@ -11,7 +11,7 @@ use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
-use super::backfill::wait_for_drop;
+use super::backfill::{about_unfinished, wait_for_drop};
 use super::dry_run::DryRun;
 use super::location::{Location, locate};
 use super::reading::report_of;
@@ -136,6 +136,7 @@ impl Consumers {
                 "consumer {name:?} would skip {loss} of {pattern:?} now, and all later ones that no other type matches"
             );
             let timers = self.waiting_timers(&[&pattern], None).await;
+            let uncounted = about_unfinished(&declaration, &pattern);
             Ok(Outcome::of(TypeRemoval {
                 name: name.to_owned(),
                 pattern,
@@ -144,6 +145,7 @@ impl Consumers {
                 timers,
                 dropped,
             })
+            .remarks(uncounted)
             .and(effect.confirm(&what)))
         })
     }
