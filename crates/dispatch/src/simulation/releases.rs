@@ -1,7 +1,8 @@
 //! Releases whose workers come before or after their publishers, and an operator who runs `backfill` and `drop-type`.
 
+use std::collections::BTreeSet;
+
 use fastrand::Rng;
-use waljet_event::matches_pattern;
 
 use super::database::Database;
 use super::stream::{Stream, kind};
@@ -10,6 +11,9 @@ use super::stream::{Stream, kind};
 const ADDED: [&str; 5] = ["order.paid", "order.*", "user.created", "late", "foreign"];
 /// The one that may be dropped, and come back.
 const DROPPED: &str = "user.created";
+
+/// An aggregate, and the number of one of its events.
+type Event = (usize, u32);
 
 /// What has happened to the types of a consumer.
 #[derive(Debug, Default)]
@@ -51,33 +55,29 @@ impl Releases {
         }
     }
 
-    /// Checks that each event has had one effect, and that only the events of a backfill have come late.
-    pub(super) fn compare(database: &Database, stream: &Stream) -> Result<(), String> {
+    /// Checks that each event has had one effect. Only one that was `undeclared` at its commit may have come late.
+    pub(super) fn compare(database: &Database, stream: &Stream, undeclared: &BTreeSet<Event>) -> Result<(), String> {
         let Database { effects, backfilled, coverage, .. } = database;
         // The events that were committed until the owner had noticed the last drop may have been given up.
         let noticed_at = coverage.former_types.iter().filter_map(|range| Some(range.noticed?.0)).max();
+        let before_drop = stream.messages.iter().filter(|message| Some(message.position.stored_at) <= noticed_at);
+        let dropped: BTreeSet<_> = before_drop.filter(|one| one.kind == DROPPED).filter_map(|one| one.event).collect();
         for (aggregate, last) in stream.events.iter().enumerate() {
+            let own = |all: &[Event]| -> Vec<_> { all.iter().copied().filter(|event| event.0 == aggregate).collect() };
+            let (effects, given) = (own(effects), own(&backfilled.concat()));
             for event in (1..=*last).map(|number| (aggregate, number)) {
-                let message = stream.messages.iter().find(|message| message.event == Some(event)).unwrap();
-                let is_dropped =
-                    matches_pattern(DROPPED, kind(event)) && Some(message.position.stored_at) <= noticed_at;
                 let count = effects.iter().filter(|effect| **effect == event).count();
-                if count > 1 || count == 0 && !is_dropped {
+                if count > 1 || count == 0 && !dropped.contains(&event) {
                     return Err(format!("event {event:?} of type {} has {count} effects", kind(event)));
                 }
             }
-            let own = |events: &[(usize, u32)], is_meant: &dyn Fn(&(usize, u32)) -> bool| -> Vec<_> {
-                events.iter().copied().filter(|event| event.0 == aggregate && is_meant(event)).collect()
-            };
-            let all_backfilled = backfilled.concat();
-            let in_time = own(effects, &|event| !all_backfilled.contains(event));
-            let late = own(effects, &|event| all_backfilled.contains(event));
-            let is_stored_in_order = backfilled.iter().all(|batch| own(batch, &|_| true).is_sorted());
-            if !in_time.is_sorted()
-                || !is_stored_in_order
-                || late != own(&all_backfilled, &|event| late.contains(event))
-            {
-                return Err(format!("effects are out of order: {in_time:?}, and of backfills {late:?}"));
+            let in_time = effects.iter().filter(|event| !undeclared.contains(*event) && !dropped.contains(*event));
+            let late = effects.iter().filter(|event| given.contains(event));
+            let is_in_order = in_time.is_sorted()
+                && backfilled.iter().all(|batch| own(batch).is_sorted())
+                && late.eq(given.iter().filter(|event| effects.contains(event)));
+            if !is_in_order {
+                return Err(format!("the effects {effects:?} are out of order; backfills have given {given:?}"));
             }
         }
         Ok(())

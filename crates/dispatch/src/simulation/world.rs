@@ -286,7 +286,7 @@ impl World {
             return Err("a gap was reported, but nothing was lost".to_owned());
         }
         if self.releases.is_some() {
-            return Releases::compare(&self.database, &self.stream);
+            return Releases::compare(&self.database, &self.stream, &self.undeclared);
         }
         self.counts.effects = self.database.effects.len() as u64;
         for (aggregate, events) in self.stream.events.iter().enumerate() {
