@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 from contextlib import ExitStack, closing
 from functools import partial
@@ -12,13 +13,14 @@ from rig.consumer import Consumer, Event
 from rig.process import Process, free_port, wait_for
 from rig.programs import Program, registered
 from rig.releases import built
+from rig.serve import installed
 from rig.servers import program as server
 from rig.service import Service, Setup, running
 from rig.usage import peak_mebibytes
 
 FIRST = {"start": "first"}
-UNFINISHED = """SELECT FROM waljet.consumer_type WHERE name = %s AND (backfill IS NOT NULL OR needs_check)
-    UNION ALL SELECT FROM waljet.consumer_event JOIN waljet.consumer ON id = consumer WHERE name = %s"""
+UNFINISHED = """SELECT 1 FROM waljet.consumer_type WHERE name = %s AND (backfill IS NOT NULL OR needs_check)
+    UNION ALL SELECT 1 FROM waljet.consumer_event JOIN waljet.consumer ON id = consumer WHERE name = %s"""
 
 
 def events(kind: str, count: int = 3) -> list[Event]:
@@ -38,7 +40,7 @@ def pass_over(*consumers: Consumer) -> None:
         consumer.publish(marker)
     for consumer, marker in zip(consumers, markers, strict=True):
         consumer.wait_for_effects(marker)
-    marks = """SELECT FROM waljet.consumer_done JOIN waljet.consumer_position USING (consumer)
+    marks = """SELECT 1 FROM waljet.consumer_done JOIN waljet.consumer_position USING (consumer)
         JOIN waljet.consumer ON id = consumer WHERE name = ANY (%s) AND sequence > done_to"""
     names = [consumer.name for consumer in consumers]
     wait_for("the positions", lambda: not consumers[0].service.sql(marks, [names]))
@@ -181,6 +183,26 @@ def test_a_handler_for_an_old_type_is_no_problem_and_a_skip_ends_a_backfill(cons
     check_effects(consumer, *unwanted)
 
 
+@pytest.mark.slow
+def test_the_repair_in_the_status_of_serve_needs_only_the_database() -> None:
+    with installed(has_slot=False) as shop:
+        earlier = shop.serve(())
+        earlier.wait_until("to lead", earlier.leads)
+        shop.sql("SELECT waljet.add_consumer('billing', '{order.created}')")
+        shop.place(25)
+        earlier.stop()
+        shop.lead()
+        shop.wait_for_rows("waljet.consumer_type WHERE skipped IS NOT NULL", 1)
+        shop.wait_for_rows("waljet.consumer_position WHERE done_to >= 25", 2)
+        status = Process(shop.folder / "status", [server("WALJET_PROGRAM"), "status"], variables=shop.variables)
+        status.wait()
+        [repair] = set(re.findall("consumers backfill .* --yes", status.out.read_text() + status.log.read_text()))
+        assert "25 events" in shop.waljet(*shlex.split(repair))
+        shop.waljet("wait", "--timeout", "50s")
+        assert shop.count("effect") == 50
+        shop.check_effects()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("is_rewound", [False, True])
 def test_release_0_4_0_can_take_over_in_the_middle_of_a_backfill(is_rewound: bool) -> None:
@@ -226,7 +248,7 @@ def test_a_large_backfill_needs_little_memory_and_other_aggregates_continue() ->
             FROM generate_series(1, %s) n""",
             [consumer.name, size],
         )
-        has_passed = partial(service.sql, "SELECT FROM waljet.consumer_position WHERE done_to >= %s", [size])
+        has_passed = partial(service.sql, "SELECT 1 FROM waljet.consumer_position WHERE done_to >= %s", [size])
         wait_for("the consumer to pass over them", has_passed, 1200)
         deploy(consumer, first=("bulk",))
 

@@ -133,7 +133,7 @@ export class Handlers {
 
 function checkStart(start: unknown): void {
   if (start === undefined || start === null || start === "first") return;
-  const complaint = `option start of a handler is ${describe(start)}, expected "first"`;
+  const complaint = `option start is ${describe(start)}, expected "first" for a handler`;
   // Earlier releases have ignored it here, so a program may pass the options of its worker.
   if (start !== "new") throw new TypeError(complaint);
   warnOnce(`${complaint}; only a Worker can have "new"`, "UnknownOptionWarning");
