@@ -1,6 +1,7 @@
 //! waljet works with the servers and the slot that a user has named, and harms no neighbour.
 
 mod beside_dev;
+mod built_in;
 mod choice;
 mod existing_slot;
 mod hints;

@@ -22,7 +22,7 @@ pub use self::coverage::{Backfill, Coverage, EarlierEvent, SkippedEvents, TypeRa
 pub use self::due::{DueCursor, DuePage, InventoryPage};
 pub use self::failed_tries::StoredTry;
 pub use self::long_jobs::{JobChanges, JobReport, JobTable, NewJob, StoredJob, TicketId};
-pub(crate) use self::marks::journal_end;
+pub(crate) use self::marks::{journal_end, store_floor};
 pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
 pub(crate) use self::ownership::{STAND_BY, add, look, prepare, renew, take_over};
 pub use self::report::{Failures, HandlerReport, Hindrance, Report};

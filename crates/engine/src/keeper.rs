@@ -13,7 +13,7 @@ use waljet_stream::{Event, JournalEnd};
 use crate::LOG;
 use crate::database::{
     Abandoned, CoverageChange, Declaration, DueCursor, DuePage, InventoryPage, Issuer, JobChanges, JobReport, JobTable,
-    Listing, Owned, OwnerStatus, Takeover, add, journal_end, look, prepare, take_over,
+    Listing, Owned, OwnerStatus, Takeover, add, journal_end, look, prepare, store_floor, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::rules::{Command, EventLocation, Loaded, MovedMark, Opened, Position};
@@ -75,6 +75,8 @@ pub enum Job {
     MoveTo(Owned, i64, Position),
     /// Read the end of the journal of the stream with this name.
     JournalEnd(Option<Owned>, String),
+    /// Read the floor of the journal, if this stream is in the built-in store of `waljet serve`.
+    StoreFloor(String),
     /// Renew the lease, and move the position on.
     Heartbeat {
         /// Proves that this process is the owner.
@@ -143,6 +145,8 @@ pub enum Reply {
     Opened(Opened),
     /// `None` if this database has no journal of the stream, or the role may not read it.
     JournalEnd(Option<JournalEnd>),
+    /// That floor.
+    StoreFloor(Option<u64>),
     /// The position that the database has now.
     Heartbeat(Position),
     /// The events are in the database.
@@ -282,7 +286,12 @@ impl Job {
     /// Returns the owner, if only the owner may do this.
     fn owned(&self) -> Option<Owned> {
         match self {
-            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } | Self::ReportJobs(..) => None,
+            Self::Prepare
+            | Self::Look(_)
+            | Self::StoreFloor(_)
+            | Self::Add { .. }
+            | Self::TakeOver { .. }
+            | Self::ReportJobs(..) => None,
             Self::JournalEnd(owned, _) => *owned,
             Self::Open(owned, _)
             | Self::Identify { owned, .. }
@@ -307,7 +316,11 @@ impl Job {
     /// Returns whether it needs no transaction. What a former owner reads does no harm: none of its claims succeeds.
     fn only_reads(&self) -> bool {
         let is_load = matches!(self, Self::Command(_, Command::Load { .. }));
-        is_load || matches!(self, Self::Look(_) | Self::JournalEnd(..) | Self::Declaration(_) | Self::Check(..))
+        is_load
+            || matches!(
+                self,
+                Self::Look(_) | Self::JournalEnd(..) | Self::StoreFloor(_) | Self::Declaration(_) | Self::Check(..)
+            )
     }
 }
 
@@ -347,6 +360,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
             owned.identify(tx, (*created, *position), marks).await.map(done)
         }
         Job::MoveTo(owned, created, position) => owned.move_to(tx, *created, *position).await.map(done),
+        Job::StoreFloor(stream) => store_floor(tx, stream).await.map(Reply::StoreFloor),
         Job::JournalEnd(_, stream) => journal_end(tx, stream).await.map(Reply::JournalEnd),
         Job::Heartbeat { owned, from, to, keep, moved } => {
             owned.move_marks(tx, moved).await?;

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, sleep, timeout};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Repeats};
-use waljet_stream::{Event, Part, Refused};
+use waljet_stream::{Broker, Event, Part, Refused};
 
 use crate::LOG;
 use crate::database::{STAND_BY, Takeover};
@@ -26,6 +26,9 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 /// How often a consumer that begins at the stream's end looks for the journal to get there, and the pause in between.
 const LOOKS_AT_JOURNAL: (u32, Duration) = (50, Duration::from_millis(100));
+
+/// How often a consumer looks for `waljet serve` to begin a store that has its evicted events.
+const LOOKS_AT_STORE: u32 = 60;
 
 /// Why an owner cannot continue.
 #[derive(Debug)]
@@ -101,7 +104,7 @@ impl Service {
         let seen = self.until_answered(|| self.broker.inspect_for_new_reader()).await?;
         let beginning = Position::new(seen.first - 1, 0);
         let position = match self.start {
-            Start::First => beginning,
+            Start::First => self.before_evicted(&seen).await?.unwrap_or(beginning),
             Start::New => seen.last,
             Start::At(time) => self.last_before(time).await?.unwrap_or(beginning),
         };
@@ -129,6 +132,41 @@ impl Service {
             }
         }
         Ok(())
+    }
+
+    /// Returns the position before the events that the built-in store has evicted, for a reader that has only that store.
+    async fn before_evicted(&self, seen: &Seen) -> Result<Option<Position>, Fault> {
+        if seen.first <= 1 {
+            return Ok(None);
+        }
+        let first = self.until_answered(|| self.broker.inspect(Position::default())).await?.first;
+        Ok(self.store_floor().await?.filter(|floor| *floor < first).map(|floor| Position::new(floor - 1, 0)))
+    }
+
+    /// Looks at the stream. If the events after a position are evicted, `waljet serve` fills a new store with them.
+    async fn wait_for_evicted(&self, broker: &Broker, position: Position) -> Result<Seen, Fault> {
+        let (inspect, next) =
+            (|| self.until_answered(move || broker.inspect_to_begin(position)), position.sequence + 1);
+        let mut seen = inspect().await?;
+        if seen.first > next && self.store_floor().await?.is_some_and(|floor| floor <= next) {
+            tracing::info!(target: LOG, consumer = self.name, next, "waiting for waljet serve to store earlier events");
+            for _ in 0..LOOKS_AT_STORE {
+                sleep(AGAIN).await;
+                // For a moment, the new server has no stream.
+                seen = inspect().await.unwrap_or(seen);
+                if seen.first <= next {
+                    break;
+                }
+            }
+        }
+        Ok(seen)
+    }
+
+    async fn store_floor(&self) -> Result<Option<u64>, Fault> {
+        match self.perform(Job::StoreFloor(self.broker.stream.clone())).await? {
+            Reply::StoreFloor(floor) => Ok(floor),
+            _ => Ok(None),
+        }
     }
 
     /// Returns whether the stream shows that it has lost nothing that it stored since a declaration.
@@ -191,7 +229,7 @@ impl Service {
             return Err(Fault::new(SETTINGS, what).hint(self.hint(Situation::StreamIsAnother)).into());
         }
         let broker = self.broker.for_reader(&self.replays);
-        let seen = self.until_answered(|| broker.inspect_to_begin(takeover.position)).await?;
+        let seen = Box::pin(self.wait_for_evicted(&broker, takeover.position)).await?;
         if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
             let id = gap_id(gap, takeover.position, seen.created);
             if !self.accepted.contains(&id) {

@@ -13,7 +13,7 @@ use waljet_fault::{Code, Fault};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Cache, Guest, Holder, Holes, Progress, Recorder};
+use waljet_pipeline::journal::{Cache, Holder, Holes, Progress, Recorder, ReplayRoom, Shortfall};
 use waljet_pipeline::status::CheckpointStatus;
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
@@ -141,8 +141,8 @@ fn assemble_with<S: Source>(
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     // A replay writes no journal. The relay notes its copies.
     let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
-    let guest = journal::capacity(config).filter(|_| !endless && !by_id);
-    let guest = guest.map(|capacity| Guest::new(sink.stream_of_journal(), capacity));
+    let room = journal::capacity(config).filter(|_| !endless && !by_id);
+    let room = room.map(|capacity| ReplayRoom::new(sink.stream_of_journal(), capacity));
     let views = Views {
         monitor: Arc::clone(&monitor),
         source: parts.watch,
@@ -155,6 +155,7 @@ fn assemble_with<S: Source>(
         hold: Mutex::new(None),
         holes: recorder.as_ref().map(Recorder::holes),
         holder: recorder.as_ref().and_then(Recorder::cache).map(Cache::holder),
+        shortfall: recorder.as_ref().and_then(Recorder::cache).map(Cache::shortfall),
         metrics: relay_metrics,
         registry,
         process: process.clone(),
@@ -187,8 +188,8 @@ fn assemble_with<S: Source>(
     if let Some(recorder) = recorder {
         pipeline = pipeline.with_journal(recorder);
     }
-    if let Some(guest) = guest {
-        pipeline = pipeline.waiting_for_room(guest);
+    if let Some(room) = room {
+        pipeline = pipeline.waiting_for_room(room);
     }
     Ok(Relay { pipeline, views: Arc::new(views) })
 }
@@ -212,6 +213,7 @@ pub struct Views {
     holes: Option<watch::Receiver<Option<Holes>>>,
     /// Who keeps the built-in store above its limit.
     holder: Option<watch::Receiver<Option<Holder>>>,
+    shortfall: Option<watch::Receiver<Option<Shortfall>>>,
     metrics: RelayMetrics,
     /// Holds all metrics.
     pub registry: Registry,
@@ -388,6 +390,11 @@ impl Views {
     /// Returns the events that the stream lacks without a known reason.
     pub(crate) fn holes(&self) -> Option<Holes> {
         self.holes.as_ref()?.borrow().clone()
+    }
+
+    /// Returns the events that the built-in store has evicted, and that a consumer can only get from there.
+    pub fn shortfall(&self) -> Option<Shortfall> {
+        self.shortfall.as_ref()?.borrow().clone()
     }
 
     /// Marks the relay as refilling the stream.

@@ -59,7 +59,9 @@ impl Readers {
             let Some(journal) = journal::table(config, None).filter(|_| config.retention.stream) else {
                 return Ok(nobody);
             };
-            let mut all = reader_positions(&config.source.connect, &config.stream.stream, Some(&[])).await?;
+            // Rows are deleted because of the answer, and an old connection could lead to a server that was replaced.
+            let own = config.source.connect.without_common_connection();
+            let mut all = reader_positions(&own, &config.stream.stream, Some(&[])).await?;
             for database in &config.reader_databases {
                 all.extend(reader_positions(database, &config.stream.stream, None).await?);
             }

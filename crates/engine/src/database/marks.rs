@@ -27,6 +27,19 @@ pub(crate) async fn journal_end(db: &mut dyn Connection, stream: &str) -> Result
     }
 }
 
+/// Reads the first sequence that the built-in store of `waljet serve` can get back, if the stream is in such a store.
+pub(crate) async fn store_floor(db: &mut dyn Connection, stream: &str) -> Result<Option<u64>, SqlError> {
+    if !journal_end(db, stream).await?.is_some_and(|end| end.is_built_in) {
+        return Ok(None);
+    }
+    let query = format!(
+        "SELECT max(floor)::text FROM waljet.journal JOIN waljet.store_lease USING (slot)
+        WHERE store <> 'shared' AND stream = convert_from(decode('{}', 'base64'), 'UTF8')",
+        base64(stream)
+    );
+    Ok(db.rows(&query, &[]).await?.first().and_then(|row| row.text(0)?.parse().ok()))
+}
+
 impl Owned {
     /// Reads the marks after a position by their ids. Only an event of a relay, which has a fingerprint, can come back.
     pub(super) async fn done_ids(

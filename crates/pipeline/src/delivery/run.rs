@@ -17,7 +17,7 @@ use crate::delivery::queue::{Item, Links, Queue};
 use crate::delivery::republish::Republisher;
 use crate::delivery::transaction::Assembler;
 use crate::delivery::window::Budget;
-use crate::journal::{Guest, Recorder, Room};
+use crate::journal::{Recorder, ReplayRoom, Room};
 use crate::retry::Backoff;
 use crate::status::Monitor;
 use crate::{DeadLetters, FailureLog, KnownRows, Observer, PipelineOptions, Sink, Source, error};
@@ -122,8 +122,8 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
 
     /// For a replay into a cache: lets it wait for room.
     #[must_use]
-    pub fn waiting_for_room(mut self, guest: Guest) -> Self {
-        self.lane.queue.room = Some(Arc::new(guest));
+    pub fn waiting_for_room(mut self, room: ReplayRoom) -> Self {
+        self.lane.queue.room = Some(Arc::new(room));
         self
     }
 

@@ -17,6 +17,7 @@ mod read_back;
 mod room;
 
 use std::fmt::Debug;
+use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -26,7 +27,7 @@ use tracing::warn;
 use waljet_event::Position;
 use waljet_fault::{Action, Fault, command, shell_operand};
 
-pub use self::room::{Capacity, Guest};
+pub use self::room::{Capacity, ReplayRoom};
 pub(crate) use self::room::{Room, stored_size};
 use super::{Call, Entry, StreamState};
 
@@ -40,6 +41,7 @@ pub struct Cache {
     /// Whether an idle lane should make room.
     is_crowded: AtomicBool,
     holder: watch::Sender<Option<Holder>>,
+    shortfall: watch::Sender<Option<Shortfall>>,
     has_warned: AtomicBool,
     /// Where the first generation has read the stream back from.
     first_from: OnceLock<Position>,
@@ -67,6 +69,15 @@ pub struct ReaderPosition {
     pub reads_only_stream: bool,
     /// The replays whose copies it accepts.
     pub replays: Vec<String>,
+}
+
+/// Evicted events that a crate without a dispatcher needs. A stream cannot grow at its front, so only a new one helps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortfall {
+    /// The name of the consumer.
+    pub consumer: String,
+    /// The sequences of the events.
+    pub sequences: Range<u64>,
 }
 
 /// A reader that keeps a cache above its limit. Scripts rely on the member names.
@@ -118,6 +129,7 @@ impl Cache {
             evicted_before: AtomicU64::new(0),
             is_crowded: AtomicBool::new(false),
             holder: watch::Sender::new(None),
+            shortfall: watch::Sender::new(None),
             has_warned: AtomicBool::new(false),
             first_from: OnceLock::new(),
         }
@@ -127,6 +139,12 @@ impl Cache {
     #[must_use]
     pub fn holder(&self) -> watch::Receiver<Option<Holder>> {
         self.holder.subscribe()
+    }
+
+    /// Returns a view of the evicted events that a reader cannot get.
+    #[must_use]
+    pub fn shortfall(&self) -> watch::Receiver<Option<Shortfall>> {
+        self.shortfall.subscribe()
     }
 
     /// Returns whether an idle lane should make room: a replay may fill the stream, or a holder may have caught up.

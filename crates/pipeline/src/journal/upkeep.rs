@@ -19,6 +19,8 @@ use crate::error::JOURNAL;
 const EVERY: Duration = Duration::from_secs(3);
 /// After so many looks, a relay checks whether its missing tables or privileges have come.
 const LOOKS_UNTIL_RETRY: u32 = 5;
+/// At one of so many looks, the readers of a cache are compared with its beginning.
+const LOOKS_UNTIL_READERS: u32 = 4;
 /// The broker lists up to so many deleted messages in one answer. For more, the whole stream has to be read.
 pub const LISTED: u64 = 50_000;
 
@@ -31,6 +33,8 @@ struct Known {
     searched_to: u64,
     /// The stream's last sequence.
     end: u64,
+    /// How many looks there were while a cache began after the floor.
+    looks_at_cache: u32,
 }
 
 impl Recorder {
@@ -80,6 +84,12 @@ impl Recorder {
         {
             self.journal.change(Change::Settings(settings.clone())).await?;
             head.settings.clone_from(settings);
+        }
+        if let Some(cache) = self.cache.as_ref().filter(|_| state.first > head.floor) {
+            if known.looks_at_cache.is_multiple_of(LOOKS_UNTIL_READERS) {
+                Box::pin(cache.look_for_shortfall(&*self.journal, &state)).await?;
+            }
+            known.looks_at_cache += 1;
         }
         // The broker counts the age of a refilled message from the refill.
         if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first)

@@ -6,6 +6,7 @@ use waljet_pipeline::journal::ReaderPosition;
 
 use crate::connect::control::{Control, flag, parsed, text};
 use crate::connect::options::ConnectOptions;
+use crate::connect::reopening::Reopening;
 use crate::sql::quote_literal;
 
 /// A target needs the stream from its own position on, and for each event that waits without a copy of its payload.
@@ -30,7 +31,8 @@ pub async fn reader_positions(
     target_replays: Option<&[String]>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
     const CONTEXT: &str = "read the positions of consumers and targets";
-    let control = Control::connect(database).await?;
+    let connection = Reopening::common(database);
+    let control = connection.turn(Control::connect(database)).await?;
     let has = |table| format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}')");
     let sql = format!(
         "SELECT {} AS has_consumers, {} AS has_targets, EXISTS (
@@ -73,6 +75,7 @@ pub async fn reader_positions(
     {
         all.push(position(row, replays.to_vec())?);
     }
+    control.keep();
     Ok(all)
 }
 

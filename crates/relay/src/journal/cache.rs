@@ -19,7 +19,7 @@ pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
     config.has_own_broker.then(|| Capacity::of_folder(config.max_store).min(of_stream))
 }
 
-/// It keeps no connection, since evictions are rare.
+/// It keeps no connection of its own, since evictions are rare.
 #[derive(Debug)]
 struct Database(RelayOptions);
 

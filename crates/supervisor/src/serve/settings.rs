@@ -13,6 +13,7 @@ use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::SERVE;
+use waljet_pipeline::journal::Shortfall;
 use waljet_postgres::Fence;
 use waljet_postgres::installation::served::SHARED_STORE;
 use waljet_relay::service::OnGap;
@@ -42,6 +43,8 @@ pub(super) struct Base {
     pub(super) admin_port: Cell<Option<TcpListener>>,
     /// Whether this process has begun to create the installation, and has not recorded that yet.
     pub(super) is_creating: Cell<bool>,
+    /// What the last store that was replaced for a consumer had lacked.
+    pub(super) last_shortfall: Cell<Option<Shortfall>>,
     given: Effective,
     inputs: Inputs,
     settings: Settings,
@@ -111,6 +114,7 @@ impl Base {
             process,
             admin_port: Cell::new(admin_port),
             is_creating: Cell::new(false),
+            last_shortfall: Cell::new(None),
             given,
             inputs,
             settings,

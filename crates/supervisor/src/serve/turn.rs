@@ -1,7 +1,6 @@
 //! One turn of `waljet serve`: how it gets the lease for its store, keeps it, and gives it back.
 
 use std::cell::{Cell, OnceCell};
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -88,7 +87,7 @@ impl Turn for ServeTurn<'_> {
                 () = self.keep_lease(State::new(relay, companions)) => {}
                 // This cannot wait until the parts have stopped: the lease may have ended by then.
                 () = self.database_changed() => self.complete_journal().await,
-                never = self.keep_stream(relay) => match never {},
+                () = self.keep_stream(relay) => {}
             }
         })
     }
@@ -272,10 +271,20 @@ impl<'a> ServeTurn<'a> {
         );
     }
 
-    /// Creates the stream again whenever NATS has lost it.
-    async fn keep_stream(&self, relay: &Service<'_>) -> Infallible {
+    /// Creates the stream again whenever NATS has lost it. Ends if a consumer needs a store that begins earlier.
+    async fn keep_stream(&self, relay: &Service<'_>) {
         loop {
             sleep(2 * RENEW).await;
+            // If a new store lacks the same events, another one would, too.
+            if let Some(shortfall) = relay.handle().views().shortfall()
+                && self.context.base.last_shortfall.replace(Some(shortfall.clone())).as_ref() != Some(&shortfall)
+            {
+                let (consumer, from) = (shortfall.consumer, shortfall.sequences.start);
+                return info!(
+                    consumer,
+                    from, "a consumer without a dispatcher needs evicted events: filling a new store"
+                );
+            }
             let status = relay.handle().views().snapshot();
             if !status.pipeline.ready && !status.is_standby() {
                 self.create_missing_stream().await;

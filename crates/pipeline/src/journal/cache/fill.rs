@@ -4,12 +4,13 @@ use std::ops::RangeInclusive;
 
 use waljet_fault::Fault;
 
-use super::{Cache, stored_size};
-use crate::journal::{Journal, Originals, Reader, StreamState};
+use super::{Cache, ReaderPosition, Shortfall, stored_size};
+use crate::journal::{Journal, Originals, Reader, StreamState, removals};
 
-/// The most events that a refill stores. Beside the oldest one, they have at most the bytes of a credit.
-const MOST_EVENTS: u64 = 2000;
-/// Only the rows show the sizes. So many are read first, and then so many times more, since they may be large.
+/// The most events that a refill stores. It stores fewer if they reach the size of one credit.
+const MOST_EVENTS: u64 = 1000;
+/// The journal has no sizes, so the rows are read in batches, the newest first. Each batch is larger than the one
+/// before by this factor, and the first one has this many rows. So large events are hardly read in vain.
 const GROWTH: u64 = 8;
 
 impl Cache {
@@ -31,6 +32,27 @@ impl Cache {
         let Some(readers) = self.unless_lasting(self.database.readers().await)? else { return Ok(None) };
         let crates = readers.iter().filter(|reader| reader.reads_only_stream);
         Ok(Some(crates.fold(first, |first, reader| first.min(reader.done_to + 1))))
+    }
+
+    /// Looks for a crate without a dispatcher that needs evicted events, because it is new or was rewound.
+    pub(in crate::journal) async fn look_for_shortfall(
+        &self,
+        journal: &dyn Journal,
+        state: &StreamState,
+    ) -> Result<(), Fault> {
+        let readers = self.unless_lasting(self.database.readers().await)?.unwrap_or_default();
+        let is_short = |reader: &ReaderPosition| reader.reads_only_stream && reader.done_to + 1 < state.first;
+        let Some(reader) = readers.into_iter().filter(is_short).min() else { return Ok(()) };
+        let Some(head) = removals::head_of(journal, state).await? else { return Ok(()) };
+        // If the rows of the last evicted events are gone, a new store would be of no use to it.
+        let from = state.first.saturating_sub(MOST_EVENTS).max(reader.done_to + 1).max(head.floor);
+        let mut entries = Reader::new(journal, None, from..=state.first - 1).next_entries().await?.unwrap_or_default();
+        entries.retain(|entry| !head.is_deleted(entry.sequence));
+        if !entries.is_empty() && self.database.has_rows(&entries).await?.contains(&true) {
+            self.shortfall
+                .send_replace(Some(Shortfall { consumer: reader.name, sequences: reader.done_to + 1..state.first }));
+        }
+        Ok(())
     }
 
     /// Returns where the last sequences of a range begin that are within the limits of a refill.

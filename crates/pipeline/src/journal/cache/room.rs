@@ -1,6 +1,7 @@
 //! How much a lane may publish to a cache.
 //!
-//! A lane gets a *credit* of bytes. When that is used up, it waits for its acknowledgements, and asks for the next one.
+//! This is credit-based flow control. A *credit* is a number of bytes that the lane may send without looking at the size
+//! of the stream. When it has sent them, it waits for their acknowledgements, and asks for the next credit.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,7 +17,7 @@ const MIB: u64 = 1 << 20;
 /// The lane waits while about two credits are evicted, so they must not grow with the cache.
 const LARGEST_CREDIT: u64 = 8 * MIB;
 /// The relay makes room for a replay only once a second.
-const SMALLEST_GUEST_CREDIT: u64 = MIB / 4;
+const SMALLEST_REPLAY_CREDIT: u64 = MIB / 4;
 /// The pause between two looks of a replay, and how many it takes before it stops waiting.
 const LOOK: Duration = Duration::from_millis(100);
 const LOOKS: u32 = 150;
@@ -63,16 +64,16 @@ pub(crate) trait Room: Debug + Send + Sync {
     fn credit(&self, now: Timestamp) -> Call<'_, u64>;
 }
 
-/// A replay into a cache. It evicts nothing, and waits for the relay to do so.
+/// Gives credits to a replay. It evicts nothing, and waits for the relay to do so.
 #[derive(Debug)]
-pub struct Guest {
+pub struct ReplayRoom {
     stream: Box<dyn JournaledStream>,
     capacity: Capacity,
     /// The looks since the stream last had room. A reader may hold its messages for as long as it likes.
     looks: AtomicU32,
 }
 
-impl Guest {
+impl ReplayRoom {
     /// Connects to nothing.
     #[must_use]
     pub fn new(stream: impl JournaledStream + 'static, capacity: Capacity) -> Self {
@@ -80,10 +81,10 @@ impl Guest {
     }
 }
 
-impl Room for Guest {
+impl Room for ReplayRoom {
     fn credit(&self, _: Timestamp) -> Call<'_, u64> {
         Box::pin(async move {
-            let credit = self.capacity.credit().max(SMALLEST_GUEST_CREDIT);
+            let credit = self.capacity.credit().max(SMALLEST_REPLAY_CREDIT);
             while !self.capacity.has_room(&self.stream.state().await?) {
                 if self.looks.fetch_add(1, Ordering::Relaxed) >= LOOKS {
                     return Ok(credit);

@@ -117,6 +117,9 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
     rows.extend(
         relay.clean_up_waits_for.iter().map(|hold| ("clean-up", format!("{}; {}", hold.describe(), hold.hint()))),
     );
+    rows.extend(
+        relay.store_is_held_by.iter().map(|holder| ("store", format!("{}; {}", holder.describe(), holder.hint()))),
+    );
     rows.extend(relay.consumers.iter().map(consumer));
     rows
 }
