@@ -181,8 +181,8 @@ class Installation:
     def add_target(self) -> None:
         self.sql("INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{order.*}')", [self.target.url])
 
-    def place(self, count: int = 1) -> None:
-        """Commits events of ten orders. Each has the next version of its order."""
+    def place(self, count: int = 1, padding: int = 0) -> None:
+        """Commits events of ten orders. Each has the next version of its order, and so many more bytes."""
         self.sql(
             """WITH new AS (
                 INSERT INTO placed (aggregate, version)
@@ -190,8 +190,8 @@ class Installation:
                 FROM (SELECT count(*) FROM placed) p, generate_series(count, count + %s - 1) n
                 RETURNING aggregate, version)
             INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
-            SELECT 'order', aggregate, 'changed', to_jsonb(new) FROM new ORDER BY version""",
-            [count],
+            SELECT 'order', aggregate, 'changed', to_jsonb(new) || %s::jsonb FROM new ORDER BY version""",
+            [count, json.dumps({"padding": "x" * padding} if padding else {})],
         )
 
     def wait_for_rows(self, rows: str, count: int) -> None:

@@ -1,6 +1,10 @@
 """What a process has used, as Linux counts it."""
 
+import contextlib
 import os
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 
@@ -15,3 +19,24 @@ def cpu_seconds(pid: int) -> float:
 
 def peak_mebibytes(pid: int) -> float:
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+
+
+@contextlib.contextmanager
+def folder_sizes(parent: Path, pattern: str) -> Iterator[list[int]]:
+    """Takes samples of the bytes that each matching folder has on its disk."""
+    sizes: list[int] = []
+    has_ended = threading.Event()
+
+    def sample() -> None:
+        while not has_ended.wait(0.05):
+            for folder in parent.glob(pattern):
+                with contextlib.suppress(FileNotFoundError):
+                    sizes.append(sum(file.stat().st_blocks * 512 for file in folder.rglob("*")))
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(sample)
+        try:
+            yield sizes
+        finally:
+            has_ended.set()
+            running.result()

@@ -25,6 +25,8 @@ class Shop:
     ) -> None:
         self._folder, self._cleanup, self._numbers = folder, cleanup, itertools.count(1)
         self.release, self.has_slot, self.chance = release, source == "slot", random.Random(seed)
+        # Each event then evicts the earlier ones. Any three seeds in a row also try the default, with each source.
+        self._has_tiny_store = (seed + self.has_slot) % 3 != 2
         self.newcomers: dict[str, str] = {}
         """The consumers that were added later, with their option `start`."""
         self.old_snapshots: list[Cluster] = []
@@ -93,7 +95,9 @@ class Shop:
         assert command.wait() == 0, command.log.read_text()
 
     def _variables(self) -> dict[str, str]:
-        return {
+        knows_limit = self.release.program == program("WALJET_PROGRAM")
+        store = {"WALJET_SERVE__MAX_STORE": "5MiB"} if self._has_tiny_store and knows_limit else {}
+        return store | {
             "DATABASE_URL": self.url(),
             "PATH": f"{program('WALJET_NATS_SERVER').parent}:/usr/bin:/bin",
             "PYTHONPATH": str(self.release.clients / "python/src"),

@@ -1,0 +1,237 @@
+"""The built-in store of `waljet serve` has only the newest events."""
+
+import asyncio
+import contextlib
+import json
+import subprocess
+from collections.abc import Iterator
+
+import nats
+import pytest
+from rig.process import wait_for
+from rig.releases import built
+from rig.serve import WORKER, Installation, Instance, installed
+from rig.servers import Nats, program
+from rig.usage import folder_sizes
+
+pytestmark = [pytest.mark.independent, pytest.mark.slow]
+
+MAX_STORE = "WALJET_SERVE__MAX_STORE"
+# With the least value, each event evicts the earlier ones.
+TINY = "5MiB"
+MIB = 1 << 20
+
+
+@pytest.fixture(params=["slot", pytest.param("polling", marks=pytest.mark.long)])
+def either(request: pytest.FixtureRequest) -> Iterator[Installation]:
+    with installed(has_slot=request.param == "slot") as installation:
+        installation.variables[MAX_STORE] = TINY
+        yield installation
+
+
+@pytest.fixture
+def shop() -> Iterator[Installation]:
+    with installed(has_slot=True) as installation:
+        installation.variables[MAX_STORE] = TINY
+        yield installation
+
+
+def without_workers(shop: Installation, **variables: str) -> Instance:
+    serve = shop.serve((), **variables)
+    serve.wait_until("to lead", serve.leads)
+    return serve
+
+
+def wait_for_checkpoint(shop: Installation, sequence: int) -> None:
+    shop.wait_for_rows(f"waljet.checkpoint WHERE stream_sequence >= {sequence}", 1)
+
+
+def wait_for_holder(serve: Instance, name: str, reason: str) -> None:
+    holder = {"kind": "consumer", "name": name, "reason": reason}
+    serve.wait_until(f"to name {holder}", lambda: serve.status().get("store_is_held_by") == holder)
+
+
+def wait_for_eviction(serve: Instance) -> None:
+    serve.wait_until("to evict", lambda: serve.stored() == 1 and "store_is_held_by" not in serve.status())
+
+
+@pytest.mark.parametrize(
+    ("limit", "deployments", "events"), [(10, 1, 45), pytest.param(32, 6, 200, marks=pytest.mark.long)]
+)
+def test_a_paused_consumer_and_a_dead_target_fill_no_folder_and_lose_nothing(
+    either: Installation, limit: int, deployments: int, events: int
+) -> None:
+    shop = either
+    shop.variables[MAX_STORE] = f"{limit}MiB"
+    serve = shop.lead()
+    shop.add_target()
+    shop.target.is_down = True
+    shop.waljet("consumers", "pause", "shipping")
+    with folder_sizes(shop.folder, "serve-*-tmp") as sizes:
+        for number in range(deployments):
+            standby = shop.serve() if number % 2 == 0 else None
+            if standby:
+                standby.wait_until("to be ready", standby.is_ready)
+            # One transaction, which is larger than the store.
+            shop.place(events, padding=MIB // 4)
+            shop.check_effects("billing")
+            if number % 3 == 2:
+                serve.kill()
+            else:
+                assert serve.stop() == 0
+            serve = standby or shop.serve()
+            serve.wait_until("to lead", serve.leads)
+        assert shop.count("effect WHERE consumer = 'shipping'") == 0
+        shop.waljet("consumers", "resume", "shipping")
+        shop.target.is_down = False
+        shop.place(10)
+        shop.check_effects()
+        assert shop.check_webhooks() == 0
+    assert MIB // 10 < max(sizes) <= limit * MIB
+
+
+def test_evicted_events_of_an_interrupted_transaction_are_stored_once_and_commands_find_them(
+    either: Installation,
+) -> None:
+    shop = either
+    serve = without_workers(shop, WALJET_CHECKPOINT__INTERVAL="1m")
+    shop.place(20)
+    shop.wait_for_rows("waljet.journal_page WHERE last_sequence >= 5", 1)
+    serve.kill()
+    serve = without_workers(shop)
+    shop.waljet("wait", beside=serve)
+    wait_for_checkpoint(shop, 20)
+    assert shop.sql("SELECT floor, stream_sequence FROM waljet.journal, waljet.checkpoint") == [(1, 20)]
+    assert serve.stored() <= 2
+
+    shop.waljet("verify", beside=serve)
+    [(third,)] = shop.sql("SELECT id::text FROM outbox WHERE seq = 3")
+    for target, sequence in (("--lsn", "0/0"), 1), (("--time", "1h"), 1), (("--event", third), 3):
+        place, _ = json.JSONDecoder().raw_decode(shop.waljet("seek", *target, "--json", beside=serve))
+        assert (place["sequence"], place["messages"]) == (sequence, 21 - sequence)
+    shop.waljet("replay", "--from-lsn", "0/0", "--yes", beside=serve)
+    shop.wait_for_rows("waljet.journal WHERE deleted = '{[21,40]}'", 1)
+    wait_for_eviction(serve)
+
+
+def test_it_keeps_what_a_crate_without_a_dispatcher_needs(shop: Installation) -> None:
+    serve = without_workers(shop)
+    shop.sql(
+        """WITH new AS (
+            INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ('crate', 'OUTBOX', 0) RETURNING id)
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at) SELECT id, 4, 0, now() FROM new"""
+    )
+    shop.place(10)
+    wait_for_checkpoint(shop, 10)
+    assert (serve.stored(), serve.stop()) == (6, 0)
+    serve = without_workers(shop)
+    wait_for_holder(serve, "crate", "no-dispatcher")
+    assert serve.stored() == 6
+    assert 'consumer "crate" is behind' in shop.waljet("status", beside=serve)
+    shop.waljet("consumers", "remove", "crate", "--yes", beside=serve)
+    wait_for_eviction(serve)
+
+
+@pytest.mark.parametrize("reason", ["no-row", pytest.param("replay", marks=pytest.mark.long)])
+def test_it_keeps_what_the_database_cannot_give_back(shop: Installation, reason: str) -> None:
+    serve = shop.lead()
+    shop.waljet("consumers", "pause", "shipping")
+    if reason == "no-row":
+        shop.sql(
+            """CREATE FUNCTION remove() RETURNS trigger LANGUAGE plpgsql AS $$
+                BEGIN DELETE FROM outbox WHERE seq > 4; RETURN NULL; END $$;
+            CREATE TRIGGER remove AFTER INSERT ON outbox EXECUTE FUNCTION remove()"""
+        )
+    shop.place(10)
+    shop.check_effects("billing")
+    if reason == "replay":
+        shop.sql("UPDATE waljet.consumer_declaration SET replays = '{again}' WHERE name = 'shipping'")
+        shop.waljet("replay", "--since", "1h", "--run", "again", "--yes", beside=serve)
+    wait_for_holder(serve, "shipping", reason)
+    assert serve.stored() == (6 if reason == "no-row" else 10)
+    shop.waljet("consumers", "resume", "shipping")
+    wait_for_eviction(serve)
+    if reason == "no-row":
+        shop.check_effects()
+
+
+@pytest.mark.long
+def test_a_purge_is_no_eviction(shop: Installation) -> None:
+    async def purge() -> None:
+        async with await nats.connect(serve.nats_url()) as client:
+            await client.jetstream().purge_stream("OUTBOX")
+
+    serve = without_workers(shop)
+    shop.place(10)
+    wait_for_checkpoint(shop, 10)
+    wait_for_eviction(serve)
+    asyncio.run(purge())
+    shop.wait_for_rows("waljet.journal WHERE floor = 1 AND deleted = '{[10,10]}'", 1)
+
+
+@pytest.mark.parametrize("other", ["shared", pytest.param("0.4.0", marks=pytest.mark.long)])
+def test_a_shared_server_and_an_older_release_get_all_kept_events(either: Installation, other: str) -> None:
+    shop = either
+    assert shop.lead().stop() == 0
+    serve = without_workers(shop)
+    shop.place(10)
+    wait_for_checkpoint(shop, 10)
+    assert serve.stored() <= 2
+    assert serve.stop() == 0
+    with contextlib.ExitStack() as cleanup:
+        if other == "shared":
+            server = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+            cleanup.callback(server.kill)
+            serve = shop.serve((), NATS_URL=server.url)
+        else:
+            known = {name: value for name, value in shop.variables.items() if name != MAX_STORE}
+            serve = Instance(shop.folder / "older", (), known, built(other).program)
+            cleanup.callback(serve.kill)
+        shop.place(10)
+        wait_for_checkpoint(shop, 20)
+        assert (serve.stored(), serve.stop()) == (20, 0)
+    serve = shop.lead()
+    shop.check_effects()
+    assert serve.stored() == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("server", ["WALJET_NATS_SERVER", "WALJET_OLD_NATS_SERVER"])
+def test_a_start_reads_only_the_newest_rows(either: Installation, server: str) -> None:
+    shop, kept = either, 30_000
+
+    def rows_read_until_stop(serve: Instance) -> int:
+        assert serve.stop() == 0
+        wait_for("its sessions to end", lambda: shop.count("pg_stat_activity WHERE usename = 'shop'") == 1)
+        read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relname = 'outbox'"
+        return int(shop.sql(read)[0][0])
+
+    del shop.variables[MAX_STORE]
+    shop.variables |= {"PATH": f"{program(server).parent}:/usr/bin:/bin", "WALJET_RETENTION__INTERVAL": "1h"}
+    serve = without_workers(shop)
+    shop.wait_for_rows("waljet.journal WHERE boundary IS NOT NULL", 1)
+    shop.place(kept)
+    wait_for_checkpoint(shop, kept)
+    before = rows_read_until_stop(serve)
+    serve = without_workers(shop)
+    shop.place()
+    wait_for_checkpoint(shop, kept + 1)
+    assert serve.stored() == 1001
+    assert rows_read_until_stop(serve) - before < kept / 2
+
+
+@pytest.mark.long
+def test_it_takes_less_in_a_small_folder(shop: Installation) -> None:
+    if subprocess.run("unshare -Urm mount -t tmpfs none /tmp", shell=True, capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot mount a file system in a namespace")
+    wrapper, mount = shop.folder / "in-small-folder", 'mount -t tmpfs -o size=16m none "$TMPDIR" && exec "$0" "$@"'
+    wrapper.write_text(f"#!/bin/sh\nexec unshare -Urm sh -c '{mount}' '{program('WALJET_PROGRAM')}' \"$@\"\n")
+    wrapper.chmod(0o755)
+    del shop.variables[MAX_STORE]
+    with contextlib.ExitStack() as cleanup:
+        serve = Instance(shop.folder / "small", ("--", *WORKER), shop.variables, wrapper)
+        cleanup.callback(serve.kill)
+        serve.wait_until("to serve its workers", lambda: serve.leads() and shop.count("waljet.consumer") == 2)
+        shop.place(80, padding=MIB // 4)
+        shop.check_effects()
+        assert "publishing failed" not in serve.log.read_text()
