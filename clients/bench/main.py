@@ -42,7 +42,10 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=30, help="how long the transaction stays open")
     parser.add_argument("--effects", type=int, default=1_000_000, help="of each run of growth")
     parser.add_argument("--naptime", type=int, default=60, metavar="SECONDS", help="autovacuum_naptime for growth")
-    parser.add_argument("--history", type=int, default=1_000_000, metavar="EVENTS", help="kept events for serve")
+    parser.add_argument(
+        "--history", type=int, nargs="+", default=[1000, 1_000_000], metavar="EVENTS", help="kept events for serve"
+    )
+    parser.add_argument("--max-store", default="256MiB", metavar="SIZE", help="serve.max_store")
     parser.add_argument("--job", type=float, default=120, metavar="SECONDS", help="the long job of handover")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draws the throughput as SVG")
     options = parser.parse_args()
