@@ -25,6 +25,7 @@ def test_the_first_failure_is_shown_everywhere_without_a_second_attempt() -> Non
         assert "attempt 1 failed" in (trace := waljet("trace", f"{name}/1"))
         assert "told to fail" in trace
         assert "told to fail" in waljet("status")
+        assert '"waljet.delivery" does not exist' not in (trial.service.folder / "postgres.log").read_text()
         wait_for("the error in wait", lambda: "told to fail" in waljet("wait", "--timeout", "2s", code=UNFINISHED))
         assert waljet("dead-letters", "show", "1", "--consumer", name).startswith("retrying ")
 

@@ -199,14 +199,13 @@ impl Report {
         let schemas = self.schemas.iter().flat_map(|of| {
             [(of.valid, "valid"), (of.without_schema, "without a schema"), (of.beyond_limits, "beyond the limits")]
         });
+        let is_expected = self.count(Difference::Unexpected) == 0;
+        let rowless = if is_expected { "without a row (expected, as after a clean-up)" } else { "without a row" };
         let mut lines = vec![
             ("compared", format!("{tables} with {}", self.against)),
             ("time span", span),
             ("rows", if rows.is_empty() { "0".to_owned() } else { format!("{}: {rows}", self.rows.total) }),
-            (
-                "messages",
-                counts([(self.messages_without_row, "without a row"), (self.messages_without_id, "without an id")]),
-            ),
+            ("messages", counts([(self.messages_without_row, rowless), (self.messages_without_id, "without an id")])),
             ("payloads", counts(schemas)),
         ];
         lines.extend(self.notes.iter().map(|note| ("note", note.clone())));

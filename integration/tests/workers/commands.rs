@@ -112,6 +112,9 @@ async fn a_gap_stops_only_its_consumer_until_it_is_accepted() -> Result<()> {
     sql_on(&shop.rig, "REVOKE pg_signal_backend FROM dispatcher").await?;
     let checked = run_cli_with(&shop.rig, &env, &["check"]).await?;
     ensure!(checked.out.contains("pg_signal_backend"), "{}", checked.out);
+    sql_on(&shop.rig, "REVOKE EXECUTE ON FUNCTION waljet.claim FROM billing").await?;
+    let checked = run_cli_with(&shop.rig, &env, &["check"]).await?;
+    ensure!(!checked.out.contains("pg_signal_backend"), "no other role is a worker: {}", checked.out);
     Ok(())
 }
 

@@ -83,6 +83,12 @@ impl Targets {
         })
     }
 
+    /// Returns whether the database has the tables. Finding that out by a failed query would write to the server's log.
+    pub async fn is_installed(&self) -> Result<bool, Fault> {
+        let sql = "SELECT 'true' FROM pg_class WHERE relname = 'target' AND relnamespace = to_regnamespace('waljet')";
+        self.0.run("look for waljet.target", sql).await
+    }
+
     /// The size of a table needs no privilege.
     async fn has_had_targets(&self) -> Result<bool, Fault> {
         let sql = "SELECT to_json(pg_relation_size(oid) > 0) FROM pg_class

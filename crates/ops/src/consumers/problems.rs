@@ -1,6 +1,7 @@
 //! When a consumer needs attention. These rules read nothing.
 
-use waljet_fault::{command, shell_option};
+use waljet_event::check_pattern;
+use waljet_fault::{command, shell_operand, shell_option};
 
 use super::{Cause, ConsumerState};
 use crate::problem::Condition::{Attention, Unknown};
@@ -33,6 +34,14 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
         } else {
             late
         });
+    }
+    // Releases before 0.4.0 have accepted such types. Nothing waits for them, so the consumer seems healthy.
+    for pattern in consumer.of_workers.iter().flat_map(|workers| &workers.types) {
+        if let Some(why) = check_pattern(pattern).err().filter(|why| why.is_refused()) {
+            let what = format!("its type {pattern:?} {why}, so it probably misses events");
+            let drop = command(format!("consumers drop-type {} TYPE", shell_operand(&consumer.name)));
+            problems.push(problem(Attention, "wrong type", what).hint(format!("{}; then: {drop}", why.hint())));
+        }
     }
     if consumer.is_age_hidden {
         let what = format!("this role may not read the age of {} in its database", events(consumer.waiting));
@@ -95,6 +104,13 @@ mod tests {
             let of_workers = Some(WorkersState { workers, unserved_types, ..WorkersState::default() });
             assert_eq!(states(&ConsumerState { of_workers, ..running.clone() }), [state]);
         }
+    }
+
+    #[test]
+    fn a_declared_type_that_matches_no_event_is_a_problem() {
+        let types = ["order.*", "Shop.Paid, Shop", "order.>"].map(str::to_owned).into();
+        let of_workers = Some(WorkersState { workers: Some(1), types, ..WorkersState::default() });
+        assert_eq!(states(&ConsumerState { of_workers, ..ConsumerState::default() }), ["wrong type"]);
     }
 
     #[test]

@@ -17,6 +17,8 @@ const SCHEMES: [&str; 2] = ["Bearer ", "Basic "];
 const REPEATED_VALUE: &str = "input_value";
 /// In `TokenExpiredError: …`, the word is the class of an error, and its message follows.
 const ERROR_CLASSES: [&str; 2] = ["Error", "Exception"];
+/// How validators begin their complaint about a field, as in `token: Field required`.
+const COMPLAINTS: [&str; 4] = ["Field required", "Input should ", "String should ", "Invalid input: "];
 /// How far the columns of a key may go on after a name, in bytes.
 const LONGEST_KEY: usize = 200;
 
@@ -118,6 +120,9 @@ fn assigned<'a>(name: &str, after: &'a str) -> Option<Value<'a>> {
         return Some(Value { from: from.trim_start(), after });
     }
     let from = from.trim_start_matches([' ', '\t']);
+    if without_prefix(from, &COMPLAINTS).is_some() {
+        return None;
+    }
     let after = if WHOLE_LINES.contains(&name) { &from[first_line(from).len()..] } else { after_words(from) };
     Some(Value { from, after })
 }
@@ -257,6 +262,7 @@ mod tests {
             "TokenExpiredError: the token is too old",
             "column \"password\" does not exist",
             "KeyError: 'token'",
+            "token: Field required; iban: Input should be a valid string",
             "Post \"https://idp.example/oauth/token\": timeout; POST /token 401",
             "token::Error, tokens=5, token_count: 7, token=&n=1, password:",
             "n\n  Not a number [input_value='x']",

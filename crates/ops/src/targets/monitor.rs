@@ -166,7 +166,8 @@ impl TargetReader {
         if self.is_in_status {
             return WebhooksStatus::read(&self.store).await;
         }
-        Ok(WebhooksStatus { overview: Some(self.store.overview().await?), targets: Vec::new(), fault: None })
+        let overview = if self.store.is_installed().await? { Some(self.store.overview().await?) } else { None };
+        Ok(WebhooksStatus { overview, targets: Vec::new(), fault: None })
     }
 
     async fn webhooks(&self, overview: Option<Overview>) -> Result<Option<Webhooks>, Fault> {

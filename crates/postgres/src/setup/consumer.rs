@@ -20,6 +20,11 @@ const CHECK: &str = "dispatcher";
 const WHAT: &str = "table waljet.inbox, functions waljet.first_time, waljet.first_time_exact and waljet.forget";
 const FOR_WORKERS: &str = "the tables of consumers, functions waljet.add_consumer and waljet.claim";
 
+/// The roles that may be workers, and whose sessions this role can end only with `pg_signal_backend`.
+const OTHER_WORKERS: &str = "SELECT rolname FROM pg_roles r, pg_proc p
+    WHERE proname = 'claim' AND pronamespace = to_regnamespace('waljet') AND has_function_privilege(r.oid, p.oid, 'EXECUTE')
+        AND NOT rolsuper AND NOT pg_has_role(r.oid, 'USAGE')";
+
 /// Creates or upgrades the inbox, and the tables and functions for workers and the crate. First
 /// checks that the roles can then get their privileges.
 ///
@@ -63,7 +68,9 @@ pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: C
         Check::fault(CHECK, Fault::new(no_tables, what).hint(init))
     } else if let Some(check) = holders.without_grant(CHECK, role, duty, &work, &init) {
         check
-    } else if let Some(grant) = signal_grant().lacking(&control, "current_user").await? {
+    } else if let Some(grant) = signal_grant().lacking(&control, "current_user").await?
+        && !control.rows("look for the roles of workers", OTHER_WORKERS).await?.is_empty()
+    {
         let what = format!("role {role:?} may not end the transactions of frozen workers that have another role");
         Check::warning(CHECK, what, grant.statement(database, role))
     } else if let Some(grant) = long_job_grant().lacking(&control, "current_user").await? {

@@ -29,6 +29,9 @@ struct Deliverer<'a> {
 /// Asks all targets.
 pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoroughness) -> Result<Verdicts, Fault> {
     let (targets, options) = (Targets::new(&config.relay.source.connect), &config.deliver.options);
+    if !targets.is_installed().await? {
+        return Ok(Vec::new());
+    }
     let runs = match targets.overview().await {
         Err(fault) if fault.code == TABLES => return Ok(Vec::new()),
         overview => overview?.owner.is_some(),
