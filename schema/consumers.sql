@@ -248,6 +248,15 @@ CREATE TABLE waljet.consumer_job (
 );
 COMMENT ON TABLE waljet.consumer_job IS 'The long jobs that have outlived their dispatcher, and what that has last heard of them.';
 
+-- A row for each name that a renamed consumer has or had. Only triggers write it, and only functions read it, so no role
+-- needs a privilege for it.
+CREATE TABLE waljet.consumer_alias (
+    name         text COLLATE "C" PRIMARY KEY,
+    present_name text COLLATE "C" NOT NULL,
+    first_name   text COLLATE "C" NOT NULL
+);
+COMMENT ON TABLE waljet.consumer_alias IS 'All names of the consumers that were renamed.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
@@ -259,6 +268,7 @@ ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_job DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_alias DISABLE ROW LEVEL SECURITY;
 
 -- ==== Functions ====
 
@@ -686,6 +696,12 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING
             MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
     END IF;
+    -- A former name stands for the present one. The lock waits for a rename that has begun, and keeps the next one away.
+    LOOP
+        PERFORM FROM waljet.consumer_declaration WHERE name = $1 FOR NO KEY UPDATE;
+        EXIT WHEN waljet.present_name($1) = $1 COLLATE "C";
+        $1 := waljet.present_name($1);
+    END LOOP;
     -- Workers declare again at each start. So only what is new is checked, and no running service stops.
     IF encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C" ~ (control || '|^' || space || '|' || space || '$')
         AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)
@@ -1003,13 +1019,76 @@ BEGIN
 END
 $$;
 
+-- Returns the name for which an alias stands. Any other name is returned as it is.
+CREATE OR REPLACE FUNCTION waljet.present_name(consumer text) RETURNS text
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN coalesce((SELECT present_name FROM waljet.consumer_alias WHERE name = $1 COLLATE "C"), $1);
+END
+$$;
+
+-- Returns the name under which waljet.inbox has the ids of a consumer. That is its first one, since moving millions of
+-- rows would stop its workers.
+CREATE OR REPLACE FUNCTION waljet.inbox_name(consumer text) RETURNS text
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN coalesce((SELECT first_name FROM waljet.consumer_alias WHERE name = $1 COLLATE "C"), $1);
+END
+$$;
+
+-- Records a rename, forgets the names of a removed consumer, and raises WJ007 for a name that is taken. A consumer has a
+-- row in waljet.consumer, in waljet.consumer_declaration, or in both, so this may run twice for one change.
+CREATE OR REPLACE FUNCTION waljet.keep_aliases() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    original text COLLATE "C";
+BEGIN
+    IF TG_OP = 'DELETE' THEN
+        DELETE FROM waljet.consumer_alias WHERE present_name = OLD.name
+            AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = OLD.name)
+            AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = OLD.name);
+        RETURN NULL;
+    ELSIF TG_OP = 'INSERT' THEN
+        -- This waits for a rename that has begun.
+        PERFORM FROM waljet.consumer_declaration WHERE name = NEW.name FOR KEY SHARE;
+    ELSIF NEW.name <> OLD.name THEN
+        original := waljet.inbox_name(OLD.name);
+        IF waljet.inbox_name(NEW.name) <> original AND has_table_privilege(to_regclass('waljet.inbox'), 'SELECT') THEN
+            IF EXISTS (SELECT FROM waljet.inbox WHERE consumer = NEW.name) THEN
+                RAISE SQLSTATE 'WJ007' USING MESSAGE = format('the inbox has ids of another consumer "%s"; if no service '
+                    'needs them: DELETE FROM waljet.inbox WHERE consumer = %1$L', NEW.name);
+            END IF;
+        END IF;
+        INSERT INTO waljet.consumer_alias VALUES (OLD.name, NEW.name, original), (NEW.name, NEW.name, original)
+        ON CONFLICT DO NOTHING;
+        UPDATE waljet.consumer_alias SET present_name = NEW.name WHERE first_name = original;
+    END IF;
+    -- A program that knows no aliases would add a second consumer, and repeat all effects.
+    IF waljet.present_name(NEW.name) <> NEW.name THEN
+        RAISE SQLSTATE 'WJ007' USING MESSAGE = format('consumer "%s" was renamed to "%s"; use that name',
+            NEW.name, waljet.present_name(NEW.name));
+    END IF;
+    RETURN NULL;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 14, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 15, '0.1.0' $$;
 
 -- ==== Triggers ====
 
 CREATE TRIGGER end_backfills AFTER DELETE OR UPDATE OF stream ON waljet.consumer
     FOR EACH ROW EXECUTE FUNCTION waljet.shorten_backfills();
+CREATE TRIGGER keep_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
+CREATE TRIGGER keep_declared_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
 CREATE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
     FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
 CREATE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
@@ -1050,6 +1129,8 @@ REVOKE EXECUTE ON FUNCTION waljet.pass_jobs_on FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, waljet.note_dropped_type,
     waljet.shorten_backfills FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.present_name, waljet.inbox_name TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.keep_aliases FROM PUBLIC;
 
 -- ==== Owners ====
 
@@ -1058,12 +1139,13 @@ REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, walje
 DO $$
 DECLARE
     names constant name[] := '{add_consumer, add_types, begin_event, check_bound_role,
-        check_stream, claim, consumer, consumer_declaration,
-        consumer_discarded, consumer_dispatch, consumer_done, consumer_event,
-        consumer_job, consumer_position, consumer_type, consumers_version,
-        database_history, is_being_restored, keep_declared_stream, note_database_history,
-        note_dropped_type, note_new_consumer, note_new_type, oldest_transaction,
-        pass_jobs_on, refuse_commit, shorten_backfills, stream_marks,
+        check_stream, claim, consumer, consumer_alias,
+        consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
+        consumer_event, consumer_job, consumer_position, consumer_type,
+        consumers_version, database_history, inbox_name, is_being_restored,
+        keep_aliases, keep_declared_stream, note_database_history, note_dropped_type,
+        note_new_consumer, note_new_type, oldest_transaction, pass_jobs_on,
+        present_name, refuse_commit, shorten_backfills, stream_marks,
         work_subject}';
     statement text;
 BEGIN

@@ -84,6 +84,9 @@ AS $$
 DECLARE
     removed integer;
 BEGIN
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     IF coalesce(consumer, '') = '' COLLATE "C" THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.forget: the name of the consumer is empty';
     ELSIF older_than IS NULL OR older_than < interval '0' THEN
@@ -92,6 +95,12 @@ BEGIN
     ELSIF at_most IS NULL OR at_most < 1 THEN
         RAISE invalid_parameter_value USING MESSAGE = format(
             'waljet.forget: at_most is %s, expected a number from 1', coalesce(at_most::text, 'NULL'));
+    ELSIF older_than BETWEEN interval '1 s' AND interval '366 s'
+        AND current_setting('waljet.forget_has_warned', true) IS DISTINCT FROM 'on'
+    THEN
+        PERFORM set_config('waljet.forget_has_warned', 'on', false);
+        RAISE WARNING 'waljet.forget: older_than is only %, so an event that comes again after that time takes effect '
+            'twice; a number without a unit means seconds, so write days as in ''7 days''', older_than;
     END IF;
     -- Two that clean up at once take different rows.
     DELETE FROM waljet.inbox old WHERE old.ctid = ANY (ARRAY(
@@ -116,6 +125,10 @@ AS $$
 DECLARE
     bytes constant integer := octet_length(consumer) + octet_length(event_id);
 BEGIN
+    -- A renamed consumer keeps its ids. A database need not have the part that knows the names.
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     IF coalesce(consumer, '') = '' COLLATE "C" THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the name of the consumer is empty',
             HINT = 'Each service that has effects of its own needs a name, such as billing.';
@@ -155,6 +168,9 @@ CREATE OR REPLACE FUNCTION waljet.check_marked(consumer text, event_id text) RET
     SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     PERFORM FROM waljet.inbox i WHERE i.consumer = $1 COLLATE "C" AND i.event_id = $2 COLLATE "C";
     IF NOT FOUND THEN
         RAISE invalid_transaction_termination USING
@@ -175,6 +191,9 @@ AS $$
 DECLARE
     middle text;
 BEGIN
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     PERFORM FROM waljet.inbox_forgotten f WHERE f.consumer = $1 COLLATE "C";
     IF NOT FOUND THEN
         RETURN true;
@@ -197,7 +216,7 @@ $$;
 COMMENT ON FUNCTION waljet.check_start(text) IS 'Fails if waljet.forget has removed ids of the consumer.';
 
 CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
 
 -- ==== Privileges ====
 

@@ -338,3 +338,32 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 15 THEN EXECUTE $sql$
+-- A row for each name that a renamed consumer has or had. Only triggers write it, and only functions read it, so no role
+-- needs a privilege for it.
+CREATE TABLE IF NOT EXISTS waljet.consumer_alias (
+    name         text COLLATE "C" PRIMARY KEY,
+    present_name text COLLATE "C" NOT NULL,
+    first_name   text COLLATE "C" NOT NULL
+);
+COMMENT ON TABLE waljet.consumer_alias IS 'All names of the consumers that were renamed.';
+ALTER TABLE waljet.consumer_alias DISABLE ROW LEVEL SECURITY;
+GRANT EXECUTE ON FUNCTION waljet.present_name, waljet.inbox_name TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.keep_aliases FROM PUBLIC;
+CREATE OR REPLACE TRIGGER keep_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
+CREATE OR REPLACE TRIGGER keep_declared_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
+-- The new objects get the owner of the others.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass);
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.consumer_alias OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.present_name OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.inbox_name OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.keep_aliases OWNER TO %s', owner);
+END
+$$;
+$sql$; END IF;

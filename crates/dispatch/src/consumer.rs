@@ -103,7 +103,10 @@ impl Consumer {
         // The running engine follows a skip. A new engine would repeat the calls that are running.
         let has_other_gaps = Skip::gaps_beside(&old.accepted_gaps).ne(Skip::gaps_beside(&declared.accepted_gaps))
             || old.replays != declared.replays;
-        if has_other_gaps || old.subject != declared.subject || self.source != source {
+        // Until an engine is the owner, it looks for its consumer by the name.
+        let is_waiting = |engine: &Engine| matches!(*engine.role.borrow(), Role::Starting | Role::StandBy);
+        let has_former_name = old.name != declared.name && self.engine.as_ref().is_some_and(is_waiting);
+        if has_other_gaps || has_former_name || old.subject != declared.subject || self.source != source {
             self.abort();
             self.source = source;
             self.problem = None;

@@ -3,6 +3,7 @@
 mod backfills;
 mod backlog;
 mod declarations;
+mod names;
 mod progress;
 mod settings;
 mod skipping;

@@ -14,6 +14,7 @@ pub(crate) mod monitor;
 mod pause;
 pub(crate) mod problems;
 pub(crate) mod reading;
+mod rename;
 mod settings;
 mod silence;
 mod skip;
@@ -48,6 +49,7 @@ pub use self::pause::{PauseChange, PauseRequest};
 use self::problems::of_consumer;
 pub use self::reading::{ConsumerState, WorkersState, database_name};
 use self::reading::{Reader, gap, stream_of};
+pub use self::rename::Rename;
 pub use self::settings::{Binding, Move, MoveRequest};
 pub use self::skip::{SkipRequest, Skipped};
 pub use self::unprocessed::Unprocessed;
@@ -169,6 +171,7 @@ impl Consumers {
         Box::pin(async move {
             let RewindRequest { name, since, before_declaration } = request;
             let (tables, consumer) = find(&self.databases, name).await?;
+            let name = &*consumer.name.clone();
             let is_declared = tables.declarations().await?.iter().any(|row| row.name == name);
             let later = if is_declared { tables.types_after(name, since).await? } else { Vec::new() };
             let types = match (is_declared, before_declaration) {
@@ -219,7 +222,8 @@ impl Consumers {
     /// Removes a consumer with its position, its waiting events and its dead letters.
     pub fn remove<'a>(&'a self, name: &'a str, effect: Effect) -> Operation<'a, Removal> {
         Box::pin(async move {
-            let Location { tables, consumer, declaration } = locate(&self.databases, name).await?;
+            let Location { name: present, tables, consumer, declaration } = locate(&self.databases, name).await?;
+            rename::refuse_removal_of_alias(name, &present)?;
             let declaration = match declaration {
                 Some(row) if !row.has_workers() => Some(workers::with_known_workers(&tables, row).await?),
                 known => known,

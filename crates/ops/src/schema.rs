@@ -23,25 +23,25 @@ const INBOX: PartFiles = PartFiles {
     part: waljet_schema::INBOX,
     definitions: include_str!("../../../schema/inbox.sql"),
     upgrades: include_str!("../../../schema/upgrades/inbox.sql"),
-    sufficient: None,
+    sufficient: 3,
 };
 const CONSUMERS: PartFiles = PartFiles {
     part: waljet_schema::CONSUMERS,
     definitions: include_str!("../../../schema/consumers.sql"),
     upgrades: include_str!("../../../schema/upgrades/consumers.sql"),
-    sufficient: Some(4),
+    sufficient: 4,
 };
 const WEBHOOKS: PartFiles = PartFiles {
     part: waljet_schema::WEBHOOKS,
     definitions: include_str!("../../../schema/webhooks.sql"),
     upgrades: include_str!("../../../schema/upgrades/webhooks.sql"),
-    sufficient: Some(4),
+    sufficient: 4,
 };
 const TIMERS: PartFiles = PartFiles {
     part: waljet_schema::TIMERS,
     definitions: include_str!("../../../schema/timers.sql"),
     upgrades: include_str!("../../../schema/upgrades/timers.sql"),
-    sufficient: Some(0),
+    sufficient: 0,
 };
 
 /// Whether the role may add objects to schema `waljet`, or may create that schema.
@@ -84,14 +84,14 @@ struct PartFiles {
     /// An older version with which a service works, unless it uses a newer option. A role that does not own it may leave
     /// it as it is. So the migrations of a service do not fail because an operator has installed the part with
     /// `waljet init`. With 0, a service works without the part.
-    sufficient: Option<usize>,
+    sufficient: usize,
 }
 
 impl PartFiles {
     /// Writes the statements that end a block if the part needs no upgrade, or can do without one.
     fn return_if_sufficient(self) -> String {
         let mut text = format!("IF installed >= {} THEN RETURN; END IF;", self.part.latest());
-        if self.sufficient == Some(0) {
+        if self.sufficient == 0 {
             let _ = write!(
                 text,
                 "\nIF installed = 0 AND NOT {MAY_CREATE} THEN RAISE WARNING 'part {} of schema waljet is left out; to \
@@ -99,14 +99,13 @@ impl PartFiles {
                 self.part.name
             );
         }
-        if let Some(version) = self.sufficient.map(|version| version.max(1)) {
-            let _ = write!(
-                text,
-                "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version \
-                 %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
-                self.part.name
-            );
-        }
+        let version = self.sufficient.max(1);
+        let _ = write!(
+            text,
+            "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version \
+             %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
+            self.part.name
+        );
         text
     }
 }

@@ -32,6 +32,7 @@ pub const INBOX: Part = part! { "inbox", "first_time", 1, [
     "0007_consumer",
     "0012_inbox_exact",
     "0018_inbox_checks",
+    "0046_inbox_names",
 ]};
 
 /// The tables of the crate `waljet-consumer` and of workers.
@@ -50,6 +51,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0037_id_hashes",
     "0041_long_jobs",
     "0044_backfills",
+    "0045_consumer_names",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -82,6 +84,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0041_long_jobs.up.sql"),
     "\n",
     include_str!("../migrations/0044_backfills.up.sql"),
+    "\n",
+    include_str!("../migrations/0045_consumer_names.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

@@ -124,6 +124,21 @@ async fn dead_letters_of_a_consumer_are_listed_edited_retried_and_discarded() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_service_with_a_former_name_becomes_the_owner_again() -> Result<()> {
+    let shop = Shop::open(newest().await?).await?;
+    shop.commit("a", 1..=2).await?;
+    shop.reaches(2, 0, 0).await?;
+    shop.waljet("consumers rename billing invoicing --yes", 0).await?;
+    // This only ends the ownership.
+    shop.waljet("consumers rewind invoicing --since 2999-01-01T00:00:00Z --yes", 0).await?;
+    shop.commit("a", 3..=3).await?;
+    shop.reaches(3, 0, 0).await?;
+    assert_eq!(shop.numbers("a").await?, [1, 2, 3]);
+    assert_eq!(shop.json("consumers").await?[0]["name"], "invoicing");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_working_consumer_is_rewound_and_removed() -> Result<()> {
     let mut shop = Shop::open(oldest().await?).await?;
     shop.commit("a", 1..=5).await?;

@@ -147,11 +147,21 @@ async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlErro
     Ok(is_done)
 }
 
-/// Looks for a consumer.
+/// Looks for a consumer that has this name, or had it before a rename.
 pub(crate) async fn look(tx: &mut dyn Connection, name: &str) -> Result<Option<Listing>, SqlError> {
+    let found = look_by(tx, "$1", name).await?;
+    let knows_aliases = "SELECT '' WHERE to_regclass('waljet.consumer_alias') IS NOT NULL";
+    if found.is_some() || tx.rows(knows_aliases, &[]).await?.is_empty() {
+        return Ok(found);
+    }
+    look_by(tx, "waljet.present_name($1)", name).await
+}
+
+/// `expression` is SQL for the consumer's name, in which `$1` stands for `name`.
+async fn look_by(tx: &mut dyn Connection, expression: &str, name: &str) -> Result<Option<Listing>, SqlError> {
     let statement = format!(
         "SELECT c.id::text, {FREE}::text
-        FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = $1"
+        FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = {expression}"
     );
     let row = tx.rows(&statement, &[name.to_owned(), LEASE.as_secs().to_string()]).await?.pop();
     row.map(|row| Ok(Listing { consumer: row.get(0)?, free: row.get(1)? })).transpose()

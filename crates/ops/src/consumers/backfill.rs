@@ -70,13 +70,14 @@ impl Consumers {
             let BackfillRequest { name, pattern, since } = request;
             let since = since.map(|since| since.0);
             let location = locate(&self.databases, name).await?;
-            let coverage = coverage_of(&location, name).await?;
+            let name = &*location.name;
+            let coverage = coverage_of(&location).await?;
             let targets = targets(name, pattern, &coverage)?;
             // Events in doubt are counted even if they are left out.
             let counted_since = if coverage.recorded_since.is_some() { since } else { coverage.earliest(since) };
             let wanted: Vec<_> = targets.iter().map(|target| target.range(counted_since)).collect();
             let Count { passed_over, in_doubt } =
-                self.count_passed_over((&location, name), &coverage, &wanted, reporter).await?;
+                self.count_passed_over(&location, &coverage, &wanted, reporter).await?;
             let given = passed_over + if since.is_some() { in_doubt } else { 0 };
 
             let mut remarks = Vec::from_iter(about_doubt(&coverage, in_doubt, since));
@@ -105,7 +106,7 @@ impl Consumers {
 
     async fn count_passed_over(
         &self,
-        (Location { tables, consumer, declaration }, name): (&Location, &str),
+        Location { name, tables, consumer, declaration }: &Location,
         coverage: &Coverage,
         wanted: &[TypeRange],
         reporter: &dyn Reporter,
@@ -134,7 +135,7 @@ impl<'a> Target<'a> {
     }
 }
 
-async fn coverage_of(Location { tables, consumer, declaration }: &Location, name: &str) -> Result<Coverage, Fault> {
+async fn coverage_of(Location { name, tables, consumer, declaration }: &Location) -> Result<Coverage, Fault> {
     let Some(declaration) = declaration else {
         let what =
             format!("consumer {name:?} reads the stream itself, so waljet does not know what it has passed over");

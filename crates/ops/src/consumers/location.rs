@@ -19,6 +19,8 @@ const OTHERS: Duration = Duration::from_secs(2);
 
 /// What a database has under a name. Until a dispatcher has served it, a consumer of workers is only a declaration.
 pub(crate) struct Location {
+    /// The present name. The one that was looked for may be an alias, which no table of consumers has.
+    pub(crate) name: String,
     pub(crate) tables: ConsumerTables,
     pub(crate) consumer: Option<ConsumerRow>,
     pub(crate) declaration: Option<DeclarationRow>,
@@ -72,10 +74,14 @@ pub(crate) async fn locate(databases: &[ConnectOptions], name: &str) -> Result<L
 async fn ask(database: &ConnectOptions, name: &str) -> Result<Answer, Fault> {
     let tables = connect(database).await?;
     let rows = tables.consumers().await?;
+    let declarations = tables.declarations().await?;
+    // A role that sees no consumer may lack all privileges in this database.
+    let sees_none = rows.is_empty() && declarations.is_empty();
+    let name = if sees_none { name.to_owned() } else { tables.present_name(name).await? };
     let consumer = rows.iter().find(|row| row.name == name).cloned();
-    let declaration = tables.declarations().await?.into_iter().find(|row| row.name == name);
+    let declaration = declarations.into_iter().find(|row| row.name == name);
     if consumer.is_none() && declaration.is_none() {
         return Ok(Answer::Others(rows.into_iter().map(|row| row.name).collect()));
     }
-    Ok(Answer::Found(Box::new(Location { tables, consumer, declaration })))
+    Ok(Answer::Found(Box::new(Location { name, tables, consumer, declaration })))
 }

@@ -53,8 +53,9 @@ impl Consumers {
     /// Lets no more events start until they are resumed. Those that are running finish.
     pub fn pause<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
+            let (tables, name, paused) = self.pausable(request).await?;
+            let request = PauseRequest { name: &name, ..request };
             let (name, pattern) = (request.name, request.pattern());
-            let (tables, paused) = self.pausable(request).await?;
             if paused.len() >= MOST_PAUSES && pattern != ALL_TYPES {
                 let what = format!("consumer {name:?} has {MOST_PAUSES} pauses, which is the most");
                 return Err(halt(CONSUMER, what).hint("pause a pattern such as 'order.*' instead").into());
@@ -70,8 +71,9 @@ impl Consumers {
     /// Ends the pauses within a pattern, also those that handlers have asked for, and makes its failed events due.
     pub fn resume<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
+            let (tables, name, paused) = self.pausable(request).await?;
+            let request = PauseRequest { name: &name, ..request };
             let (name, pattern) = (request.name, request.pattern());
-            let (tables, paused) = self.pausable(request).await?;
             let (ended, others): (Vec<_>, Vec<_>) = paused.iter().partition(|pause| matches_pattern(pattern, pause));
             tables.resume(name, pattern, &ended).await?;
             let wider = others.into_iter().filter(|pause| patterns_overlap(pause, pattern)).map(|pause| {
@@ -85,14 +87,14 @@ impl Consumers {
         })
     }
 
-    /// Checks that a request can be followed, and returns what is paused now.
-    async fn pausable(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, Vec<String>), Fault> {
+    /// Checks that a request can be followed, and returns the consumer's present name and what is paused now.
+    async fn pausable(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, String, Vec<String>), Fault> {
         let (name, pattern) = (request.name, request.pattern());
         if !(1..=LONGEST_PATTERN).contains(&pattern.len()) {
             let what = format!("the type has {} bytes, expected 1 to {LONGEST_PATTERN}", pattern.len());
             return Err(halt(CONSUMER, what).hint("without a type, the command is about the whole consumer"));
         }
-        let Location { tables, declaration, .. } = locate(&self.databases, name).await?;
+        let Location { name: present, tables, declaration, .. } = locate(&self.databases, name).await?;
         let Some(DeclarationRow { types, pauses, .. }) = declaration else {
             let what = format!("no worker has declared consumer {name:?}, and only consumers of workers have pauses");
             let retry = command(format!("dead-letters retry --all --yes {}", shell_option("--consumer", name)));
@@ -117,7 +119,7 @@ impl Consumers {
             let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {types:?}");
             return Err(halt(CONSUMER, what).hint("name one of these, or no type for the whole consumer"));
         }
-        Ok((tables, pauses.types))
+        Ok((tables, present, pauses.types))
     }
 }
 

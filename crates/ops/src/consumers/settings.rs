@@ -54,7 +54,8 @@ impl Consumers {
     pub fn move_to<'a>(&'a self, request: MoveRequest<'a>, effect: Effect) -> Operation<'a, Move> {
         Box::pin(async move {
             let MoveRequest { name, stream, since } = request;
-            let (tables, consumer) = self.with_settings(name).await?;
+            let (tables, name, consumer) = self.with_settings(name).await?;
+            let name = &*name;
             let times = self.streams.times(stream).await.map_err(|fault| {
                 if fault.code == STREAM_MISSING && !self.relay.has_own_broker {
                     fault.hint("name a stream of the server in nats.url")
@@ -102,7 +103,7 @@ impl Consumers {
     /// Lets only a role and its members declare a consumer and claim its events. `None` removes that limit.
     pub fn bind<'a>(&'a self, name: &'a str, role: Option<&'a str>) -> Operation<'a, Binding> {
         Box::pin(async move {
-            let (tables, _) = self.with_settings(name).await?;
+            let (tables, name, _) = self.with_settings(name).await?;
             if let Some(role) = role
                 && !tables.has_role(role).await?
             {
@@ -111,14 +112,14 @@ impl Consumers {
                     .hint("name the role of its workers, or one of which they are members")
                     .into());
             }
-            tables.bind(name, role).await?;
-            Ok(Outcome::of(Binding { name: name.to_owned(), role: role.map(str::to_owned) }))
+            tables.bind(&name, role).await?;
+            Ok(Outcome::of(Binding { name, role: role.map(str::to_owned) }))
         })
     }
 
     /// Finds a consumer of workers whose tables have the columns for a stream and a role.
-    async fn with_settings(&self, name: &str) -> Result<(ConsumerTables, Option<ConsumerRow>), Fault> {
-        let (tables, DeclarationRow { settings: Some(_), .. }, consumer) = self.declared(name).await? else {
+    async fn with_settings(&self, name: &str) -> Result<(ConsumerTables, String, Option<ConsumerRow>), Fault> {
+        let (tables, DeclarationRow { name, settings: Some(_), .. }, consumer) = self.declared(name).await? else {
             let what = format!("the tables of consumer {name:?} are too old for this command");
             let hint = format!(
                 "as the owner of schema waljet: {}, with --database URL if you name it here",
@@ -126,6 +127,6 @@ impl Consumers {
             );
             return Err(halt(CONSUMER, what).hint(hint));
         };
-        Ok((tables, consumer))
+        Ok((tables, name, consumer))
     }
 }

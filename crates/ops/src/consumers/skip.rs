@@ -68,6 +68,7 @@ impl Consumers {
         Box::pin(async move {
             let SkipRequest { name, pattern, tenant, caller } = request;
             let (tables, declaration, consumer) = self.declared(name).await?;
+            let name = &*declaration.name;
             check_type(name, pattern, &declaration.types)?;
             let uncounted = about_unfinished(&declaration, pattern);
             let Some(consumer) = consumer else {

@@ -76,8 +76,9 @@ impl Consumers {
     /// Lets a consumer continue after the gap at which its dispatcher has stopped.
     pub fn accept_gap<'a>(&'a self, decision: GapDecision<'a>, effect: Effect) -> Job<'a, Outcome<GapAcceptance>> {
         Box::pin(async move {
-            let GapDecision { name, was_restored, .. } = decision;
-            let (tables, mut declaration, consumer) = self.declared(name).await?;
+            let (tables, mut declaration, consumer) = self.declared(decision.name).await?;
+            let name = &*declaration.name.clone();
+            let decision = GapDecision { name, ..decision };
             let deadline = Instant::now() + GAP_WAIT;
             while declaration.gap.is_none() && Instant::now() < deadline {
                 sleep(GAP_WAIT / 10).await;
@@ -99,7 +100,7 @@ impl Consumers {
                 };
                 return Ok(decide_about_types(before, decision, gap, effect).await?);
             }
-            if was_restored {
+            if decision.was_restored {
                 let what =
                     format!("consumer {name:?} has stopped because its stream has lost events, not at a new type");
                 return Err(halt(CONSUMER, what).hint("leave out --restored").into());
@@ -114,6 +115,7 @@ impl Consumers {
             let (tables, declaration, consumer) = self.declared(name).await?;
             let declaration = with_known_workers(&tables, declaration).await?;
             let DeclarationRow { mut types, crew, .. } = declaration.clone();
+            let name = &*declaration.name;
             let Some(index) = types.iter().position(|declared| declared == pattern) else {
                 let what = format!("consumer {name:?} has no type {pattern:?}; found {types:?}");
                 return Err(halt(CONSUMER, what).hint("name it exactly as it was declared").into());
@@ -150,12 +152,14 @@ impl Consumers {
         })
     }
 
-    /// Finds a consumer of workers. It has no row until a dispatcher has served it.
+    /// Finds a consumer of workers. It has no row until a dispatcher has served it. The name may be an alias, so
+    /// continue with that of the declaration.
     pub(super) async fn declared(
         &self,
         name: &str,
     ) -> Result<(ConsumerTables, DeclarationRow, Option<ConsumerRow>), Fault> {
-        let Location { tables, consumer, declaration: Some(declaration) } = locate(&self.databases, name).await? else {
+        let Location { tables, consumer, declaration: Some(declaration), .. } = locate(&self.databases, name).await?
+        else {
             let hint = "a service with the crate sets its subjects and accepts gaps in its code";
             return Err(halt(CONSUMER, format!("no worker has declared consumer {name:?}")).hint(hint));
         };

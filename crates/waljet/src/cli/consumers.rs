@@ -37,6 +37,8 @@ pub(crate) struct Consumers {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List the consumers, which is also what happens without a command
+    List,
     /// Pause a consumer, or only one event type, so that its workers get no more of these events; a restart does not
     /// end the pause
     Pause(Types),
@@ -90,6 +92,18 @@ enum Command {
         /// Remove the binding, so that every role with the privileges of a worker may run this consumer
         #[arg(long, conflicts_with = "role")]
         none: bool,
+    },
+    /// Give a consumer another name, before you deploy workers with that name; the old one remains an alias
+    Rename {
+        /// The name of the consumer
+        #[arg(value_name = "OLD")]
+        old: String,
+        /// Its new name, which no other consumer may have
+        #[arg(value_name = "NEW")]
+        new: String,
+        /// Make the change; without this flag, the command only shows what it would do
+        #[arg(long)]
+        yes: bool,
     },
     /// Remove a consumer with its position, its waiting events and its dead letters
     Remove(Named),
@@ -163,7 +177,7 @@ impl Types {
 impl Consumers {
     pub(super) fn access(&self) -> Access {
         match &self.command {
-            None => Access::Reads,
+            None | Some(Command::List) => Access::Reads,
             Some(
                 Command::Remove(consumer)
                 | Command::Skip { consumer, .. }
@@ -180,10 +194,10 @@ impl Consumers {
 pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
     let (config, consumers) = load(global, args.database.as_deref())?;
     match &args.command {
-        None if args.database.is_none() => {
+        None | Some(Command::List) if args.database.is_none() => {
             print(wait(waljet_ops::durable::add_to(wait(consumers.list())?, &config))?, args.json, |all| list(all))
         }
-        None => print(wait(consumers.list())?, args.json, |all| list(all)),
+        None | Some(Command::List) => print(wait(consumers.list())?, args.json, |all| list(all)),
         Some(Command::Pause(types)) => print(wait(consumers.pause(types.request()))?, args.json, pauses),
         Some(Command::Resume(types)) => print(wait(consumers.resume(types.request()))?, args.json, pauses),
         Some(Command::Backfill { consumer: Named { name, yes }, pattern, since }) => {
@@ -205,6 +219,11 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
                     .as_ref()
                     .map_or("every role of a worker".to_owned(), |role| format!("{role}, and its members"));
                 lines([("consumer", of.name.clone()), ("may work", role)])
+            })
+        }
+        Some(Command::Rename { old, new, yes }) => {
+            print(wait(consumers.rename(old, new, effect(*yes)))?, args.json, |of| {
+                lines([(if of.renamed { "renamed to" } else { "new name" }, of.to.clone()), ("alias", of.from.clone())])
             })
         }
         Some(Command::Remove(Named { name, yes })) => {

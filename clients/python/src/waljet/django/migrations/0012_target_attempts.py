@@ -1,4 +1,4 @@
-"""Adds the table of the attempts of webhooks. The script changes only what is older."""
+"""Adds the attempts of webhooks, backfills, and the aliases of consumers. The script changes only what is older."""
 
 from django.db import migrations
 

@@ -1,0 +1,50 @@
+//! The name of a consumer, and its former ones. The trigger `waljet.keep_aliases` records those.
+
+use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
+use waljet_schema::{CONSUMERS, INBOX};
+
+use super::{ConsumerTables, with_hint};
+
+/// The versions of the two parts that know aliases.
+const CONSUMERS_WITH_ALIASES: usize = 15;
+const INBOX_WITH_ALIASES: usize = 4;
+
+impl ConsumerTables {
+    /// Returns the name for which an alias stands. Any other name is returned as it is.
+    pub async fn present_name(&self, name: &str) -> Result<String, Fault> {
+        if self.session.version_of(CONSUMERS).await? < CONSUMERS_WITH_ALIASES {
+            return Ok(name.to_owned());
+        }
+        let sql = "SELECT waljet.present_name($1)";
+        Ok(self.query("look for a rename", sql, &[&name], |row| row.try_get::<_, String>(0)).await?.concat())
+    }
+
+    /// Returns whether all functions that workers call would follow a rename.
+    pub async fn knows_aliases(&self) -> Result<bool, Fault> {
+        let has_older_inbox = (1..INBOX_WITH_ALIASES).contains(&self.session.version_of(INBOX).await?);
+        Ok(!has_older_inbox && self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES)
+    }
+
+    /// Renames a consumer. Its owner and the open tickets know it by its id, so they continue.
+    ///
+    /// # Errors
+    ///
+    /// The new name is taken, or any fault of the connection or the statements. Nothing is changed then.
+    pub async fn rename(self, old: &str, new: &str) -> Result<(), Fault> {
+        let context = format!("rename consumer {old:?}");
+        let (old, new) = (quote_literal(old), quote_literal(new));
+        // After the locks, the next statement sees all types that workers were declaring, and a position that a
+        // dispatcher was adding. It has to be one statement, because the types refer to the declaration by its name.
+        let sql = format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '5s';
+            SELECT FROM waljet.consumer WHERE name = {old} FOR UPDATE;
+            SELECT FROM waljet.consumer_declaration WHERE name = {old} FOR UPDATE;
+            WITH declaration AS (UPDATE waljet.consumer_declaration SET name = {new} WHERE name = {old}),
+                types AS (UPDATE waljet.consumer_type SET name = {new} WHERE name = {old})
+            UPDATE waljet.consumer SET name = {new} WHERE name = {old};
+            COMMIT"
+        );
+        self.session.execute(&context, &sql).await.map_err(|fault| with_hint(fault, self.session.role()))
+    }
+}
