@@ -22,7 +22,8 @@ use waljet_postgres::installation::copied_at;
 use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::{
-    Done, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants, subscribers,
+    Done, ExistingRows, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants,
+    subscribers,
 };
 use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
@@ -44,6 +45,8 @@ pub struct InitRequest {
     pub failover: bool,
     /// The rows that are in the table already are published by [`backfill()`], which then creates the slot.
     pub backfill: bool,
+    /// The rows that are in the table already count as sent, so nobody is advised to publish them.
+    pub has_sent_rows: bool,
     /// A relay has run already. If its slot is lost, it creates a new one by itself, when it catches up.
     pub keeps_position: bool,
     /// A polled table gets no index, which a migration tool would want to drop.
@@ -137,6 +140,9 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
                 webhooks(config, roles, reporter).await?;
             }
             note_choice(config).await?;
+            if let Some(bytes) = waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await {
+                waljet_postgres::note_message_limit(&relay.source, bytes).await?;
+            }
             Ok(is_new_slot)
         };
         let is_new_slot = create.await.inspect_err(|_: &Failure| {
@@ -148,6 +154,11 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         // The rows of a copy are the original's, so nobody is advised to publish them.
         if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
             unsent.clear();
+        }
+        if is_new_slot && request.has_sent_rows {
+            for ExistingRows { table, .. } in unsent.drain(..) {
+                reporter.warn(&format!("the rows that {table} has now count as sent, and will not be published"));
+            }
         }
         let unsent = is_new_slot.then_some(unsent);
         let warnings = if relay.polls() {

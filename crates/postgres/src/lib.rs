@@ -65,6 +65,7 @@ pub use setup::grant::{
 };
 pub use setup::held_back::WalHolder;
 pub use setup::install::{Done, Outcome, owner_below_superuser, ownership_warning};
+pub use setup::message_limit::note_message_limit;
 pub use setup::polling::{give_up_deleting, polling_faults, polling_gap};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, plan};
 pub use setup::publication::{are_same_tables, columns};

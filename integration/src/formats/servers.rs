@@ -89,7 +89,7 @@ pub async fn notes_of_variables(rig: &Rig) -> Result<Vec<String>> {
     let output = rig.waljet_with(&variables, &["init"]).await?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let sql = r"SELECT ARRAY(SELECT note[1]
-        FROM regexp_matches(obj_description('waljet'::regnamespace, 'pg_namespace'), '\[.*?\]', 'g') note)";
+        FROM regexp_matches(obj_description('waljet'::regnamespace, 'pg_namespace'), '\[waljet.follows.*?\]', 'g') note)";
     Ok(connect(&database).await?.query_one(sql, &[]).await?.try_get(0)?)
 }
 

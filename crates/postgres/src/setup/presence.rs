@@ -8,7 +8,7 @@ use crate::connect::options::ConnectOptions;
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
-const COMMENT: &str = "coalesce(obj_description(to_regnamespace('waljet'), 'pg_namespace'), '')";
+pub(super) const COMMENT: &str = "coalesce(obj_description(to_regnamespace('waljet'), 'pg_namespace'), '')";
 
 /// A variable that release 0.4.0 would have ignored, but that has named a server of this installation.
 #[derive(Clone, Copy, Debug)]
@@ -82,18 +82,19 @@ pub fn read<'a>(database: &'a ConnectOptions, slot: &'a str) -> BoxFuture<'a, Re
 
 /// Notes that the installation follows a variable. A role that does not own the schema changes nothing.
 pub fn note(database: &ConnectOptions, variable: Variable) -> BoxFuture<'_, Result<(), Fault>> {
-    const CONTEXT: &str = "note which variable names the server";
-    Box::pin(async move {
-        let sql = format!(
-            "SELECT format('COMMENT ON SCHEMA %I IS %L', nspname, ltrim({COMMENT} || ' {}')) AS sql
-            FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE') AND NOT {}",
-            variable.mark(),
-            variable.is_noted()
-        );
-        let control = Control::connect(database).await?;
-        for row in control.rows(CONTEXT, &sql).await? {
-            control.rows(CONTEXT, text(&row, "sql")).await?;
-        }
-        Ok(())
-    })
+    let mark = quote_literal(variable.mark());
+    Box::pin(async move { add_mark(database, "note which variable names the server", COMMENT, &mark).await })
+}
+
+/// Unless the schema's comment has a mark, replaces it by what is `kept` of it, and that mark. Both are SQL.
+pub(super) async fn add_mark(database: &ConnectOptions, context: &str, kept: &str, mark: &str) -> Result<(), Fault> {
+    let sql = format!(
+        "SELECT format('COMMENT ON SCHEMA %I IS %L', nspname, ltrim({kept} || ' ' || {mark})) AS sql
+        FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE') AND strpos({COMMENT}, {mark}) = 0"
+    );
+    let control = Control::connect(database).await?;
+    for row in control.rows(context, &sql).await? {
+        control.rows(context, text(&row, "sql")).await?;
+    }
+    Ok(())
 }

@@ -22,6 +22,9 @@ const LOOK: Duration = Duration::from_millis(200);
 const QUIET: Duration = Duration::from_secs(1);
 /// The pause between two looks for a reset. Each test that begins with one waits for half of this time.
 const LOOK_FOR_RESET: Duration = Duration::from_millis(50);
+/// The columns of the outbox that waljet creates, in the order of the alphabet.
+const OWN_COLUMNS: &str =
+    "aggregate_id aggregate_type created_at event_type headers id payload schema_version seq tenant_id xid";
 
 pub(super) struct Database<'a> {
     config: &'a Config,
@@ -75,7 +78,7 @@ impl<'a> Database<'a> {
         Ok(Identity { own, outbox })
     }
 
-    /// Creates what is missing. In a database that is new to us, the developer's rows of the outbox are published, too.
+    /// Creates what is missing. In a database that is new to us, the rows of waljet's own outbox are published, too.
     pub(super) async fn prepare(
         &self,
         standing: Standing,
@@ -105,8 +108,9 @@ impl<'a> Database<'a> {
 
         // Tests reset all the time, and nobody wants to read each time that stream and checkpoint were created.
         let reporter = &Changes(if is_reset { &Silent } else { reporter });
-        let backfill = is_new && !standing.is_declared_copy();
-        let request = InitRequest { backfill, without_index: true, ..InitRequest::default() };
+        let has_sent_rows = !is_reset && self.has_other_columns().await?;
+        let backfill = is_new && !standing.is_declared_copy() && !has_sent_rows;
+        let request = InitRequest { backfill, has_sent_rows, without_index: true, ..InitRequest::default() };
         init::init(config, &request, reporter).await?;
         for database in &config.dispatch.options.databases {
             init::consumer(database, &Roles::default(), reporter).await?;
@@ -121,6 +125,18 @@ impl<'a> Database<'a> {
             init::backfill(&config.relay, &request, shutdown, reporter).await?;
         }
         Ok(Prepared { identity, standing, is_stream_new, is_stream_own })
+    }
+
+    /// Returns whether an outbox has other columns than the table that waljet creates. It then had another reader before.
+    async fn has_other_columns(&self) -> Result<bool, Fault> {
+        let names: Vec<_> = self.config.relay.tables().map(|(_, name)| quote_literal(&name.quoted())).collect();
+        let query = format!(
+            "SELECT name FROM unnest(ARRAY[{}]::text[]) name JOIN pg_attribute ON attrelid = to_regclass(name)
+            WHERE attnum > 0 AND NOT attisdropped
+            GROUP BY name HAVING string_agg(attname, ' ' ORDER BY attname) <> '{OWN_COLUMNS}'",
+            names.join(", ")
+        );
+        Ok(!self.session.first_column("read the columns of the outbox", &query).await?.is_empty())
     }
 
     /// Returns whether `waljet reset` wants the parts to stop.

@@ -1,0 +1,20 @@
+//! Tells the libraries how large a message may be, so that `publish` can warn. A producer has only the database, and
+//! perhaps no privilege in schema `waljet`. But every role can read that schema's comment.
+
+use futures_util::future::BoxFuture;
+use waljet_fault::Fault;
+
+use super::presence::{COMMENT, add_mark};
+use crate::options::SourceOptions;
+use crate::sql::quote_literal;
+
+/// Notes the limit of this relay's stream. A role that does not own the schema changes nothing.
+pub fn note_message_limit(source: &SourceOptions, bytes: usize) -> BoxFuture<'_, Result<(), Fault>> {
+    // **Stored data**, which must never be reworded. The name of a slot has only letters, digits and underscores.
+    let key = format!("waljet.max_message {}", source.slot);
+    let (mark, older) = (quote_literal(&format!("[{key}: {bytes}]")), quote_literal(&format!(" ?[[]{key}: [0-9]+]")));
+    Box::pin(async move {
+        let others = format!("regexp_replace({COMMENT}, {older}, '')");
+        add_mark(&source.connect, "note the largest size of a message", &others, &mark).await
+    })
+}
