@@ -60,11 +60,7 @@ func NewOutboxOfTable[Tx any](t testing.TB, database waljet.Database[Tx], tx Tx,
 	}
 	o := &Outbox[Tx]{t: t, tx: tx, statements: database.Statements(tx), table: quoted, delivered: map[delivery]bool{}}
 	if err := o.query(&o.start, fmt.Sprintf(selectStart, quoted)); err != nil {
-		hint := "run waljet.Schema() in the database of the tests"
-		if adapter.SQLState(err) == insufficientPrivilege {
-			hint = "connect as the owner of the table, or: GRANT SELECT ON " + quoted + " TO the role of the tests"
-		}
-		t.Fatalf("could not read the outbox: %v\nhint: %s", err, hint)
+		t.Fatalf("could not read the outbox: %v", o.explain(err))
 	}
 	return o
 }
@@ -75,7 +71,7 @@ func (o *Outbox[Tx]) Events() []waljet.Envelope {
 	o.t.Helper()
 	var rows []row
 	if err := o.query(&rows, fmt.Sprintf(selectEvents, o.table), o.start.Seq); err != nil {
-		o.t.Fatalf("could not read the outbox: %v", err)
+		o.t.Fatalf("could not read the outbox: %v", o.explain(err))
 	}
 	events := make([]waljet.Envelope, len(rows))
 	for n, row := range rows {
@@ -176,10 +172,24 @@ func (o *Outbox[Tx]) Advance(length time.Duration, workers ...*waljet.Worker[Tx]
 			take = takeRepeating
 		}
 		if err := o.statements.Exec(o.t.Context(), fmt.Sprintf(fireTimer, take, o.table), timer.ID); err != nil {
-			o.t.Fatalf("could not fire the timer %s: %v", timer.Type, err)
+			o.t.Fatalf("could not fire the timer %s: %v", timer.Type, o.explain(err))
 		}
 		hasFired[timer.ID] = true
 	}
+}
+
+// explain adds what to do about an error of a statement on the table.
+func (o *Outbox[Tx]) explain(err error) error {
+	switch adapter.SQLState(err) {
+	case insufficientPrivilege:
+		return fmt.Errorf("%w\nhint: connect as the owner of the table, or: GRANT SELECT ON %s TO the role of the tests", err, o.table)
+	// The table is missing, has other columns, or is a view that takes no rows.
+	case "42P01", "42703", "42804", "23502", "0A000", "55000":
+		return fmt.Errorf("expected a table %s with the columns of waljet's outbox: %w\nhint: run waljet.Schema() in the "+
+			"database of the tests. With a table of your own, read it through a view (docs/build/testing.md), or test "+
+			"with: waljet dev -- go test", o.table, err)
+	}
+	return err
 }
 
 func (o *Outbox[Tx]) query(into any, sql string, args ...any) error {

@@ -6,7 +6,7 @@ import type { Event } from "./event.js";
 import { handle } from "./handle.js";
 import { COLUMNS } from "./new-event.js";
 import { type Publication, publications } from "./publish.js";
-import { published } from "./published.js";
+import { explainTable, published } from "./published.js";
 import { type Queryable, query, senderOf } from "./sql.js";
 import { type TimerNotice, timerNotices } from "./timers.js";
 import type { Worker } from "./worker.js";
@@ -164,7 +164,8 @@ class TestClock implements Clock {
 
   #fire({ id, every }: Timer): Promise<Event[]> {
     return published(this.#db, async () => {
-      await query(senderOf(this.#db), `WITH due AS (${every ? TAKE_REPEATING : TAKE_SINGLE}) ${INSERT}`, [id]);
+      const sql = `WITH due AS (${every ? TAKE_REPEATING : TAKE_SINGLE}) ${INSERT}`;
+      await query(senderOf(this.#db), sql, [id]).catch((cause) => explainTable("public.outbox", cause));
       publications.publish({ table: '"public"."outbox"', ids: [id] } satisfies Publication);
     });
   }

@@ -1,6 +1,7 @@
 /** Finds the events that a test has published. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { sqlstate } from "./errors.js";
 import { type Event, parsePayload } from "./event.js";
 import { headersOf, type StoredRow } from "./message-headers.js";
 import { type Publication, publications } from "./publish.js";
@@ -35,9 +36,21 @@ export async function published<Data = unknown>(db: Queryable, action: () => unk
   const ids = recording.flatMap((publication) => publication.ids).join();
   const rows = [];
   for (const table of new Set(recording.map((publication) => publication.table))) {
-    rows.push(...(await query(senderOf(db), select(table), [ids])));
+    rows.push(...(await query(senderOf(db), select(table), [ids]).catch((cause) => explainTable(table, cause))));
   }
   return rows.map((row) => eventOf(JSON.parse(row.event as string)) as Event<Data>);
+}
+
+/** The table is missing, lacks a column, has one of another type, or requires a further one. */
+const OF_OTHER_TABLE: unknown[] = ["42P01", "42703", "42804", "42883", "23502"];
+
+export function explainTable(table: string, cause: unknown): never {
+  if (!OF_OTHER_TABLE.includes(sqlstate(cause))) throw cause;
+  throw new Error(
+    `the helpers for unit tests expected a table ${table} with the columns of waljet's outbox\n` +
+      "hint: run your migrations. With a table of your own, test with: waljet dev -- npm test",
+    { cause },
+  );
 }
 
 function eventOf(row: StoredRow): Event {

@@ -3,7 +3,8 @@
 import asyncio
 import contextvars
 import json
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -11,6 +12,7 @@ from ._access import complete
 from ._checks import duration
 from ._clock import Clock, Timer
 from ._deliveries import Call, Deliveries
+from ._errors import sqlstate
 from ._event import Event
 from ._message_headers import headers_of
 from ._publish import quoted_table
@@ -36,6 +38,9 @@ SELECT id, aggregate_type, aggregate_id, event_type, payload, tenant_id, coalesc
     coalesce(headers, jsonb_build_object())
 FROM due"""
 
+# A table that is missing, has other columns, or is a view that takes no rows.
+OF_OTHER_TABLE = {"42P01", "42703", "42804", "23502", "0A000", "55000"}
+
 
 class Steps:
     def __init__(self, tx: object, table: str, *, asynchronous: bool, last: int = 0) -> None:
@@ -45,10 +50,12 @@ class Steps:
 
     async def start(self) -> None:
         """Hides the events and timers that exist."""
-        [(self._last, self._since)] = await self._query(START)
+        with self._explaining():
+            [(self._last, self._since)] = await self._query(START)
 
     async def events(self) -> list[Event]:
-        return [_event(row) for row in await self._query(EVENTS, last=self._last)]
+        with self._explaining():
+            return [_event(row) for row in await self._query(EVENTS, last=self._last)]
 
     async def timers(self) -> list[Timer]:
         with with_hints():
@@ -68,7 +75,9 @@ class Steps:
         fired = set()
         await self.deliver(workers)
         while timer := self._clock.go_to_next(await self.timers()):
-            await self._query(f"WITH due AS ({TAKE_REPEATING if timer.every else TAKE_SINGLE}){FIRE}", id=timer.id)
+            take = TAKE_REPEATING if timer.every else TAKE_SINGLE
+            with self._explaining():
+                await self._query(f"WITH due AS ({take}){FIRE}", id=timer.id)
             fired.add(timer.id)
             await self.deliver(workers)
         return [event for event in await self.events() if event.id in fired]
@@ -83,6 +92,19 @@ class Steps:
                 await asyncio.create_task(call.run(self._tx))
             else:
                 contextvars.copy_context().run(complete, call.run(self._tx))
+
+    @contextmanager
+    def _explaining(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if sqlstate(error) not in OF_OTHER_TABLE:
+                raise
+            raise RuntimeError(
+                f"the helpers for unit tests expected a table {self._table} with the columns of waljet's outbox\n"
+                "hint: run your migrations, or waljet.schema(). With a table of your own, read it through a view "
+                "(docs/build/testing.md), or test with: waljet dev -- pytest"
+            ) from error
 
     async def _query(self, template: str, **values: object) -> Rows:
         sql = template.format(table=self._table)
