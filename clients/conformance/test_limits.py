@@ -11,9 +11,10 @@ from typing import Any
 import nats
 import pytest
 from nats.aio.msg import Msg
-from rig.consumer import Event
+from rig.consumer import Consumer, Event
 from rig.dispatcher import until
 from rig.fleet import Fleet, Member, started, working
+from rig.process import wait_for
 from rig.programs import Program
 from rig.provider import Call, providing
 from rig.servers import Nats, program, temporary_folder
@@ -114,6 +115,28 @@ def test_a_pause_holds_back_the_other_events_of_its_handler(fleet: Fleet) -> Non
         return len(others) == 2 and others[0].began - first.ended >= pause
 
     assert fleet.failing(has_paused) == []
+
+
+def test_a_second_worker_adds_no_call_to_a_single_attempt(consumer: Consumer, able: list[Program]) -> None:
+    for _ in range(2):
+        consumer.start(able[0], kinds=["mail"], limits={"mail": {"attempts": 1}})
+    wait_for("both workers", lambda: consumer.asking_workers() == 2)
+    consumer.publish(payment := Event("1", {"do": "fail"}, "mail"))
+    consumer.wait_for_dead_letter(payment)
+    assert consumer.calls()[payment.id] == 1
+
+
+def test_a_shared_quota_outlasts_the_worker_that_states_it(consumer: Consumer, able: list[Program]) -> None:
+    stating = consumer.start(able[0], kinds=["quota"], limits={"quota": {"rate": "1/d", "limit": "mailer"}})
+    consumer.start(able[0], kinds=["sharing", "plain"], limits={"sharing": {"limit": "mailer"}}, concurrency=1)
+    consumer.publish(first := Event("first", event_type="quota"))
+    consumer.wait_for_effects(first)
+    stating.stop()
+    wait_for("its handler to be gone", lambda: len(consumer.report().get("handlers", [])) == 2)
+    mails, others = [Event(name, event_type="sharing") for name in "abc"], [Event("other") for _ in range(5)]
+    consumer.publish(*mails, *others)
+    consumer.wait_for_effects(*others)
+    assert consumer.effects(*mails) == []
 
 
 @pytest.mark.parametrize(
