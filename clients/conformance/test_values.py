@@ -4,10 +4,14 @@ import json
 import os
 import re
 
+import psycopg
 import pytest
-from rig.consumer import Consumer
-from rig.process import Process
+from rig.consumer import Consumer, Event
+from rig.process import Process, wait_for
 from rig.programs import Program, registered, search_path
+from rig.service import ROLE, Service, Setup, running
+
+import waljet
 
 pytestmark = pytest.mark.slow
 
@@ -52,3 +56,39 @@ def test_a_type_with_a_comma_is_declared_with_a_warning(consumer: Consumer, prog
     for program in programs:
         kind = f"Paid, {program.name}"
         assert kind in consumer.start(program, kinds=[kind]).log.read_text()
+
+
+def test_publish_warns_of_the_event_that_the_relay_cannot_store(caplog: pytest.LogCaptureFixture) -> None:
+    with running(Setup()) as service:
+        service.sql("COMMENT ON SCHEMA waljet IS 'Ours. [waljet.max_message waljet: 99999999]'")
+        service.waljet("init")
+        comment = service.sql("SELECT obj_description('waljet'::regnamespace, 'pg_namespace')")
+        assert comment == [("Ours. [waljet.max_message waljet: 1048576]",)]
+        service.sql(f"GRANT INSERT ON outbox TO {ROLE}; REVOKE USAGE ON SCHEMA waljet FROM {ROLE}")
+        with psycopg.connect(service.postgres.url(ROLE)) as tx:
+            waljet.publish(tx, "scan.small", 1, "x" * (2**20 - 1000))
+            waljet.publish(tx, "scan.large", 2, "x" * (2**20 - 200))
+        [warning] = caplog.messages
+        assert "scan.large is too large" in warning
+        dead = wait_for("a dead letter", lambda: service.sql("SELECT event_type FROM waljet.dead_letter"))
+        assert dead == [("large",)]
+
+
+def test_forget_warns_once_of_days_without_their_unit(service: Service) -> None:
+    warnings: list[str | None] = []
+    with psycopg.connect(service.url_for_workers(), autocommit=True) as connection:
+        connection.add_notice_handler(lambda notice: warnings.append(notice.message_primary))
+        for age in "30 days", "30", "7":
+            connection.execute("SELECT waljet.forget('nobody', %s)", [age])
+    assert len(warnings) == 1 and "only 00:00:30" in str(warnings[0])
+
+
+def test_the_password_of_a_url_is_hidden_in_a_dead_letter(consumer: Consumer, programs: list[Program]) -> None:
+    service, url = consumer.service, "amqp://shop:hunter2@queue.example/"
+    consumer.start(programs[0], kinds=["plain"])
+    consumer.publish(event := Event("1", {"do": "reject", "queue": url}))
+    number = consumer.wait_for_dead_letter(event).number
+    # The conformance workers have fixed texts for their errors.
+    service.sql("UPDATE waljet.consumer_event SET reason = %s WHERE number = %s", [f"{url} is down", number])
+    shown = service.waljet("dead-letters", "show", str(number), "--consumer", consumer.name)
+    assert "queue.example/ is down" in shown and "hunter2" not in shown

@@ -25,6 +25,7 @@ const mostTriesOnStandbys = 8
 func (w *Worker[Tx]) Declare(ctx context.Context) error {
 	consumer, err := w.consumer()
 	if err == nil {
+		w.hasDeclared.Store(true)
 		err = consumer.declareUntilDone(ctx)
 	}
 	if err != nil {

@@ -28,6 +28,8 @@ type Worker[Tx any] struct {
 	database Database[Tx]
 	session  atomic.Pointer[session]
 
+	hasDeclared atomic.Bool
+
 	mu       sync.Mutex
 	routes   []route[Tx]
 	wrappers []Wrapper[Tx]
@@ -119,6 +121,10 @@ func (w *Worker[Tx]) runSession(ctx context.Context, session *session) error {
 
 func (w *Worker[Tx]) add(h *handler[Tx], eventType string, batch int, options []HandlerOption) {
 	h.handlerSettings = handlerSettings{types: []string{eventType}, batch: batch, timeout: w.settings.timeout}
+	if w.hasDeclared.Load() {
+		values.WarnOnce("worker %s got its handler for %.80s after Declare, so it may skip such events until it runs; add "+
+			"all handlers first", w.settings.name, eventType)
+	}
 	w.change(func() {
 		if err := h.configure(options, w.routes); err != nil {
 			w.mistakes = append(w.mistakes, fmt.Errorf("the handler of %.80s: %w", eventType, err))

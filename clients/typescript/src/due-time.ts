@@ -2,7 +2,7 @@
 
 import { isDate } from "node:util/types";
 import { describe } from "./errors.js";
-import { warnOnce } from "./warnings.js";
+import { warnOfSeconds, warnOnce } from "./warnings.js";
 
 export interface TimerOptions {
   /** The event is published after so many milliseconds on the database's clock, unless it is cancelled before. */
@@ -89,6 +89,10 @@ function countsDays(interval: string): boolean {
 
 /** The database reads the text, since only it knows the months and the time zones that the relay goes by. */
 function intervalText(every: unknown): string {
+  warnOfSeconds("option every", every);
+  if (typeof every === "string" && /\d *M(?![A-Za-z])/.test(every)) {
+    warnOnce(`option every is ${describe(every)}, in which M means minutes, expected "minutes" or "months"`);
+  }
   if (typeof every === "string" && /^(?: *\d+(?:\.\d+)? *[a-z]+)+ *$/i.test(every)) return every;
   if (typeof every === "number" && every >= 1000 && every <= LONGEST_DELAY) return `${every / 1000} seconds`;
   throw new RangeError(
@@ -118,6 +122,7 @@ export function asksForLater({ delay, at, every }: { delay?: unknown; at?: unkno
 const LONGEST_DELAY = 100 * 365.25 * 24 * 3600 * 1000;
 
 export function checkDelay(what: string, delay: unknown): number {
+  warnOfSeconds(what, delay);
   if (typeof delay === "number" && delay >= 0 && delay <= LONGEST_DELAY) return delay;
   throw new RangeError(`${what} is ${describe(delay)}, expected milliseconds from 0 to 100 years`);
 }

@@ -1,5 +1,5 @@
 import { describe } from "./errors.js";
-import { warnOnce } from "./warnings.js";
+import { warnOfSeconds, warnOnce } from "./warnings.js";
 
 /** After so many milliseconds without a request, the dispatcher gives a worker up. */
 export const DEFAULT_MAX_SILENCE = 6000;
@@ -44,6 +44,7 @@ export function checkLimitName(name: string): string {
 
 export function checkLimit(option: keyof typeof LIMITS, value: number): number {
   const [what, least, most] = LIMITS[option];
+  if (what === "milliseconds") warnOfSeconds(`option ${option}`, value);
   if (Number.isInteger(value) && value >= least && value <= most) return value;
   throw new RangeError(`option ${option} is ${describe(value)}, expected ${what} from ${least} to ${most}`);
 }

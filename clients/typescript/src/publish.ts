@@ -4,9 +4,10 @@ import { warnOfPublishingAlone } from "./alone.js";
 import { asksForLater, TIMER_OPTIONS, type TimerOptions, timerOption } from "./due-time.js";
 import { describe, reason, SQLSTATE, sqlstate } from "./errors.js";
 import { isThenable } from "./json.js";
-import { COLUMNS, type EventDetails, type Id, type NewEvent, toRow } from "./new-event.js";
+import { warnOfTooLarge } from "./message-size.js";
+import { COLUMNS, type EventDetails, type Id, type NewEvent, type OutboxRow, toRow } from "./new-event.js";
 import { unknownMember, warnOfUnknownOption } from "./options.js";
-import { type Queryable, query, senderOf } from "./sql.js";
+import { type Queryable, query, type Sender, senderOf } from "./sql.js";
 import { newTimer, schedule } from "./timers.js";
 import { traceHeaders } from "./tracing.js";
 import { warnOnce } from "./warnings.js";
@@ -73,7 +74,12 @@ export async function publish(
   const row = toRow({ ...options, type, aggregateId, data }, traceHeaders());
   const timer = timerOption(options) && newTimer(row, options);
   if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publish);
-  if (timer) return schedule(sender, timer);
+  const id = await (timer ? schedule(sender, timer) : insert(sender, table, row));
+  await warnOfTooLarge(sender, [row]);
+  return id;
+}
+
+async function insert(sender: Sender, table: string, row: OutboxRow): Promise<string> {
   await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${ONE_ROW}`, row).catch(explainColumns);
   publications.publish({ table, ids: [row[0]] } satisfies Publication);
   return row[0];
@@ -99,6 +105,7 @@ export async function publishMany(
   await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${MANY_ROWS}`, [JSON.stringify(rows)]).catch(explainColumns);
   const ids = rows.map(([id]) => id);
   publications.publish({ table, ids } satisfies Publication);
+  await warnOfTooLarge(sender, rows);
   return ids;
 }
 

@@ -1,7 +1,7 @@
 import { isDate } from "node:util/types";
 import { isTimestamp } from "./due-time.js";
 import { describe, findCause, mark } from "./errors.js";
-import { warnOnce } from "./warnings.js";
+import { warnOfSeconds, warnOnce } from "./warnings.js";
 
 export interface RetryLaterOptions {
   /** The handler gets no other event until then, in any worker. With `per: "tenant"`, none of this event's tenant. */
@@ -26,6 +26,7 @@ export class RetryLater extends Error {
    * date. A time in the past means now, and more than 30 days mean 30 days.
    */
   constructor(after: number | string | Date, { pause = false }: RetryLaterOptions = {}) {
+    warnOfSeconds("the time of RetryLater", after);
     let wanted = milliseconds(after);
     // Some providers name the end of a limit in this way. A number far ahead still means the longest delay.
     if (isTimestamp(wanted) && !isDate(after) && !HTTP_DATE.test(String(after))) {

@@ -18,6 +18,7 @@ import { listenForSignals } from "./signals.js";
 import { callerOf, recordMoreFrames } from "./stack-trace.js";
 import { type Declared, Start } from "./start.js";
 import { runTask } from "./task.js";
+import { warnOnce } from "./warnings.js";
 
 export interface WorkerOptions {
   /** The stream whose events it gets, such as that of another service. Default: the dispatcher's `nats.stream`. */
@@ -77,6 +78,7 @@ export class Worker<Tx> {
   #declared: Promise<Declared | undefined> | undefined;
   /** Each ends a call of `declare` that has no run. */
   readonly #declaring = new Set<AbortController>();
+  #hasDeclared = false;
 
   /** @param name The consumer's name. Workers with the same name and database share its events. */
   constructor(name: string, database: Database<Tx>, options: WorkerOptions = {}) {
@@ -130,6 +132,12 @@ export class Worker<Tx> {
     warnOfUnknownOption("on", options, HANDLER_OPTIONS);
     const timeout = options.timeout ?? this.#options.timeout ?? 30_000;
     this.handlers.add([types].flat(), handler, { ...options, timeout, origin: callerOf(Worker.prototype.on) });
+    if (this.#hasDeclared) {
+      warnOnce(
+        `the worker of ${this.#name} got its handler for ${types} after declare(), so it may skip such events until ` +
+          "it runs: add all handlers first",
+      );
+    }
     return this;
   }
 
@@ -154,6 +162,7 @@ export class Worker<Tx> {
    */
   async declare(): Promise<void> {
     this.#requireHandler();
+    this.#hasDeclared = true;
     if (!(await (this.#declared ?? this.#declareAlone()))) {
       throw new Error(`the worker of ${this.#name} was stopped before its types were declared`);
     }

@@ -8,6 +8,7 @@ import "./publish.js";
 import "./options.js";
 import "./shared-options.js";
 import "./values.js";
+import "./mistakes.js";
 import "./declare.js";
 import "./nats.js";
 import "./testing.js";

@@ -62,6 +62,9 @@ func PublishMany(ctx context.Context, tx adapter.Statements, messages []waljet.M
 	if err == nil {
 		err = tx.Exec(ctx, fmt.Sprintf(insert, quoted), string(text))
 	}
+	if err == nil {
+		err = warnOfTooLarge(ctx, tx, rows...)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("could not publish %s: %w", messages[0].Type, explainColumns(err))
 	}

@@ -25,6 +25,7 @@ const mostHeaderBytes = 65_535
 var (
 	headerName     = regexp.MustCompile(`^[!-9;-~]+$`)
 	reservedHeader = regexp.MustCompile(`(?i)^((nats-|waljet-).*|status|description|kv-operation)$`)
+	wildcard       = regexp.MustCompile(`(^|\.)[*>#%](\.|$)`)
 )
 
 type row struct {
@@ -43,7 +44,7 @@ func newRow(ctx context.Context, message waljet.Message) (row, error) {
 	if err := checkAggregate(message.Type, message.AggregateID); err != nil {
 		return row{}, err
 	}
-	values.WarnOfEnds("the type of the event", message.Type)
+	warnOfType(message)
 	// Cancel lacks this check, so that it can remove every timer that exists.
 	if values.IsBlank(message.AggregateID) {
 		return row{}, fmt.Errorf("the aggregate id of %s is %.80q; expected more than white space", message.Type, message.AggregateID)
@@ -89,6 +90,23 @@ func checkAggregate(eventType, aggregateID string) error {
 		return fmt.Errorf("the aggregate id of %s %w", eventType, err)
 	}
 	return nil
+}
+
+// warnOfType finds the types with which an event would miss its handler.
+func warnOfType(message waljet.Message) {
+	values.WarnOfEnds("the type of the event", message.Type)
+	if wildcard.MatchString(message.Type) {
+		values.WarnOnce("the type of the event is %.80q; expected one without a wildcard, since only handlers have patterns", message.Type)
+	}
+	first, rest, _ := strings.Cut(message.Type, ".")
+	if second, _, hasThird := strings.Cut(rest, "."); hasThird && strings.EqualFold(first, second) {
+		values.WarnOnce("the type of the event is %.80q; expected its first part once, since handlers get it only once", message.Type)
+	}
+	for _, name := range []string{"Aggregate-Type", "Event-Type"} {
+		if value, isSet := message.Headers[name]; isSet && value != message.Type && value != first && value != rest {
+			values.WarnOnce("the header %s of %s changes the type that handlers get; choose another name, such as X-%[1]s", name, message.Type)
+		}
+	}
 }
 
 func checkHeaders(headers map[string]string, message waljet.Message) error {

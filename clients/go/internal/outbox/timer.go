@@ -42,6 +42,8 @@ const (
 
 var interval = regexp.MustCompile(`^( *\d+(\.\d+)? *[A-Za-z]+)+ *$`)
 
+var capitalM = regexp.MustCompile(`\d *M([^A-Za-z]|$)`)
+
 type timerRow struct {
 	row
 	At      time.Time `json:"at,omitzero"`
@@ -75,6 +77,9 @@ func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message
 		statement = scheduleEvery
 	}
 	result, err := tx.Text(ctx, statement, string(text))
+	if err == nil {
+		err = warnOfTooLarge(ctx, tx, event)
+	}
 	if err != nil {
 		return "", fmt.Errorf("could not set the timer %s: %w", message.Type, WithHint(err))
 	}
@@ -139,6 +144,9 @@ func checkTiming(message waljet.Message, timing waljet.Timing) error {
 	}
 	if err := checkText(timing.Key); err != nil {
 		return fmt.Errorf("the key of %s %w", message.Type, err)
+	}
+	if capitalM.MatchString(timing.Every) {
+		values.WarnOnce("the timer %s has Every %.80q, in which M means minutes; write minutes or months", message.Type, timing.Every)
 	}
 	values.WarnOfDelay("the Delay of "+message.Type, timing.Delay)
 	return values.CheckTime("the time At of "+message.Type, timing.At, timing.Every != "")

@@ -9,6 +9,9 @@ from ._log import warn_once
 HOUR = 60 * 60
 DAY = 24 * HOUR
 
+# People mean these numbers as milliseconds: as seconds, none is a round length of time.
+USUAL_MILLISECONDS = {1000 * seconds for seconds in (5, 10, 15, 30, 60, 120, 300, 600, HOUR, DAY, 7 * DAY)}
+
 NOT_IN_A_STREAM_NAME = re.compile(r"[\s\x00-\x1f\x7f-\x9f.*>/\\]")
 
 
@@ -34,6 +37,7 @@ def check_count(what: str, value: object, most: int) -> None:
 def check_seconds(what: str, value: object, least: float, most: float) -> None:
     if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most:
         raise ValueError(f"{what} is {value!r}; expected seconds, from {least:g} to {most:.0f}")
+    warn_of_milliseconds(what, value)
 
 
 def duration(what: str, value: object, least: float, most: float) -> float:
@@ -41,7 +45,14 @@ def duration(what: str, value: object, least: float, most: float) -> float:
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds <= most:
         raise ValueError(f"{what} is {value!r:.80}; expected seconds or a timedelta, from {least:g} to {most:.0f} s")
+    warn_of_milliseconds(what, value)
     return float(seconds)
+
+
+def warn_of_milliseconds(what: str, value: object) -> None:
+    if isinstance(value, int | float) and value in USUAL_MILLISECONDS:
+        length = timedelta(seconds=value)
+        warn_once(f"{what} is {value}, which means {length}; expected seconds, and not milliseconds")
 
 
 def is_timestamp(seconds: float) -> bool:

@@ -4,7 +4,7 @@ import functools
 import re
 import sys
 import warnings
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -14,8 +14,9 @@ from zoneinfo import ZoneInfo
 from . import _timer, _watch
 from ._errors import PublishedAloneWarning, sqlstate
 from ._identifier import Identifier, identifier
+from ._message_size import READ_LIMIT, OutboxRow, large_ones, warn_of_too_large
 from ._row import Details, NewEvent, checked_aggregate, row
-from ._statement import AsyncTransaction, Callback, Rows, Values, connection_of, execute
+from ._statement import AsyncTransaction, Callback, Rows, Values, connection_of, execute, execute_async
 from ._timer import Timing
 
 T = TypeVar("T")
@@ -129,7 +130,7 @@ def publish(
         )
     else:
         raise ValueError(f"the timer {type} has a table; remove it, since all timers go to the relay's first outbox")
-    return _run(tx, call, _warning(alone))
+    return _run(tx, call, _warning(alone), large_ones([values]))
 
 
 @overload
@@ -159,7 +160,7 @@ def publish_many(
     columns = {name: [values[name] for values in rows] for name in COLUMNS}
     ids = [str(id) for id in columns["id"]]
     call = _Call("publish_many", f"{_insert_into(table)} {MANY_ROWS}", columns, lambda _: ids, _with_hint)
-    return _run(tx, call, _warning(alone))
+    return _run(tx, call, _warning(alone), large_ones(rows))
 
 
 @overload
@@ -242,15 +243,22 @@ def _warning(alone: bool) -> Callback:
     return warn
 
 
-def _run(tx: object, call: _Call[T], if_alone: Callback = None) -> T | Coroutine[Any, Any, T]:
+def _run(
+    tx: object, call: _Call[T], if_alone: Callback = None, large: Sequence[OutboxRow] = ()
+) -> T | Coroutine[Any, Any, T]:
     with call.surrounding():
         rows = execute(tx, call.sql, call.values, if_alone)
     if not isinstance(rows, Coroutine):
+        if large:
+            warn_of_too_large(large, cast(Rows, execute(tx, READ_LIMIT)))
         return call.result(rows)
 
     async def finish() -> T:
         with call.surrounding():
-            return call.result(await rows)
+            result = call.result(await rows)
+        if large:
+            warn_of_too_large(large, await execute_async(tx, READ_LIMIT))
+        return result
 
     statement: Any = finish()
     # Python's warning for a missing `await` shows this name.

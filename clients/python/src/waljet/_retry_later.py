@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-from ._checks import DAY, check_flag, is_timestamp
+from ._checks import DAY, check_flag, is_timestamp, warn_of_milliseconds
 from ._log import warn_once
 
 LONGEST_DELAY = 30 * DAY
@@ -32,6 +32,7 @@ class RetryLater(Exception):
 
     def __init__(self, seconds: float | timedelta | datetime | str, pause: bool = False) -> None:
         check_flag("pause", pause)
+        warn_of_milliseconds("the time of RetryLater", seconds)
         self._seconds, self._pause = float(max(0, min(_seconds_of(seconds), LONGEST_DELAY))), pause
         super().__init__(self._seconds, pause)
 

@@ -16,6 +16,13 @@ from ._names import SPACE_AT_AN_END
 HEADER_NAME = re.compile("[!-9;-~]+")
 RESERVED_HEADER = re.compile("(nats-|waljet-).*|status|description|kv-operation", re.IGNORECASE)
 MOST_HEADER_BYTES = 65_535
+HEADERS_OF_TYPE = ("Aggregate-Type", "Event-Type")
+
+UNUSUAL_TYPES = {
+    SPACE_AT_AN_END: "expected one without white space at its ends",
+    re.compile(r"(^|\.)[*>#%](\.|$)"): "expected one without a wildcard, since only handlers have patterns",
+    re.compile(r"^([^.]+)\.\1\.", re.IGNORECASE): "expected its first part once, since handlers get it only once",
+}
 
 
 class Details(TypedDict, total=False):
@@ -44,8 +51,9 @@ def row(
     """Returns the value of each column as a text, since every driver can send that."""
     aggregate = checked_aggregate(type, aggregate_id)
     # Only here, since `cancel` has to reach every timer that waits.
-    if SPACE_AT_AN_END.search(type):
-        warn_once(f"the type of the event is {type!r}; expected one without white space at its ends")
+    for form, expected in UNUSUAL_TYPES.items():
+        if form.search(type):
+            warn_once(f"the type of the event is {type!r}; {expected}")
     if not aggregate.strip(" "):
         raise ValueError(f"the aggregate id of {type} is {aggregate!r}; expected more than blanks")
     aggregate_type, _, event_type = type.partition(".")
@@ -87,6 +95,8 @@ def _check_headers(headers: Mapping[str, object], event: str, other_texts: list[
         if not isinstance(value, str):
             raise TypeError(f"{what} is no string")
         check_header_value(value, what)
+        if name in HEADERS_OF_TYPE and value not in (event, *event.split(".", 1)):
+            warn_once(f"{what} changes the type that handlers get; choose another name, such as X-{name}")
         size += len(name) + len(value.encode())
     if size > MOST_HEADER_BYTES:
         raise ValueError(f"the headers and ids of {event} have {size} bytes; expected at most {MOST_HEADER_BYTES}")

@@ -151,6 +151,8 @@ def _interval(type: str, every: object) -> str:
         return f"{duration(f'every of {type}', every, 1, LONGEST_DELAY):.6f} seconds"
     if not re.fullmatch(r"( *\d+(\.\d+)? *[A-Za-z]+)+ *", every):
         raise ValueError(f"every of {type} is {every!r:.80}; expected a number with a unit, such as '1 day'")
+    if re.search(r"\d *M(?![A-Za-z])", every):
+        warn_once(f"every of {type} is {every!r:.80}, in which M means minutes; write 'minutes' or 'months'")
     return every
 
 
@@ -182,4 +184,6 @@ def _moment(type: str, at: object, *, repeats: bool) -> str:
         raise ValueError(f"the time of {type}, {at}, has no time zone; {expected}")
     if not repeats and datetime(1970, 1, 1, tzinfo=UTC) < at < datetime(1971, 1, 1, tzinfo=UTC) < datetime.now(UTC):
         warn_once(f"the time of {type} is in 1970, like a timestamp in the wrong unit, and is due at once; {expected}")
+    if at.tzname() == "LMT":
+        warn_once(f"the time of {type} has its zone's offset of the 19th century, as pytz gives it; use ZoneInfo")
     return at.isoformat()

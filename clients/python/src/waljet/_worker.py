@@ -17,7 +17,7 @@ from ._declaration import Declaration
 from ._errors import WorkerError, describe
 from ._handler import Handler, is_asynchronous, takes
 from ._limits import Limits, Retries
-from ._log import log
+from ._log import log, warn_once
 from ._names import check_consumer, check_pattern
 from ._payload import parser
 from ._session import Session
@@ -102,6 +102,7 @@ class Worker:
         self._wrappers: list[Callable[..., Any]] = []
         self._session: Session | None = None
         self._stop_requested = False
+        self._has_declared = False
 
     def on(
         self,
@@ -180,6 +181,11 @@ class Worker:
                         pattern, name, checked, asynchronous, transaction, batch, group, seconds, limits, retries, start
                     )
                 )
+            if self._has_declared:
+                warn_once(
+                    f"worker {self.name} got its handler for {name} after declare(), so it may skip such events until "
+                    "it runs; add all handlers first"
+                )
             self._handlers.sort(key=lambda handler: "*" in handler.pattern)
             return function
 
@@ -231,6 +237,7 @@ class Worker:
         async with self._settings.database._apart() as database:
             access = Access(database, handlers[0].asynchronous)
             await Declaration(access, self._settings, handlers).send_until_declared()
+        self._has_declared = True
 
     def run(self) -> None:
         """Works until SIGTERM, SIGINT or `stop()`. Running handlers may finish; a second signal ends the process.

@@ -1,0 +1,67 @@
+/** A call that looks like a mistake gets a warning, or an error that says what to do. */
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { publish, publishMany, RetryLater, Worker } from "waljet";
+import { withClock } from "waljet/testing";
+import { pgLibrary } from "./libraries.js";
+import { newDatabase, OUTBOX, PACKAGE, sql, TIMERS } from "./servers.js";
+import { watchWarnings } from "./warnings.js";
+
+test("an event that the stream cannot store is committed, with a warning", async (t) => {
+  const { url, transaction, close } = pgLibrary(await newDatabase(OUTBOX, TIMERS));
+  t.after(close);
+  // Only PostgreSQL's blanks make it too large.
+  const [warning, data] = [watchWarnings(t), Array(40_000).fill(1)];
+  await transaction(async (tx) => {
+    await publish(tx, "scan.unknown", 1, data);
+    await sql(url, "COMMENT ON SCHEMA waljet IS '[waljet.max_message waljet: 100000]'");
+    await publish(tx, "scan.fits", 1, '",'.repeat(33_000));
+    assert.equal(warning(), "");
+    await publishMany(tx, [{ type: "scan.many", aggregateId: 1, data }]);
+    assert.match(warning(), /scan.many is too large for the stream, whose limit is 100000 bytes/);
+    await publish(tx, "scan.later", 1, data, { delay: 5000 });
+    assert.match(warning(), /scan.later is too large/);
+  });
+  assert.equal((await sql(url, "SELECT id FROM outbox")).length, 3);
+});
+
+test("a type or a time that means something else gets a warning", async (t) => {
+  const [warning, tx] = [watchWarnings(t), { query: async () => ({ rows: [] }) }];
+  for (const [type, options, words] of [
+    ["order.>", {}, /wildcard/],
+    ["cart.Cart.filled", {}, /first part once/],
+    ["cart.filled", { headers: { "Event-Type": "paid" } }, /changes the type/],
+    ["cart.left", { delay: 86_400 }, /means 86.4 s/],
+    ["invoice.due", { every: "1M" }, /M means minutes/],
+    ["order.order", { headers: { "Event-Type": "order" }, every: "1 Month" }, /^$/],
+  ] as const) {
+    await publish(tx, type, 1, null, options);
+    assert.match(warning(), words);
+  }
+  assert.equal(new RetryLater(7200).delay, 7200);
+  assert.match(warning(), /not seconds/);
+});
+
+test("seconds as a timeout, and a handler after the declaration, get a warning", async (t) => {
+  const warning = watchWarnings(t);
+  const schema = readFileSync(join(PACKAGE, "../../schema/consumers.sql"), "utf8");
+  const { database, close } = pgLibrary(await newDatabase(schema));
+  t.after(close);
+  const worker = new Worker("late", database, { timeout: 1800, start: "new" }).on("order.created", () => {});
+  assert.match(warning(), /option timeout is 1800, which means 1.8 s/);
+  await worker.declare();
+  worker.on("order.paid", () => {});
+  assert.match(warning(), /order.paid after declare/);
+});
+
+test("the clock of a test says that it needs waljet's own outbox", async (t) => {
+  const { db, close } = pgLibrary(await newDatabase("CREATE TABLE outbox (id serial, topic text)", TIMERS));
+  t.after(close);
+  await withClock(db, async (clock) => {
+    await publish(db, "order.overdue", 1, null, { delay: 1000, alone: true });
+    await assert.rejects(clock.advance(1000), /With a table of your own/);
+  });
+});
