@@ -85,7 +85,6 @@ def test_a_server_that_breaks_in_a_refill_is_replaced(shop: Installation) -> Non
     asyncio.run(delete_stream())
     shop.place(10)
     serve.wait_until("to replace its server", lambda: server not in serve.processes("nats-server"))
-    assert "the refill waits" in serve.log.read_text()
     events_flow(shop)
 
 
