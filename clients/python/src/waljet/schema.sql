@@ -82,7 +82,8 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 3 THEN RETURN; END IF;
+IF installed >= 4 THEN RETURN; END IF;
+IF installed >= 3 AND NOT is_owner THEN RAISE WARNING 'part inbox of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
@@ -174,6 +175,9 @@ AS $$
 DECLARE
     removed integer;
 BEGIN
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     IF coalesce(consumer, '') = '' COLLATE "C" THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.forget: the name of the consumer is empty';
     ELSIF older_than IS NULL OR older_than < interval '0' THEN
@@ -182,6 +186,12 @@ BEGIN
     ELSIF at_most IS NULL OR at_most < 1 THEN
         RAISE invalid_parameter_value USING MESSAGE = format(
             'waljet.forget: at_most is %s, expected a number from 1', coalesce(at_most::text, 'NULL'));
+    ELSIF older_than BETWEEN interval '1 s' AND interval '366 s'
+        AND current_setting('waljet.forget_has_warned', true) IS DISTINCT FROM 'on'
+    THEN
+        PERFORM set_config('waljet.forget_has_warned', 'on', false);
+        RAISE WARNING 'waljet.forget: older_than is only %, so an event that comes again after that time takes effect '
+            'twice; a number without a unit means seconds, so write days as in ''7 days''', older_than;
     END IF;
     -- Two that clean up at once take different rows.
     DELETE FROM waljet.inbox old WHERE old.ctid = ANY (ARRAY(
@@ -206,6 +216,10 @@ AS $$
 DECLARE
     bytes constant integer := octet_length(consumer) + octet_length(event_id);
 BEGIN
+    -- A renamed consumer keeps its ids. A database need not have the part that knows the names.
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     IF coalesce(consumer, '') = '' COLLATE "C" THEN
         RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the name of the consumer is empty',
             HINT = 'Each service that has effects of its own needs a name, such as billing.';
@@ -245,6 +259,9 @@ CREATE OR REPLACE FUNCTION waljet.check_marked(consumer text, event_id text) RET
     SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     PERFORM FROM waljet.inbox i WHERE i.consumer = $1 COLLATE "C" AND i.event_id = $2 COLLATE "C";
     IF NOT FOUND THEN
         RAISE invalid_transaction_termination USING
@@ -265,6 +282,9 @@ AS $$
 DECLARE
     middle text;
 BEGIN
+    IF to_regclass('waljet.consumer_alias') IS NOT NULL THEN
+        consumer := waljet.inbox_name(consumer);
+    END IF;
     PERFORM FROM waljet.inbox_forgotten f WHERE f.consumer = $1 COLLATE "C";
     IF NOT FOUND THEN
         RETURN true;
@@ -287,7 +307,7 @@ $$;
 COMMENT ON FUNCTION waljet.check_start(text) IS 'Fails if waljet.forget has removed ids of the consumer.';
 
 CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -447,7 +467,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 13 THEN RETURN; END IF;
+IF installed >= 15 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -622,7 +642,10 @@ CREATE TABLE waljet.consumer_declaration (
     resumed_type      text             NOT NULL DEFAULT '*',
 
     stream            text,
-    bound_role        text
+    bound_role        text,
+
+    former_types      jsonb            NOT NULL DEFAULT '[]',
+    recorded_since    timestamptz      DEFAULT now()
 );
 COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
@@ -631,6 +654,8 @@ COMMENT ON COLUMN waljet.consumer_declaration.resumes IS 'How often waljet consu
 COMMENT ON COLUMN waljet.consumer_declaration.resumed_type IS 'The type or pattern of the last of those commands.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream IS 'The stream that its workers have named. NULL: nats.stream of the dispatcher.';
 COMMENT ON COLUMN waljet.consumer_declaration.bound_role IS 'Only this role and its members may work for the consumer. NULL: every role of a worker.';
+COMMENT ON COLUMN waljet.consumer_declaration.former_types IS 'The types that were dropped, each with the events that it has covered.';
+COMMENT ON COLUMN waljet.consumer_declaration.recorded_since IS 'Types that were dropped before this time are unknown. NULL: all are known.';
 
 CREATE TABLE waljet.consumer_type (
     name               text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
@@ -642,12 +667,21 @@ CREATE TABLE waljet.consumer_type (
     unsure_until       timestamptz,
 
     -- The default comes later, since it is not true for the rows that exist.
-    oldest_transaction text             DEFAULT waljet.oldest_transaction()
+    oldest_transaction text             DEFAULT waljet.oldest_transaction(),
+
+    backfill           jsonb,
+    original_since     timestamptz,
+    needs_check        boolean          NOT NULL DEFAULT false,
+    skipped            jsonb
 );
 COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
 COMMENT ON COLUMN waljet.consumer_type.counts_after IS 'All events after this sequence count, whenever they were committed. A restore or a rewind sets it.';
 COMMENT ON COLUMN waljet.consumer_type.unsure_until IS 'While this equals since, the type may be older, because the database may have been restored.';
 COMMENT ON COLUMN waljet.consumer_type.oldest_transaction IS 'What waljet.oldest_transaction returned when the type was declared.';
+COMMENT ON COLUMN waljet.consumer_type.backfill IS 'The backfill that is requested or running, and how far it has come.';
+COMMENT ON COLUMN waljet.consumer_type.original_since IS 'What since was before a backfill lowered it.';
+COMMENT ON COLUMN waljet.consumer_type.needs_check IS 'The dispatcher has yet to look for events from shortly before the declaration.';
+COMMENT ON COLUMN waljet.consumer_type.skipped IS 'What it has found, for waljet status.';
 
 -- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
 CREATE TABLE waljet.consumer_dispatch (
@@ -690,6 +724,15 @@ CREATE TABLE waljet.consumer_job (
 );
 COMMENT ON TABLE waljet.consumer_job IS 'The long jobs that have outlived their dispatcher, and what that has last heard of them.';
 
+-- A row for each name that a renamed consumer has or had. Only triggers write it, and only functions read it, so no role
+-- needs a privilege for it.
+CREATE TABLE waljet.consumer_alias (
+    name         text COLLATE "C" PRIMARY KEY,
+    present_name text COLLATE "C" NOT NULL,
+    first_name   text COLLATE "C" NOT NULL
+);
+COMMENT ON TABLE waljet.consumer_alias IS 'All names of the consumers that were renamed.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
@@ -701,6 +744,7 @@ ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_job DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_alias DISABLE ROW LEVEL SECURITY;
 $sql$; END IF;
 
 EXECUTE $sql$
@@ -1130,6 +1174,12 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING
             MESSAGE = 'waljet.add_consumer: the tables of consumers lack their primary keys, as during a restore';
     END IF;
+    -- A former name stands for the present one. The lock waits for a rename that has begun, and keeps the next one away.
+    LOOP
+        PERFORM FROM waljet.consumer_declaration WHERE name = $1 FOR NO KEY UPDATE;
+        EXIT WHEN waljet.present_name($1) = $1 COLLATE "C";
+        $1 := waljet.present_name($1);
+    END LOOP;
     -- Workers declare again at each start. So only what is new is checked, and no running service stops.
     IF encode(convert_to($1, 'UTF8'), 'hex') COLLATE "C" ~ (control || '|^' || space || '|' || space || '$')
         AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)
@@ -1355,19 +1405,184 @@ BEGIN
 END
 $$;
 
+-- The same as the function without first_types. If one of those types is new, it also gets its earlier events.
+-- It has only the caller's privileges, so the roles of workers need no further grant.
+CREATE OR REPLACE FUNCTION waljet.add_consumer(
+    name text, types text[], start text, attempts integer, stream text, first_types text[]
+) RETURNS text
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    subject text;
+BEGIN
+    IF NOT first_types <@ types THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = 'waljet.add_consumer: first_types has a type that is not among the types';
+    END IF;
+    -- The trigger note_new_type reads this.
+    PERFORM set_config('waljet.first_types', first_types::text, true);
+    IF stream IS NULL THEN
+        subject := waljet.add_consumer($1, $2, $3, $4);
+    ELSE
+        subject := waljet.add_consumer($1, $2, $3, $4, $5);
+    END IF;
+    PERFORM set_config('waljet.first_types', '', true);
+    RETURN subject;
+END
+$$;
+
+-- The record of a new consumer is complete. If it was a service with the crate, that may have processed any event.
+CREATE OR REPLACE FUNCTION waljet.note_new_consumer() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.recorded_since := NULL;
+    IF EXISTS (SELECT FROM waljet.consumer WHERE name = NEW.name) THEN
+        NEW.former_types := jsonb_build_array(jsonb_build_object('pattern', '*', 'noticed', NULL,
+            'dropped_at', (extract(epoch FROM clock_timestamp() - '2000-01-01 00:00+00') * 1e6)::bigint));
+    END IF;
+    RETURN NEW;
+END
+$$;
+
+-- Lets the dispatcher look for the earlier events of a new type.
+CREATE OR REPLACE FUNCTION waljet.note_new_type() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    NEW.needs_check := true;
+    IF NEW.pattern = ANY (nullif(current_setting('waljet.first_types', true), '')::text[]) THEN
+        NEW.backfill := jsonb_build_object('pattern', NEW.pattern, 'holds_new_events', true);
+    END IF;
+    RETURN NEW;
+END
+$$;
+
+-- Remembers which events a type has covered. That includes those which the dispatcher reads until it has noticed.
+CREATE OR REPLACE FUNCTION waljet.note_dropped_type() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    UPDATE waljet.consumer_declaration SET former_types = former_types || jsonb_build_object(
+        'pattern', OLD.pattern, 'counts_after', OLD.counts_after, 'oldest_transaction', OLD.oldest_transaction,
+        'since', (extract(epoch FROM OLD.since - '2000-01-01 00:00+00') * 1e6)::bigint, 'noticed', NULL,
+        'dropped_at', (extract(epoch FROM clock_timestamp() - '2000-01-01 00:00+00') * 1e6)::bigint)
+    WHERE name = OLD.name;
+    RETURN OLD;
+END
+$$;
+
+-- A running backfill must end at or before the consumer's position, since the consumer reads the later events itself.
+-- In another stream, nothing is left of it.
+CREATE OR REPLACE FUNCTION waljet.shorten_backfills() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    consumer_name text;
+    last_sequence bigint := 0;
+BEGIN
+    IF TG_TABLE_NAME = 'consumer' THEN
+        consumer_name := OLD.name;
+    ELSE
+        SELECT name, NEW.done_to INTO consumer_name, last_sequence FROM waljet.consumer WHERE id = NEW.consumer;
+    END IF;
+    UPDATE waljet.consumer_type SET backfill = backfill || jsonb_build_object('to', last_sequence)
+    WHERE name = consumer_name AND (backfill ->> 'to')::bigint > last_sequence;
+    RETURN NULL;
+END
+$$;
+
+-- Returns the name for which an alias stands. Any other name is returned as it is.
+CREATE OR REPLACE FUNCTION waljet.present_name(consumer text) RETURNS text
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN coalesce((SELECT present_name FROM waljet.consumer_alias WHERE name = $1 COLLATE "C"), $1);
+END
+$$;
+
+-- Returns the name under which waljet.inbox has the ids of a consumer. That is its first one, since moving millions of
+-- rows would stop its workers.
+CREATE OR REPLACE FUNCTION waljet.inbox_name(consumer text) RETURNS text
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN coalesce((SELECT first_name FROM waljet.consumer_alias WHERE name = $1 COLLATE "C"), $1);
+END
+$$;
+
+-- Records a rename, forgets the names of a removed consumer, and raises WJ007 for a name that is taken. A consumer has a
+-- row in waljet.consumer, in waljet.consumer_declaration, or in both, so this may run twice for one change.
+CREATE OR REPLACE FUNCTION waljet.keep_aliases() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    original text COLLATE "C";
+BEGIN
+    IF TG_OP = 'DELETE' THEN
+        DELETE FROM waljet.consumer_alias WHERE present_name = OLD.name
+            AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = OLD.name)
+            AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = OLD.name);
+        RETURN NULL;
+    ELSIF TG_OP = 'INSERT' THEN
+        -- This waits for a rename that has begun.
+        PERFORM FROM waljet.consumer_declaration WHERE name = NEW.name FOR KEY SHARE;
+    ELSIF NEW.name <> OLD.name THEN
+        original := waljet.inbox_name(OLD.name);
+        IF waljet.inbox_name(NEW.name) <> original AND has_table_privilege(to_regclass('waljet.inbox'), 'SELECT') THEN
+            IF EXISTS (SELECT FROM waljet.inbox WHERE consumer = NEW.name) THEN
+                RAISE SQLSTATE 'WJ007' USING MESSAGE = format('the inbox has ids of another consumer "%s"; if no service '
+                    'needs them: DELETE FROM waljet.inbox WHERE consumer = %1$L', NEW.name);
+            END IF;
+        END IF;
+        INSERT INTO waljet.consumer_alias VALUES (OLD.name, NEW.name, original), (NEW.name, NEW.name, original)
+        ON CONFLICT DO NOTHING;
+        UPDATE waljet.consumer_alias SET present_name = NEW.name WHERE first_name = original;
+    END IF;
+    -- A program that knows no aliases would add a second consumer, and repeat all effects.
+    IF waljet.present_name(NEW.name) <> NEW.name THEN
+        RAISE SQLSTATE 'WJ007' USING MESSAGE = format('consumer "%s" was renamed to "%s"; use that name',
+            NEW.name, waljet.present_name(NEW.name));
+    END IF;
+    RETURN NULL;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 13, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 15, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
 -- ==== Triggers ====
 
+CREATE TRIGGER end_backfills AFTER DELETE OR UPDATE OF stream ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.shorten_backfills();
+CREATE TRIGGER keep_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
+CREATE TRIGGER keep_declared_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
 CREATE TRIGGER keep_declared_stream BEFORE INSERT ON waljet.consumer
     FOR EACH ROW EXECUTE FUNCTION waljet.keep_declared_stream();
 CREATE TRIGGER note_database_history BEFORE INSERT OR UPDATE OF workers ON waljet.consumer_dispatch
     FOR EACH ROW WHEN (NEW.workers > 0) EXECUTE FUNCTION waljet.note_database_history();
+CREATE TRIGGER note_dropped_type BEFORE DELETE ON waljet.consumer_type
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_dropped_type();
+CREATE TRIGGER note_new_consumer BEFORE INSERT ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_new_consumer();
+CREATE TRIGGER note_new_type BEFORE INSERT ON waljet.consumer_type
+    FOR EACH ROW WHEN (NEW.since IS NOT NULL AND NEW.backfill IS NULL) EXECUTE FUNCTION waljet.note_new_type();
 CREATE TRIGGER pass_jobs_on BEFORE UPDATE OF owner ON waljet.consumer
     FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_jobs_on();
+CREATE TRIGGER shorten_backfills AFTER UPDATE OF done_to ON waljet.consumer_position
+    FOR EACH ROW WHEN (NEW.done_to < OLD.done_to) EXECUTE FUNCTION waljet.shorten_backfills();
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1393,6 +1608,11 @@ GRANT EXECUTE ON FUNCTION waljet.oldest_transaction() TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint) TO PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer, bigint, bigint) TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION waljet.pass_jobs_on FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, waljet.note_dropped_type,
+    waljet.shorten_backfills FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.present_name, waljet.inbox_name TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.keep_aliases FROM PUBLIC;
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1403,11 +1623,13 @@ IF installed = 0 THEN EXECUTE $sql$
 DO $$
 DECLARE
     names constant name[] := '{add_consumer, add_types, begin_event, check_bound_role,
-        check_stream, claim, consumer, consumer_declaration,
-        consumer_discarded, consumer_dispatch, consumer_done, consumer_event,
-        consumer_job, consumer_position, consumer_type, consumers_version,
-        database_history, is_being_restored, keep_declared_stream, note_database_history,
-        oldest_transaction, pass_jobs_on, refuse_commit, stream_marks,
+        check_stream, claim, consumer, consumer_alias,
+        consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
+        consumer_event, consumer_job, consumer_position, consumer_type,
+        consumers_version, database_history, inbox_name, is_being_restored,
+        keep_aliases, keep_declared_stream, note_database_history, note_dropped_type,
+        note_new_consumer, note_new_type, oldest_transaction, pass_jobs_on,
+        present_name, refuse_commit, shorten_backfills, stream_marks,
         work_subject}';
     statement text;
 BEGIN
@@ -1726,6 +1948,78 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 14 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS former_types jsonb NOT NULL DEFAULT '[]',
+    ADD COLUMN IF NOT EXISTS recorded_since timestamptz DEFAULT now();
+COMMENT ON COLUMN waljet.consumer_declaration.former_types IS 'The types that were dropped, each with the events that it has covered.';
+COMMENT ON COLUMN waljet.consumer_declaration.recorded_since IS 'Types that were dropped before this time are unknown. NULL: all are known.';
+ALTER TABLE waljet.consumer_type
+    ADD COLUMN IF NOT EXISTS backfill jsonb,
+    ADD COLUMN IF NOT EXISTS original_since timestamptz,
+    ADD COLUMN IF NOT EXISTS needs_check boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS skipped jsonb;
+COMMENT ON COLUMN waljet.consumer_type.backfill IS 'The backfill that is requested or running, and how far it has come.';
+COMMENT ON COLUMN waljet.consumer_type.original_since IS 'What since was before a backfill lowered it.';
+COMMENT ON COLUMN waljet.consumer_type.needs_check IS 'The dispatcher has yet to look for events from shortly before the declaration.';
+COMMENT ON COLUMN waljet.consumer_type.skipped IS 'What it has found, for waljet status.';
+GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) TO PUBLIC;
+CREATE OR REPLACE TRIGGER note_new_consumer BEFORE INSERT ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_new_consumer();
+CREATE OR REPLACE TRIGGER note_new_type BEFORE INSERT ON waljet.consumer_type
+    FOR EACH ROW WHEN (NEW.since IS NOT NULL AND NEW.backfill IS NULL) EXECUTE FUNCTION waljet.note_new_type();
+CREATE OR REPLACE TRIGGER note_dropped_type BEFORE DELETE ON waljet.consumer_type
+    FOR EACH ROW EXECUTE FUNCTION waljet.note_dropped_type();
+CREATE OR REPLACE TRIGGER shorten_backfills AFTER UPDATE OF done_to ON waljet.consumer_position
+    FOR EACH ROW WHEN (NEW.done_to < OLD.done_to) EXECUTE FUNCTION waljet.shorten_backfills();
+CREATE OR REPLACE TRIGGER end_backfills AFTER DELETE OR UPDATE OF stream ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.shorten_backfills();
+REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, waljet.note_dropped_type,
+    waljet.shorten_backfills FROM PUBLIC;
+-- The new functions get the owner of the tables.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_type'::regclass);
+    name text;
+BEGIN
+    FOREACH name IN ARRAY ARRAY['add_consumer(text, text[], text, integer, text, text[])', 'note_new_consumer',
+        'note_new_type', 'note_dropped_type', 'shorten_backfills']
+    LOOP
+        EXECUTE format('ALTER FUNCTION waljet.%s OWNER TO %s', name, owner);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 15 THEN EXECUTE $sql$
+-- A row for each name that a renamed consumer has or had. Only triggers write it, and only functions read it, so no role
+-- needs a privilege for it.
+CREATE TABLE IF NOT EXISTS waljet.consumer_alias (
+    name         text COLLATE "C" PRIMARY KEY,
+    present_name text COLLATE "C" NOT NULL,
+    first_name   text COLLATE "C" NOT NULL
+);
+COMMENT ON TABLE waljet.consumer_alias IS 'All names of the consumers that were renamed.';
+ALTER TABLE waljet.consumer_alias DISABLE ROW LEVEL SECURITY;
+GRANT EXECUTE ON FUNCTION waljet.present_name, waljet.inbox_name TO PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.keep_aliases FROM PUBLIC;
+CREATE OR REPLACE TRIGGER keep_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
+CREATE OR REPLACE TRIGGER keep_declared_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.keep_aliases();
+-- The new objects get the owner of the others.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass);
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.consumer_alias OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.present_name OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.inbox_name OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.keep_aliases OWNER TO %s', owner);
+END
+$$;
+$sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
 FOR revocation IN
@@ -1767,7 +2061,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 9 THEN RETURN; END IF;
+IF installed >= 10 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part webhooks of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
@@ -1946,6 +2240,26 @@ CREATE TABLE waljet.target_removed (
     configured     boolean NOT NULL
 );
 
+-- Each target has one ring of rows for its successes and one for its failures, so that no success displaces a failure.
+CREATE TABLE waljet.target_attempt (
+    target     bigint      NOT NULL,
+    number     bigint      NOT NULL,  -- counts the attempts of its ring
+    at         timestamptz NOT NULL,
+    sequence   bigint,
+    latency_ms double      precision NOT NULL,
+    attempt    integer     NOT NULL,
+    place      smallint    NOT NULL,
+    status     smallint,
+    has_failed boolean     NOT NULL,
+    reason     text,
+    event_id   text        NOT NULL,
+    event_type text        NOT NULL,
+    key        text        NOT NULL,  -- as in waljet.target_event
+    response   bytea,  -- the beginning of the answer, in UTF-8
+    PRIMARY KEY (target, has_failed, place)
+);
+COMMENT ON TABLE waljet.target_attempt IS 'The last requests to each target, if waljet serve uses its built-in NATS server.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.target DISABLE ROW LEVEL SECURITY;
@@ -1955,6 +2269,7 @@ ALTER TABLE waljet.target_event DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_recent DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_change DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_attempt DISABLE ROW LEVEL SECURITY;
 $sql$; END IF;
 
 EXECUTE $sql$
@@ -2255,7 +2570,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -2349,10 +2664,10 @@ DO $$
 DECLARE
     names constant name[] := '{announce_target, authorize_target, carry_over_target, check_target,
         complete_target, delivery, is_subscribed, mark_target_commit,
-        remember_target, resume_target, target, target_change,
-        target_delivery, target_event, target_id, target_is_visible,
-        target_recent, target_removed, target_state, target_status,
-        webhooks_version}';
+        remember_target, resume_target, target, target_attempt,
+        target_change, target_delivery, target_event, target_id,
+        target_is_visible, target_recent, target_removed, target_state,
+        target_status, webhooks_version}';
     statement text;
 BEGIN
     FOR statement IN
@@ -2505,6 +2820,44 @@ IF installed < 9 THEN EXECUTE $sql$
 -- The last position up to head that the journal covers. It names the head with which it was saved, since an older
 -- program moves only that.
 ALTER TABLE waljet.delivery ADD COLUMN IF NOT EXISTS journaled jsonb NOT NULL DEFAULT '{}';
+$sql$; END IF;
+
+IF installed < 10 THEN EXECUTE $sql$
+-- Each target has one ring of rows for its successes and one for its failures, so that no success displaces a failure.
+CREATE TABLE IF NOT EXISTS waljet.target_attempt (
+    target     bigint           NOT NULL,
+    number     bigint           NOT NULL,  -- counts the attempts of its ring
+    at         timestamptz      NOT NULL,
+    sequence   bigint,
+    latency_ms double precision NOT NULL,
+    attempt    integer          NOT NULL,
+    place      smallint         NOT NULL,
+    status     smallint,
+    has_failed boolean          NOT NULL,
+    reason     text,
+    event_id   text             NOT NULL,
+    event_type text             NOT NULL,
+    key        text             NOT NULL,  -- as in waljet.target_event
+    response   bytea,  -- the beginning of the answer, in UTF-8
+    PRIMARY KEY (target, has_failed, place)
+);
+COMMENT ON TABLE waljet.target_attempt IS 'The last requests to each target, if waljet serve uses its built-in NATS server.';
+ALTER TABLE waljet.target_attempt DISABLE ROW LEVEL SECURITY;
+-- The table gets the owner of the others, and the roles of today's deliverers may use it.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target_recent'::regclass);
+    grantee text;
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.target_attempt OWNER TO %s', owner);
+    FOR grantee IN
+        SELECT a.grantee::regrole::text FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.target_recent'::regclass AND a.privilege_type = 'UPDATE' AND a.grantee NOT IN (0, c.relowner)
+    LOOP
+        EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.target_attempt TO %s', grantee);
+    END LOOP;
+END
+$$;
 $sql$; END IF;
 END IF;
 -- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
