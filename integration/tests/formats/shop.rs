@@ -43,7 +43,7 @@ async fn keeps_schedule_and_record(shop: &Shop) -> Result<()> {
     )
     .await?;
     let sql = "SELECT place FROM waljet.installation
-        WHERE created_at = (SELECT created_at FROM recorded_installation)";
+        WHERE created_at IN (SELECT created_at FROM recorded_installation)";
     ensure!(texts(shop, sql).await? == ["shop"], "the record of waljet serve has changed");
     Ok(())
 }

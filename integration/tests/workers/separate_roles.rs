@@ -168,8 +168,11 @@ async fn init_lets_dispatcher_and_deliverer_read_the_journal_and_check_misses_th
         let checked = run_as(&rig, role, "check").await?.out;
         let advice = checked.lines().skip_while(|line| !line.contains("does not read the journal")).nth(1);
         let advice = advice.context(checked.clone())?.replace("hint: ", "");
-        for repair in [advice, as_owner(&rig, &format!("init --print {flags} {role}")).await?] {
-            for sql in [&revoke, &repair, &may_read] {
+        let printed = as_owner(&rig, &format!("init --print {flags} {role}")).await?;
+        // The tables exist already.
+        let (_, grants) = printed.split_at(printed.find("-- privileges of role").context("no grant is printed")?);
+        for repair in [advice.as_str(), grants] {
+            for sql in [revoke.as_str(), repair, may_read.as_str()] {
                 sql_on(&rig, sql).await?;
             }
         }
