@@ -42,14 +42,13 @@ impl ConsumerTables {
         self.query("note the skip", &sql, &[&consumer.name, &skip.skip_id, &entry], |_| Ok(())).await.map(drop)
     }
 
-    /// Reads the end of the journal of a consumer's stream, if this database has one that the role may read.
-    pub async fn journal_end(&self, consumer: &ConsumerRow) -> Result<Option<JournalEnd>, Fault> {
+    /// Reads the end of the journal of a stream, if this database has one that the role may read.
+    pub async fn journal_end(&self, stream: &str) -> Result<Option<JournalEnd>, Fault> {
         let context = "read the end of the journal";
         if self.query(context, journal::IS_READABLE, &[], |_| Ok(())).await?.is_empty() {
             return Ok(None);
         }
-        let rows: Vec<String> =
-            self.query(context, &journal::end_of("$1"), &[&consumer.stream], |row| row.try_get(0)).await?;
+        let rows: Vec<String> = self.query(context, &journal::end_of("$1"), &[&stream], |row| row.try_get(0)).await?;
         Ok(rows.first().and_then(|row| serde_json::from_str(row).ok()))
     }
 

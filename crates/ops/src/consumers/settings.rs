@@ -8,6 +8,7 @@ use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::halt;
 
 use super::Consumers;
+use super::skip::wait_for_journal;
 use crate::error::CONSUMER;
 use crate::{Effect, Operation, Outcome};
 
@@ -91,6 +92,7 @@ impl Consumers {
             };
             if moved {
                 let (created, stored_at) = (times.created.unwrap_or(Timestamp(0)), times.stored_at(sequence).await?);
+                wait_for_journal(&tables, stream, sequence).await?;
                 tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at }).await?;
             }
             let twice = "if the new stream has events that the consumer has processed in the old one, they take effect \

@@ -28,7 +28,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// How long the dispatcher may be silent.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long a skip waits for the journal, which is usually a second behind.
+/// How long a command waits for the journal, which is usually a second behind.
 const FOR_JOURNAL: Duration = Duration::from_secs(5);
 
 /// Which events are given up.
@@ -100,7 +100,7 @@ impl Consumers {
             let events = in_stream.count() + in_database;
             let skipped = effect.is_confirmed();
             if skipped {
-                wait_for_journal(&tables, &consumer, &skip).await?;
+                wait_for_journal(&tables, &consumer.stream, skip.to).await?;
                 tables.write_skip(&consumer, &skip).await?;
                 confirmation(&tables, name, &skip).await?;
                 tables.discard_skipped(&consumer, &skip).await?;
@@ -155,11 +155,11 @@ fn check_type(name: &str, pattern: &str, declared: &[String]) -> Result<(), Faul
     Ok(())
 }
 
-/// Waits until the sequences of a skip would mean the same events in the next store of `waljet serve`.
-async fn wait_for_journal(tables: &ConsumerTables, consumer: &ConsumerRow, skip: &Skip) -> Result<(), Fault> {
+/// Waits until the sequences up to `last` would mean the same events in the next store of `waljet serve`.
+pub(super) async fn wait_for_journal(tables: &ConsumerTables, stream: &str, last: u64) -> Result<(), Fault> {
     let deadline = Instant::now() + FOR_JOURNAL;
     while Instant::now() < deadline
-        && tables.journal_end(consumer).await?.is_some_and(|end| end.is_built_in && end.sequence < skip.to)
+        && tables.journal_end(stream).await?.is_some_and(|end| end.is_built_in && end.sequence < last)
     {
         sleep(POLL).await;
     }
