@@ -55,8 +55,9 @@ async fn types_count_from_their_declaration_and_wait_for_a_worker_until_they_are
     shop.until("(SELECT workers = 0 FROM waljet.consumer_dispatch)").await?;
     // Without a worker, this event stays in the stream. The dry run must not say that nothing would be lost.
     shop.publish("created", ONE, 1).await?;
+    stored(&shop.rig, 6).await?;
     let warning = run_cli(&shop.rig, &["consumers", "remove", "billing"]).await?.err;
-    ensure!(warning.contains("would not get the events that still wait in the stream"), "{warning}");
+    ensure!(warning.contains("would not get 1 event from the stream"), "{warning}");
     shop.run(&["consumers", "remove", "billing", "--yes"]).await?;
     shop.until("NOT EXISTS (TABLE waljet.consumer_declaration) AND NOT EXISTS (TABLE waljet.consumer)").await?;
 
