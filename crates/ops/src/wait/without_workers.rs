@@ -36,6 +36,11 @@ impl Search {
         let Some(workers) = consumer.of_workers.as_ref().filter(|of| of.workers.unwrap_or(0) == 0) else {
             return false;
         };
+        // A backfill makes events count that an earlier look has passed over.
+        if consumer.has_backfill() {
+            *self = Self::default();
+            return false;
+        }
         let of = (consumer.position, workers.types.clone());
         if self.of != of {
             *self = Self { of, ..Self::default() };
