@@ -21,7 +21,8 @@ build_tests() { build "the tests" --workspace --tests --example conformance-work
 # This happens before the tests, so that their time limits do not include it. If it fails, the tests say why.
 install_libraries() {
     echo "test: installing the packages for Python, Node and Go" >&2
-    clients/conformance/environment >/dev/null || :
+    # The tests write no bytecode, so each of their hundreds of workers would compile the library again.
+    environment=$(clients/conformance/environment) && "$environment/bin/python" -m compileall -q clients/python/src || :
     clients/typescript/run ready || :
     clients/go/run ready || :
 }
