@@ -7,11 +7,12 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-from report import is_chosen, progress, ratio_cells, table
 from rig.load import repeating
 from rig.process import wait_for
 from rig.serve import Installation, Instance, installed
 from rig.usage import folder_sizes, peak_mebibytes
+
+from report import is_chosen, progress, ratio_cells, table
 
 HISTORY = """
     INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import nats
 import pytest
-from rig.process import wait_for
+from rig.process import free_port, wait_for
 from rig.releases import built
 from rig.serve import WORKER, Installation, Instance, installed
 from rig.servers import Nats, program
@@ -153,6 +153,19 @@ def test_it_keeps_what_the_database_cannot_give_back(shop: Installation, reason:
     wait_for_eviction(serve)
     if reason == "no-row":
         shop.check_effects()
+
+
+@pytest.mark.long
+def test_a_durable_consumer_holds_its_events_and_a_database_that_is_down_holds_none(shop: Installation) -> None:
+    serve = without_workers(shop, WALJET_CONSUMERS__DATABASES=f"postgres://shop@127.0.0.1:{free_port()}/other")
+    shop.place(5)
+    wait_for_checkpoint(shop, 5)
+    wait_for_eviction(serve)
+    assert "begins at sequence 5" in shop.waljet("seek", "--lsn", "0/0", "--consumer", "plain", beside=serve)
+    shop.place(5)
+    wait_for_checkpoint(shop, 10)
+    wait_for_holder(serve, "plain", "durable")
+    assert serve.stored() == 6
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::guard::check_accepts;
+use crate::read::durable::ConsumerInfo;
 use crate::read::placed::places;
 use crate::read::scan::{Head, Scan};
 use crate::setup::edits;
@@ -260,6 +261,13 @@ impl JournaledStream for StreamOfJournal {
                 (next <= last && now.created == info.created && now.state.last_seq >= last).then_some(next..=last),
             );
             Ok(ranges)
+        })
+    }
+
+    fn slowest_durable(&self) -> Call<'_, Option<(u64, String)>> {
+        Box::pin(async move {
+            let listed = self.api()?.consumers::<ConsumerInfo>(self.name()).await;
+            Ok(listed.map_err(self.failed("list the consumers"))?.into_iter().filter_map(ConsumerInfo::behind).min())
         })
     }
 

@@ -108,9 +108,7 @@ impl DurableConsumers {
         let (mut consumers, mut lookups) = (Vec::new(), 0);
         for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
             let (subjects, waiting) = (info.config.subjects(), info.waiting());
-            // With nothing in flight, the floor may be older than where the consumer began.
-            let position =
-                if info.num_ack_pending == 0 { info.delivered.stream_seq } else { info.ack_floor.stream_seq };
+            let position = info.position();
             let mut next = Vec::new();
             lookups += usize::from(waiting > 0);
             if waiting > 0 && lookups <= MOST_LOOKUPS {
@@ -151,6 +149,17 @@ impl ConsumerInfo {
     /// Returns how many messages are not delivered yet, or not acknowledged.
     pub(crate) fn waiting(&self) -> u64 {
         self.num_pending + self.num_ack_pending
+    }
+
+    /// Returns its position and its name, if it is durable and messages wait for it.
+    pub(crate) fn behind(self) -> Option<(u64, String)> {
+        let position = self.position();
+        (self.waiting() > 0 && !self.config.durable_name.is_empty()).then_some((position, self.config.durable_name))
+    }
+
+    fn position(&self) -> u64 {
+        // With nothing in flight, the floor may be older than where the consumer began.
+        if self.num_ack_pending == 0 { self.delivered.stream_seq } else { self.ack_floor.stream_seq }
     }
 
     fn stuck_on(&self, sequence: u64) -> Option<StuckMessage> {

@@ -95,6 +95,7 @@ pub struct Holder {
 #[serde(rename_all = "kebab-case")]
 enum Reason {
     NoDispatcher,
+    Durable,
     Replay,
     NoRow,
 }
@@ -105,6 +106,7 @@ impl Holder {
     pub fn describe(&self) -> String {
         let why = match self.reason {
             Reason::NoDispatcher => "is behind, and cannot read from PostgreSQL without a dispatcher",
+            Reason::Durable => "is a durable consumer of NATS, and is behind",
             Reason::Replay => "still needs the copies of a replay",
             Reason::NoRow => "still needs events that have no row in the outbox",
         };
@@ -114,7 +116,10 @@ impl Holder {
     /// Says how to end that.
     #[must_use]
     pub fn hint(&self) -> String {
-        let remove = command(format!("{}s remove {}", self.kind, shell_operand(&self.name)));
+        let remove = match self.reason {
+            Reason::Durable => "restart waljet serve, which removes all durable consumers".to_owned(),
+            _ => command(format!("{}s remove {}", self.kind, shell_operand(&self.name))),
+        };
         format!("let it catch up; if nobody needs it: {remove}")
     }
 }

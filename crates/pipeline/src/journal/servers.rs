@@ -219,6 +219,11 @@ pub trait JournaledStream: Debug + Send + Sync {
     /// Reads the sequences after its first message whose messages were deleted.
     fn deleted(&self) -> Call<'_, Vec<RangeInclusive<u64>>>;
 
+    /// Finds the durable consumer that is furthest behind: up to which sequence it needs no message, and its name.
+    fn slowest_durable(&self) -> Call<'_, Option<(u64, String)>> {
+        Box::pin(async { Ok(None) })
+    }
+
     /// Removes all messages before a sequence. A stream that is shorter continues there.
     fn begin_at(&self, sequence: u64) -> Call<'_, ()>;
 

@@ -1,15 +1,22 @@
 //! The built-in store of `waljet serve` as a [`Cache`].
 
-use waljet_fault::{Action, Fault};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::timeout;
 use waljet_pipeline::journal::{Backing, Cache, Call, Capacity, Entry, OutboxRows, ReaderPosition};
 use waljet_postgres::reader_positions;
 
 use super::rows::Tables;
 use crate::RelayOptions;
 
+/// How long the relay waits for the database of another service.
+const PATIENCE: Duration = Duration::from_secs(3);
+
 /// Returns the cache, if the stream is one.
 pub(super) fn cache(config: &RelayOptions) -> Option<Cache> {
-    Some(Cache::new(capacity(config)?, Database(config.clone())))
+    let elsewhere = Mutex::new(vec![Vec::new(); config.reader_databases.len()]);
+    Some(Cache::new(capacity(config)?, Database { config: config.clone(), elsewhere }))
 }
 
 /// Returns how much the stream may have, if it is a cache.
@@ -21,23 +28,29 @@ pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
 
 /// It keeps no connection of its own, since evictions are rare.
 #[derive(Debug)]
-struct Database(RelayOptions);
+struct Database {
+    config: RelayOptions,
+    /// The last known readers in each other database. They count while it does not answer.
+    elsewhere: Mutex<Vec<Vec<ReaderPosition>>>,
+}
 
 impl Backing for Database {
     fn readers(&self) -> Call<'_, Vec<ReaderPosition>> {
         Box::pin(async move {
-            let RelayOptions { source, stream, target_replays, reader_databases, .. } = &self.0;
+            let RelayOptions { source, stream, target_replays, reader_databases, .. } = &self.config;
             let mut all = reader_positions(&source.connect, &stream.stream, Some(target_replays)).await?;
-            for database in reader_databases {
-                // The relay does not wait for the database of another service.
-                let read = reader_positions(database, &stream.stream, None).await;
-                all.extend(read.map_err(|fault| Fault { action: Action::Halt, ..fault })?);
+            let mut elsewhere = self.elsewhere.lock().await;
+            for (database, known) in reader_databases.iter().zip(elsewhere.iter_mut()) {
+                if let Ok(Ok(read)) = timeout(PATIENCE, reader_positions(database, &stream.stream, None)).await {
+                    *known = read;
+                }
+                all.extend_from_slice(known);
             }
             Ok(all)
         })
     }
 
     fn has_rows<'a>(&'a self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
-        Box::pin(async move { Tables::new(&self.0).exist(entries).await })
+        Box::pin(async move { Tables::new(&self.config).exist(entries).await })
     }
 }

@@ -40,7 +40,9 @@ impl Recorder {
             }
             let wanted = cache.capacity.wanted_first(&state);
             let Some(head) = self.covering(&state, wanted - 1).await? else { break };
-            let (held, holder) = cache.first_held(&*self.journal, &head, state.first..wanted).await?.unzip();
+            let durable = self.held_by_durable(state.first..wanted).await?;
+            let among = state.first..durable.as_ref().map_or(wanted, |(at, _)| *at);
+            let (held, holder) = cache.first_held(&*self.journal, &head, among).await?.or(durable).unzip();
             let first = held.unwrap_or(wanted);
             if first == state.first {
                 cache.report(holder.filter(|_| state.bytes > cache.capacity.0));
@@ -49,9 +51,16 @@ impl Recorder {
             cache.evicted_before.store(first, Ordering::Relaxed);
             self.stream.begin_at(first).await?;
             debug!(first, "the oldest messages of the built-in store are evicted");
+            cache.has_warned.store(false, Ordering::Relaxed);
             has_evicted = true;
         }
         Ok(false)
+    }
+
+    async fn held_by_durable(&self, among: Range<u64>) -> Result<Option<Held>, Fault> {
+        let Some((done_to, name)) = self.stream.slowest_durable().await? else { return Ok(None) };
+        let holder = Holder { kind: "consumer".to_owned(), name, reason: Reason::Durable };
+        Ok((done_to + 1 < among.end).then_some((among.start.max(done_to + 1), holder)))
     }
 
     /// Writes the journal up to a sequence, and returns its head if no page is missing.
