@@ -116,12 +116,12 @@ def test_skipped_events_are_reported_with_a_command_that_repeats_nothing(consume
 @pytest.mark.slow
 def test_a_wider_pattern_gets_only_what_no_type_has_covered(consumer: Consumer) -> None:
     service, paid = consumer.service, f"{consumer.name}.paid"
-    before_the_consumer, dropped = events("sent"), events("paid")
+    before_the_consumer, processed, dropped = events("sent"), events("paid"), events("paid")
     consumer.publish(*before_the_consumer)
     deploy(consumer)
     release = deploy(consumer, "paid")
-    consumer.publish(*events("paid"), *events("sent"))
-    pass_over(consumer)
+    consumer.publish(*processed, *events("sent"))
+    consumer.wait_for_effects(*processed)
 
     # The release is rolled back, but its publisher goes on.
     release.stop()
@@ -131,7 +131,7 @@ def test_a_wider_pattern_gets_only_what_no_type_has_covered(consumer: Consumer) 
     service.waljet("consumers", "drop-type", consumer.name, paid, "--yes")
     check_effects(consumer, *dropped, *(event for event in consumer.published if event.event_type == "sent"))
     consumer.publish(*events("paid"))
-    service.sql("SELECT waljet.schedule(%s, 'timer', now())", [f"{consumer.name}.due"])
+    service.sql("SELECT waljet.schedule(%s, 'timer', now(), '{}')", [f"{consumer.name}.due"])
     fired = "SELECT id::text FROM outbox WHERE aggregate_type = %s AND event_type = 'due'"
     consumer.published.append(
         Event("timer", id=wait_for("the timer", lambda: service.sql(fired, [consumer.name]))[0][0])
@@ -250,6 +250,7 @@ def test_a_large_backfill_needs_little_memory_and_other_aggregates_continue() ->
         )
         has_passed = partial(service.sql, "SELECT 1 FROM waljet.consumer_position WHERE done_to >= %s", [size])
         wait_for("the consumer to pass over them", has_passed, 1200)
+        print(f"{peak_mebibytes(consumer.owner().pid):.0f} MiB before the backfill")
         deploy(consumer, first=("bulk",))
 
         # For each new event: how many events of the backfill have come between its commit and its effect.
