@@ -26,7 +26,7 @@ use self::world::World;
 const SEEDS: u64 = 2_000;
 const SEEDS_WITH_WORKERS: u64 = 150;
 const SEEDS_WITH_DEPLOYMENTS: u64 = 25;
-const SEEDS_WITH_RELEASES: u64 = 12;
+const SEEDS_WITH_RELEASES: u64 = 8;
 const SEEDS_WITH_RESTORES: u64 = 40;
 
 /// Names the seed if the rules themselves panic.

@@ -27,6 +27,8 @@ pub(crate) struct Scan {
     /// It has read up to the first of these positions, and ends at the second.
     positions: Range<u64>,
     messages: u64,
+    /// The last range of messages that were gone when it came to them.
+    pub(crate) missed: Option<(u64, u64)>,
 }
 
 impl Scan {
@@ -48,6 +50,7 @@ impl Scan {
             patterns: wanted.iter().map(|range| range.pattern.clone()).collect(),
             replays: replays.to_vec(),
             positions: after..positions.end,
+            missed: None,
             messages: positions.end.saturating_sub(after),
         })
     }
@@ -66,16 +69,17 @@ impl Scan {
         if self.positions.is_empty() {
             return Ok(None);
         }
-        let (events, to) = match timeout(PATIENCE, Box::pin(self.pages.next())).await {
-            Ok(Ok(page)) => (page.events, page.to.sequence),
+        let (events, to, missed) = match timeout(PATIENCE, Box::pin(self.pages.next())).await {
+            Ok(Ok(page)) => (page.events, page.to.sequence, page.removed),
             // Only the events that are still kept can be given.
-            Ok(Err(Gap::Expired { to, .. })) => (Vec::new(), to),
+            Ok(Err(Gap::Expired { from, to })) => (Vec::new(), to, Some((from, to))),
             Ok(Err(_)) | Err(_) => {
                 let what = format!("could not read the stream after sequence {}", self.read_to());
                 return Err(Fault::new(STREAM, what).hint(format!("see whether it has a gap: {}", command("status"))));
             }
         };
         self.positions.start = to;
+        self.missed = missed.or(self.missed);
         let has_type = |(_, event): &(Position, Event)| {
             let kind = event.full_type();
             self.patterns.iter().any(|pattern| matches_pattern(pattern, &kind))

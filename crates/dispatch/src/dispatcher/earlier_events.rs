@@ -166,6 +166,14 @@ impl Source {
         {
             events.into_iter().for_each(|event| search.read(event));
         }
+        if let Some((from, to)) = scan.missed.take().filter(|(_, to)| *to > search.positions().start) {
+            tracing::warn!(
+                consumer = self.consumer,
+                from,
+                to,
+                "a backfill leaves out messages that are no longer kept"
+            );
+        }
         Ok(Found::Batch(search.take_batch(scan.read_to()), running))
     }
 

@@ -209,10 +209,7 @@ impl<M> Dispatch<M> {
                 self.handover.mark_outdated();
             }
         }
-        // A skip finds only the events that have reached the flow.
-        if declaration.skips.iter().any(|skip| !skip.is_finished) {
-            self.declared.backfills.end_hold();
-        }
+        self.declared.backfills.note_skips(&declaration.skips);
         let types = (declaration.types, declaration.coverage);
         let late_types = self.declared.finish_reading(flow, types, declaration.attempts, self.clock);
         self.declared.follow_skips(flow, declaration.skips);

@@ -20,6 +20,7 @@ type Event = (usize, u32);
 pub(super) struct Releases {
     /// The patterns that get their earlier events only from the operator.
     without_start: Vec<&'static str>,
+    is_repaired: bool,
 }
 
 impl Releases {
@@ -50,13 +51,18 @@ impl Releases {
 
     /// Lets the operator ask for the missing events, once no other backfill is in the way.
     pub(super) fn repair(&mut self, database: &mut Database) {
-        if database.coverage.backfills().next().is_none() {
-            self.without_start.drain(..).for_each(|pattern| database.request_backfill(pattern, None));
+        if database.coverage.backfills().next().is_none() && !std::mem::replace(&mut self.is_repaired, true) {
+            self.without_start.iter().for_each(|pattern| database.request_backfill(pattern, None));
         }
     }
 
     /// Checks that each event has had one effect. Only one that was `undeclared` at its commit may have come late.
-    pub(super) fn compare(database: &Database, stream: &Stream, undeclared: &BTreeSet<Event>) -> Result<(), String> {
+    pub(super) fn compare(
+        &self,
+        database: &Database,
+        stream: &Stream,
+        undeclared: &BTreeSet<Event>,
+    ) -> Result<(), String> {
         let Database { effects, backfilled, coverage, .. } = database;
         // The events that were committed until the owner had noticed the last drop may have been given up.
         let noticed_at = coverage.former_types.iter().filter_map(|range| Some(range.noticed?.0)).max();
@@ -73,7 +79,11 @@ impl Releases {
             }
             let in_time = effects.iter().filter(|event| !undeclared.contains(*event) && !dropped.contains(*event));
             let late = effects.iter().filter(|event| given.contains(event));
+            // These types have one pattern each. With `start="first"`, one backfill gives all their earlier events.
+            let mut with_start = ["late", "foreign"].into_iter().filter(|one| !self.without_start.contains(one));
+            let earlier = || effects.iter().filter(|event| undeclared.contains(*event));
             let is_in_order = in_time.is_sorted()
+                && with_start.all(|one| earlier().filter(|event| kind(**event) == one).is_sorted())
                 && backfilled.iter().all(|batch| own(batch).is_sorted())
                 && late.eq(given.iter().filter(|event| effects.contains(event)));
             if !is_in_order {

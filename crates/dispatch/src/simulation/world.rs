@@ -285,8 +285,8 @@ impl World {
         if !self.loses && self.counts.gaps > 0 {
             return Err("a gap was reported, but nothing was lost".to_owned());
         }
-        if self.releases.is_some() {
-            return Releases::compare(&self.database, &self.stream, &self.undeclared);
+        if let Some(releases) = &self.releases {
+            return releases.compare(&self.database, &self.stream, &self.undeclared);
         }
         self.counts.effects = self.database.effects.len() as u64;
         for (aggregate, events) in self.stream.events.iter().enumerate() {

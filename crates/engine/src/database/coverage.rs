@@ -64,6 +64,8 @@ pub struct Backfill {
     pub except: Vec<TypeRange>,
     /// Whether the new events of the type wait for it, since none of them has been processed yet.
     pub holds_new_events: bool,
+    /// From when the type counted before its start. Older events after its last sequence wait for it.
+    pub counted_since: Option<i64>,
     /// It has given its events up to this sequence.
     pub after: u64,
     /// Its last sequence; `None` until it has started. The consumer reads the later events itself.
@@ -137,11 +139,13 @@ impl Coverage {
         let Some(state) = self.types.iter_mut().find(|state| state.range.pattern == *pattern) else { return };
         let range = &mut state.range;
         let may_have_events = range.known_after.take().is_some() || since < range.since;
+        let counted_since = range.since;
         range.since = range.since.min(since);
         state.backfill = Some(Backfill {
             wanted: TypeRange { since, counts_after: None, ..range.clone() },
             except,
             holds_new_events: request.holds_new_events,
+            counted_since,
             after: if may_have_events { 0 } else { to },
             to: Some(to),
         });

@@ -5,13 +5,15 @@
 //! 2. When the stored position has reached the boundary, the backfill starts: the type counts from the earlier time. So
 //!    every owner, also of an older release, reads the events after the boundary as usual, and none reads those before.
 //! 3. A [`Search`](crate::backfill::Search) finds the events up to the boundary. Each batch joins the events that wait in
-//!    the database, in the transaction that stores how far the backfill has come.
+//!    the database, in the transaction that stores how far the backfill has come. The earlier events after the
+//!    boundary wait for its end, so that all keep their order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use waljet_engine::database::{Backfill, Coverage, CoverageChange, DeclaredType};
+use waljet_engine::database::{Backfill, Coverage, CoverageChange, DeclaredType, Skip};
 use waljet_engine::rules::Flow;
+use waljet_event::patterns_overlap;
 
 use super::super::clock::{Beat, Clock};
 use super::intake::{Hold, Intake};
@@ -38,6 +40,10 @@ pub(crate) struct Backfills<M> {
     began: Beat,
     given: usize,
     is_hold_over: bool,
+    /// Whether earlier events that wait for the search keep the stream from being read. No batch waits for workers then.
+    is_urgent: bool,
+    /// The patterns of the unfinished skips.
+    being_skipped: Vec<String>,
     /// The beat at which a change was last tried that may have to be repeated.
     last_try: Option<Beat>,
     /// Up to where the stream was read when the declaration arrived.
@@ -58,6 +64,8 @@ impl<M> Backfills<M> {
             began: 0,
             given: 0,
             is_hold_over: false,
+            is_urgent: false,
+            being_skipped: Vec::new(),
             last_try: None,
             read_to: 0,
             batch: None,
@@ -115,21 +123,29 @@ impl<M> Backfills<M> {
             }
             self.boundaries.insert(pattern.clone(), known.get(pattern).copied().unwrap_or(intake.passed_to()));
         }
-        let is_in_the_way = intake.is_hold_full() || flow.is_full();
+        let is_in_the_way = intake.is_hold_in_the_way(flow);
+        self.is_urgent = is_in_the_way && self.is_hold_over;
         self.is_hold_over |= is_in_the_way || beat >= self.began + LONGEST_HOLD || self.given > MOST_EVENTS_IN_HOLD;
         self.all().filter_map(|backfill| self.hold_of(backfill)).collect()
     }
 
-    /// Lets the new events go at the next declaration.
-    pub(in super::super) fn end_hold(&mut self) {
-        self.is_hold_over = true;
+    /// Takes the skips of the next declaration.
+    pub(in super::super) fn note_skips(&mut self, skips: &[Skip]) {
+        self.being_skipped = skips.iter().filter(|skip| !skip.is_finished).map(|skip| skip.pattern.clone()).collect();
     }
 
     fn hold_of(&self, backfill: &Backfill) -> Option<Hold> {
         let pattern = backfill.wanted.pattern.clone();
-        let includes_new = backfill.holds_new_events && !self.is_hold_over;
-        let after = self.boundaries.get(&pattern).copied().or(backfill.to.filter(|_| includes_new))?;
-        Some(Hold { pattern, after, includes_new })
+        let before = if self.being_skipped.iter().any(|skipped| patterns_overlap(skipped, &pattern)) {
+            // A skip finds only the events that have reached the flow.
+            None
+        } else if backfill.holds_new_events && !self.is_hold_over {
+            Some(i64::MAX)
+        } else {
+            backfill.counted_since
+        };
+        let after = self.boundaries.get(&pattern).copied().or(backfill.to)?;
+        Some(Hold { pattern, after, before, includes_unwanted: backfill.to.is_none() })
     }
 
     /// Tells the flow about the events that were stored, and lets the position reach the boundaries.
@@ -191,7 +207,7 @@ impl<M> Backfills<M> {
 
     fn store_batch(&mut self, flow: &Flow<M>) -> Option<CoverageChange<M>> {
         let is_outdated = self.all().ne(&self.batch.as_ref()?.old);
-        self.adopted.retain(|key| flow.is_working_on(key));
+        self.adopted.retain(|key| !self.is_urgent && flow.is_working_on(key));
         let has_room = self.adopted.len() + self.to_adopt.len() < MOST_AGGREGATES;
         let batch = self.batch.take_if(|batch| is_outdated || has_room || batch.events.is_empty());
         let Batch { old, new, mut events } = batch.filter(|_| !is_outdated)?;

@@ -46,8 +46,10 @@ pub(super) struct Intake<M> {
 pub(super) struct Hold {
     pub(super) pattern: String,
     pub(super) after: u64,
-    /// Whether those that count wait, too, and not only those that would be passed over.
-    pub(super) includes_new: bool,
+    /// Those that count wait if they were committed before this time.
+    pub(super) before: Option<i64>,
+    /// Whether those wait that would be passed over.
+    pub(super) includes_unwanted: bool,
 }
 
 /// Events that wait, each with the time of its commit.
@@ -92,11 +94,12 @@ impl<M> Intake<M> {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.undecided.is_full() || self.is_hold_full()
+        self.undecided.is_full() || self.held.is_full()
     }
 
-    pub(super) fn is_hold_full(&self) -> bool {
-        self.held.is_full()
+    /// Returns whether held events may be the reason that nothing more is read.
+    pub(super) fn is_hold_in_the_way(&self, flow: &Flow<M>) -> bool {
+        self.held.is_full() || (flow.is_full() && !self.held.events.is_empty())
     }
 
     /// Returns whether the types have to be read at once.
@@ -133,7 +136,7 @@ impl<M> Intake<M> {
         }
         for (index, (arrived, committed)) in undecided.events.into_iter().enumerate() {
             let is_unwanted =
-                index < asked && !self.is_wanted(&arrived.kind, committed) && !self.is_held(&arrived, false);
+                index < asked && !self.is_wanted(&arrived.kind, committed) && !self.is_held(&arrived, committed);
             // An unwanted event can match a type only if it is older than that, which is rare.
             let is_too_old = is_unwanted && self.index.matching(&arrived.kind).next().is_some();
             let searched = if is_too_old { &self.types[..] } else { &[] };
@@ -155,7 +158,7 @@ impl<M> Intake<M> {
 
     fn enqueue_or_hold(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) {
         let is_wanted = self.is_wanted(&arrived.kind, committed);
-        let is_held = self.is_held(&arrived, is_wanted);
+        let is_held = self.is_held(&arrived, committed);
         if self.undecided.is_ahead_of(&arrived) || !(is_wanted || is_held) {
             self.delays_an_event |= is_wanted;
             self.undecided.push(arrived, committed);
@@ -166,12 +169,12 @@ impl<M> Intake<M> {
         }
     }
 
-    fn is_held(&self, arrived: &Arrived<M>, is_wanted: bool) -> bool {
-        self.holds.iter().any(|Hold { pattern, after, includes_new }| {
-            (*includes_new || !is_wanted)
-                && *after < arrived.position.sequence
-                && matches_pattern(pattern, &arrived.kind)
-        })
+    fn is_held(&self, Arrived { position, kind, .. }: &Arrived<M>, committed: i64) -> bool {
+        let mut holds =
+            self.holds.iter().filter(|hold| hold.after < position.sequence && matches_pattern(&hold.pattern, kind));
+        holds.any(
+            |hold| if self.is_wanted(kind, committed) { Some(committed) < hold.before } else { hold.includes_unwanted },
+        )
     }
 
     pub(super) fn is_wanted(&self, kind: &str, committed: i64) -> bool {
