@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
@@ -21,6 +22,13 @@ from rig.usage import peak_mebibytes
 FIRST = {"start": "first"}
 UNFINISHED = """SELECT 1 FROM waljet.consumer_type WHERE name = %s AND (backfill IS NOT NULL OR needs_check)
     UNION ALL SELECT 1 FROM waljet.consumer_event JOIN waljet.consumer ON id = consumer WHERE name = %s"""
+
+
+@pytest.fixture(scope="module")
+def service() -> Iterator[Service]:
+    """A backfill reads the whole stream, so these tests do not share that of the others."""
+    with running(Setup()) as service:
+        yield service
 
 
 def events(kind: str, count: int = 3) -> list[Event]:
@@ -100,7 +108,7 @@ def test_skipped_events_are_reported_with_a_command_that_repeats_nothing(consume
     deploy(consumer, "paid", "unused")
     hint = wait_for("the report", lambda: causes(consumer).get("skipped events"))["hint"]
     assert any(hint in dispatcher.log.read_text() for dispatcher in service.dispatchers)
-    assert f"consumers backfill {consumer.name} {paid}" in service.waljet("trace", consumer.published[0].id)
+    assert f"backfill {consumer.name} {paid}" in service.waljet("trace", consumer.published[0].id, "--json")
 
     dry_run = start_waljet(service, f"{consumer.name}-count", "consumers", "backfill", consumer.name, paid)
     assert dry_run.wait() == 2
@@ -177,6 +185,10 @@ def test_a_handler_for_an_old_type_is_no_problem_and_a_skip_ends_a_backfill(cons
     assert backfill(consumer, "news") == (999, 0)
     wait_for("the first batch", lambda: len(service.sql(UNFINISHED, [consumer.name] * 2)) > 1)
     assert "backfill" in causes(consumer)
+    service.sql("SELECT waljet.add_consumer(%s, ARRAY[%s])", [consumer.name, f"{news}*"])
+    drop = start_waljet(service, "drop", "consumers", "drop-type", consumer.name, news, "--yes")
+    assert drop.wait() != 0
+    assert "would miss its events" in drop.log.read_text()
     service.waljet("consumers", "skip", consumer.name, news, "--reason", "a mistake", "--yes")
     service.waljet("consumers", "resume", consumer.name)
     assert backfill(consumer, "news") == (0, 0)

@@ -52,7 +52,8 @@ pub const CODES: &[(Code, &str)] = &[
         CONSUMER_IN_USE,
         "The command would remove a consumer or an event type for which workers still ask for events. These workers \
          would declare the consumer or the type again. Stop the workers, or deploy them without the handler, and \
-         repeat the command. A worker that was killed still counts as running for 10 s.",
+         repeat the command. A worker that was killed still counts as running for 10 s. \
+         The code also means that a backfill of the type has to end first.",
     ),
     (
         NO_GAP,

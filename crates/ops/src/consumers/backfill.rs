@@ -192,6 +192,24 @@ pub(super) fn about_unfinished(declaration: &DeclarationRow, pattern: &str) -> O
     Some(format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find"))
 }
 
+/// Fails if dropping a pattern would end a backfill whose events another type of the consumer wants.
+pub(super) fn check_drop(
+    DeclarationRow { name, types, late_types, .. }: &DeclarationRow,
+    pattern: &str,
+) -> Result<(), Fault> {
+    let has_backfill = late_types.iter().any(|late| late.pattern == pattern && late.backfill.is_some());
+    let shares_events = |other: &&String| has_backfill && *other != pattern && patterns_overlap(other, pattern);
+    let Some(other) = types.iter().find(shares_events) else { return Ok(()) };
+    let what = format!(
+        "the backfill of {pattern:?} for consumer {name:?} is not finished, and {other:?} would miss its events"
+    );
+    let hint = format!(
+        "let a worker run, and repeat the command when this shows no backfill: {}",
+        command("consumers --json")
+    );
+    Err(halt(CONSUMER_IN_USE, what).hint(hint))
+}
+
 /// Waits until the dispatcher has noticed a dropped type. A backfill can give only the events that it reads after that.
 pub(super) async fn wait_for_drop(tables: &ConsumerTables, name: &str, crew: Option<&Crew>) -> Result<(), Fault> {
     let deadline = Instant::now() + FOR_DISPATCHER;

@@ -11,7 +11,7 @@ use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
-use super::backfill::{about_unfinished, wait_for_drop};
+use super::backfill::{about_unfinished, check_drop, wait_for_drop};
 use super::dry_run::DryRun;
 use super::location::{Location, locate};
 use super::reading::report_of;
@@ -121,6 +121,7 @@ impl Consumers {
                 return Err(halt(CONSUMER, what).hint("name it exactly as it was declared").into());
             };
             let pattern = types.remove(index);
+            check_drop(&declaration, &pattern)?;
             if crew.as_ref().is_some_and(|crew| crew.workers > 0 && !crew.unserved_types.contains(&pattern)) {
                 let what = format!("a worker of consumer {name:?} has a handler for {pattern:?}");
                 return Err(halt(CONSUMER_IN_USE, what).hint("deploy the workers without this handler first").into());

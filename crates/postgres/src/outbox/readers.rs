@@ -19,6 +19,10 @@ const OF_TARGETS: &str = "SELECT 'target' AS kind, t.name, least(
     ) AS done_to
     FROM waljet.target t CROSS JOIN waljet.delivery d LEFT JOIN waljet.target_state s ON s.target = t.id";
 
+/// A backfill needs the part of the stream that it has not searched yet.
+const WITH_BACKFILLS: &str = "least(done_to, (SELECT min(coalesce((backfill ->> 'after')::bigint, 0))
+    FROM waljet.consumer_type t WHERE t.name = c.name AND backfill IS NOT NULL)) AS done_to";
+
 /// Reads the positions of a stream's consumers. In the relay's own database, the slowest target counts, too, and accepts
 /// `target_replays`.
 ///
@@ -38,13 +42,17 @@ pub async fn reader_positions(
         "SELECT {} AS has_consumers, {} AS has_targets, EXISTS (
             SELECT FROM pg_class c JOIN pg_attribute a ON attrelid = c.oid AND attname = 'stream_marks'
             WHERE relname = 'consumer_declaration' AND relnamespace = to_regnamespace('waljet')
-                AND has_table_privilege(c.oid, 'SELECT')) AS has_declarations",
+                AND has_table_privilege(c.oid, 'SELECT')) AS has_declarations, EXISTS (
+            SELECT FROM pg_class c JOIN pg_attribute a ON attrelid = c.oid AND attname = 'backfill'
+            WHERE relname = 'consumer_type' AND relnamespace = to_regnamespace('waljet')
+                AND has_table_privilege(c.oid, 'SELECT')) AS has_backfills",
         has("consumer"),
         has("target")
     );
     let tables = control.row(CONTEXT, &sql).await?;
+    let done_to = if flag(&tables, "has_backfills") { WITH_BACKFILLS } else { "done_to" };
     let of_consumers = format!(
-        "SELECT 'consumer' AS kind, name, done_to FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
+        "SELECT 'consumer' AS kind, name, {done_to} FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
         WHERE stream = {}",
         quote_literal(stream)
     );
