@@ -42,9 +42,15 @@ DECLARE
     original text COLLATE "C";
 BEGIN
     IF TG_OP = 'DELETE' THEN
+        original := waljet.inbox_name(OLD.name);
         DELETE FROM waljet.consumer_alias WHERE present_name = OLD.name
             AND NOT EXISTS (SELECT FROM waljet.consumer WHERE name = OLD.name)
             AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = OLD.name);
+        -- An inbox outlasts its consumer, and protects the next one with that name.
+        IF FOUND AND original <> OLD.name AND has_table_privilege(to_regclass('waljet.inbox_forgotten'), 'UPDATE') THEN
+            UPDATE waljet.inbox SET consumer = OLD.name WHERE consumer = original;
+            UPDATE waljet.inbox_forgotten SET consumer = OLD.name WHERE consumer = original;
+        END IF;
         RETURN NULL;
     ELSIF TG_OP = 'INSERT' THEN
         -- This waits for a rename that has begun.

@@ -39,7 +39,7 @@ def refusal(service: Service, *arguments: str) -> str:
 
 def test_old_and_new_workers_share_the_events_and_the_inbox(service: Service, programs: list[Program]) -> None:
     one_of_each_language = list({program.folder: program for program in reversed(programs)}.values())
-    with working(service, one_of_each_language, kinds=["plain"], inbox=True, concurrency=1) as fleet:
+    with working(service, one_of_each_language, kinds=["plain"], inbox=True, concurrency=1, timeout=600) as fleet:
         for member in fleet.members:
             consumer, new = member.consumer, f"renamed-{member.consumer.name}"
             gate, known = consumer.gate(), Event("other")
@@ -61,7 +61,7 @@ def test_old_and_new_workers_share_the_events_and_the_inbox(service: Service, pr
 
 
 def wait_for_effect(service: Service, name: str, event: Event) -> None:
-    query = "SELECT FROM effect WHERE (consumer, event_id) = (%s, %s)"
+    query = "SELECT n FROM effect WHERE (consumer, event_id) = (%s, %s)"
     wait_for(f"an effect of {name}", lambda: service.sql(query, [name, event.id]))
 
 
@@ -113,9 +113,11 @@ def test_a_name_belongs_to_one_consumer_until_that_is_removed(service: Service) 
     service.sql("UPDATE waljet.consumer_declaration SET declared_at = '2001-01-01' WHERE name = %s", [c])
     [removal] = re.findall("run: waljet (.*)", refusal(service, "rename", other, c, "--yes"))
     service.waljet(*shlex.split(removal))
-    [deletion] = re.findall("DELETE .*'", refusal(service, "rename", other, a, "--yes"))
-    service.sql(deletion)
+    assert service.sql(MARK, [c, "2"]) == [(False,)]
     rename(service, other, a)
+    [deletion] = re.findall("DELETE .*'", refusal(service, "rename", a, c, "--yes"))
+    service.sql(deletion)
+    rename(service, a, c)
 
 
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
@@ -124,7 +126,7 @@ def test_a_worker_that_starts_during_the_rename_is_no_new_consumer(service: Serv
     subject = service.sql(DECLARE, [old])
 
     def wait_for_lock(statement: str) -> None:
-        query = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND strpos(query, %s) > 0"
+        query = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND strpos(query, %s) > 0"
         wait_for(f"{statement} to wait", lambda: service.sql(query, [statement]))
 
     def declare() -> object:

@@ -49,7 +49,7 @@ def test_a_type_that_matches_no_event_ends_the_worker(consumer: Consumer, progra
     variables = {"WORKER_HANDLERS": json.dumps([{"on": "order.>"}])}
     for worker in [consumer.start(program, wait=False, variables=variables) for program in programs]:
         assert worker.wait() != 0 and "order.>" in worker.log.read_text(), worker.name
-    assert consumer.service.sql("SELECT FROM waljet.consumer_type WHERE pattern = 'order.>'") == []
+    assert consumer.service.sql("SELECT name FROM waljet.consumer_type WHERE pattern = 'order.>'") == []
 
 
 def test_a_type_with_a_comma_is_declared_with_a_warning(consumer: Consumer, programs: list[Program]) -> None:

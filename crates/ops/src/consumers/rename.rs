@@ -86,7 +86,10 @@ async fn check_free(tables: &ConsumerTables, name: &str, new: &str) -> Result<()
     let has_position = tables.consumers().await?.iter().any(|row| row.name == new);
     if has_position || tables.declarations().await?.iter().any(|row| row.name == new) {
         let remove = command(format!("consumers remove --yes {}", shell_operand(new)));
-        let hint = format!("choose another name; if its workers were deployed too early, stop them, and run: {remove}");
+        let hint = format!(
+            "choose another name. If its workers have already taken over from {name:?}, keep it: a rename would repeat \
+             their effects. If they have processed nothing, stop them, and run: {remove}"
+        );
         return Err(halt(CONSUMER, format!("consumer {new:?} exists, expected a free name")).hint(hint));
     }
     Ok(())
