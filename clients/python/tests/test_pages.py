@@ -9,6 +9,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from rig.pages import block_of
 from rig.programs import CLIENTS
 
 import waljet
@@ -127,3 +128,38 @@ def test_the_page_for_timers(url: str) -> None:
         assert nights[0].id == first.id and len(nights) >= 2
         assert tx.execute("SELECT * FROM report").fetchall() == [(2,)] * len(nights)
         assert [timer.type for timer in outbox.timers()] == ["report.due"]
+
+        schedule = [(timer.id, timer.due_at) for timer in outbox.timers()]
+        page["report_now"](tx)
+        outbox.deliver(worker)
+        assert tx.execute("SELECT count(*) FROM report").fetchone() == (len(nights) + 1,)
+        assert [(timer.id, timer.due_at) for timer in outbox.timers()] == schedule
+
+
+def test_a_repeating_job_skips_only_its_stale_runs(url: str) -> None:
+    worker = waljet.Worker("shop", Database())
+    exec(block_of("../docs/build/timers.md", "Waljet-Due-Time"), {"worker": worker})
+
+    with contextlib.closing(psycopg.connect(url)) as tx:
+        tx.execute("CREATE TEMP TABLE digest (event_id text)")
+        outbox = Outbox(tx)
+        waljet.publish(tx, "digest.due", "daily", every="1 day")
+        for age in "49 hours", "25 hours", "1 hour":
+            tx.execute("UPDATE waljet.timer SET due_at = now() - %s::interval WHERE aggregate_id = 'daily'", [age])
+            tx.execute("SELECT waljet.fire_timers(now())")
+        waljet.publish(tx, "digest.due", "daily")
+
+        _, _, recent, on_request = outbox.deliver(worker)
+        assert set(tx.execute("SELECT * FROM digest")) == {(recent.id,), (on_request.id,)}
+
+
+def test_a_retried_request_publishes_once(url: str) -> None:
+    page = {"waljet": waljet}
+    exec(block_of("../docs/build/workers.md", "request_key"), page)
+
+    with contextlib.closing(psycopg.connect(url)) as tx:
+        tx.execute("CREATE TEMP TABLE orders (id serial, request_key text UNIQUE, total integer)")
+        outbox = Outbox(tx)
+        for request_key, total in ("a", 99), ("a", 99), ("b", 45):
+            page["place_order"](tx, request_key, total)
+        assert [event.data["total"] for event in outbox.events()] == [99, 45]
