@@ -1,9 +1,7 @@
 //! Finds the stream sequence for an LSN, a time or an event, and lets a durable consumer start there.
 
 use serde::Serialize;
-use tracing::warn;
 use waljet_event::Timestamp;
-use waljet_fault::command;
 use waljet_jetstream::SeekTarget;
 use waljet_relay::RelayOptions;
 use waljet_relay::seek::Seeker;
@@ -45,6 +43,9 @@ pub struct Place {
     pub commit_time: Option<Timestamp>,
     /// How many messages there are from there on.
     pub messages: u64,
+    /// The first sequence that a NATS client gets, if the built-in store has evicted the event.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evicted_before: Option<u64>,
     /// The consumer that was named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumer: Option<Placement>,
@@ -71,16 +72,13 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             Landmark::Commit(target) => seeker.commit(target).await?,
             Landmark::Event(id) => seeker.event(&id).await?,
         };
-        if let Some(first) = seeker.evicted_before().filter(|first| found.sequence < *first) {
-            let hint = format!("to publish the earlier ones again: {}", command("replay --since TIME"));
-            warn!(hint, "the built-in store begins at sequence {first}, so a NATS client gets no earlier event");
-        }
         let mut place = Place {
             stream: stream.to_owned(),
             sequence: found.sequence,
             position: found.position.map(|position| position.to_string()),
             commit_time: found.commit_time,
             messages: (found.last_sequence + 1).saturating_sub(found.sequence),
+            evicted_before: seeker.evicted_before().filter(|first| found.sequence < *first),
             consumer: None,
         };
         let Some(name) = request.consumer else { return Ok(Outcome::of(place)) };

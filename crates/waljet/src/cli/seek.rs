@@ -75,7 +75,11 @@ fn text(place: &Place) -> String {
         ("event", event),
         ("messages", format!("{} from there on", place.messages)),
     ];
-    lines(rows.into_iter().chain(consumer))
+    let evicted = place.evicted_before.map(|first| {
+        let replay = waljet_fault::command("replay --since TIME");
+        ("attention", format!("the built-in store begins at sequence {first}; for earlier events: {replay}"))
+    });
+    lines(rows.into_iter().chain(consumer).chain(evicted))
 }
 
 #[cfg(test)]
