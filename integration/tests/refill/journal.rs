@@ -106,14 +106,17 @@ async fn an_idle_relay_rarely_asks_for_its_boundary_and_still_draws_the_next_one
     rig.set("retention.interval", "100ms")?;
     rig.up().await?;
     until_true(&rig, "SELECT boundary IS NOT NULL FROM waljet.journal").await?;
+    // After a boundary, a relay rests for a time that depends on the machine.
+    rig.relay()?.terminate(LIMIT)?;
+    rig.start_relay()?;
+    insert(&rig, 1..=2).await?;
+    until_journaled(&rig, 2).await?;
     sql_on(&rig, "ALTER SYSTEM SET log_statement = 'all'").await?;
     sql_on(&rig, "SELECT pg_reload_conf()").await?;
     let questions = || rig.postgres.log().matches("AS settled_to").count();
-    // Forty intervals.
-    nap(4000).await;
+    // Fifty intervals.
+    nap(5000).await;
     ensure!(questions() < 20, "{} questions", questions());
-    insert(&rig, 1..=2).await?;
-    until_journaled(&rig, 2).await?;
     broker(&rig).await?.get_stream(STREAM).await?.purge().await?;
     until_true(&rig, "SELECT settled_to = 2 FROM waljet.journal").await?;
     ensure!(questions() > 0, "the log does not show the question");
