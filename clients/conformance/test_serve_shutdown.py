@@ -5,6 +5,7 @@ import dataclasses
 import itertools
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -192,3 +193,30 @@ def test_a_command_that_is_no_program_ends_as_in_a_shell(shop: Installation, tmp
     for command, code in (script, 7), (tmp_path / "missing", 127):
         with serving(shop, str(command)) as serve:
             assert serve.wait() == code
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("whom", ["serve", "worker"])
+def test_the_two_workers_of_the_manual_share_events_and_end_together(
+    shop: Installation, tmp_path: Path, whom: str
+) -> None:
+    page = (CLIENTS.parent / "docs/run/serve.md").read_text()
+    [line] = re.findall(r"^waljet serve -- (bash .*)$", page, re.MULTILINE)
+    script, pids, name = tmp_path / "noted", tmp_path / "pids", f"pair_{whom}"
+    script.write_text(f"echo $$ >> {pids}\nexec {shlex.join(command_of('none', 'python', tmp_path))}\n")
+    variables = {
+        "WORKER_CONSUMER": name,
+        "WORKER_NAME": name,
+        "WORKER_OPTIONS": json.dumps({"concurrency": 1}),
+        "WORKER_HANDLERS": json.dumps([{"on": f"{name}.due"}]),
+    }
+    ids = sorted(str(uuid.uuid4()) for _ in range(2))
+    with serving(shop, *shlex.split(line.replace("python worker.py", f"sh {script}")), **variables) as serve:
+        serve.wait_until("to lead", serve.leads)
+        # Each handler occupies its worker until that has the signal.
+        for id in ids:
+            shop.sql(INSERT, [id, name, id, "due", json.dumps({"lasts": True})])
+        serve.wait_until("to call both workers", lambda: all(id in serve.out.read_text() for id in ids))
+        os.kill(serve.pid if whom == "serve" else int(pids.read_text().split()[0]), signal.SIGTERM)
+        assert serve.wait() == (0 if whom == "serve" else 1)
+    assert sorted(id for (id,) in shop.sql("SELECT event_id FROM effect WHERE worker = %s", [name])) == ids
