@@ -108,7 +108,7 @@ def test_skipped_events_are_reported_with_a_command_that_repeats_nothing(consume
     deploy(consumer, "paid", "unused")
     hint = wait_for("the report", lambda: causes(consumer).get("skipped events"))["hint"]
     assert any(hint in dispatcher.log.read_text() for dispatcher in service.dispatchers)
-    assert f"backfill {consumer.name} {paid}" in service.waljet("trace", consumer.published[0].id, "--json")
+    assert f"backfill {consumer.name} {paid}" in service.waljet("trace", consumer.published[0].id)
 
     dry_run = start_waljet(service, f"{consumer.name}-count", "consumers", "backfill", consumer.name, paid)
     assert dry_run.wait() == 2
@@ -209,6 +209,7 @@ def test_the_repair_in_the_status_of_serve_needs_only_the_database() -> None:
         status = Process(shop.folder / "status", [server("WALJET_PROGRAM"), "status"], variables=shop.variables)
         status.wait()
         [repair] = set(re.findall("consumers backfill .* --yes", status.out.read_text() + status.log.read_text()))
+        assert "consumers backfill billing order.changed" in shop.waljet("trace", "order/1")
         assert "25 events" in shop.waljet(*shlex.split(repair))
         shop.waljet("wait", "--timeout", "50s")
         assert shop.count("effect") == 50

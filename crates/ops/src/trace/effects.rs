@@ -47,6 +47,9 @@ pub struct PassedOver {
     pub name: String,
     /// Such as the types that it takes.
     pub why: String,
+    /// Whether it has the type of the event, but has declared it only later.
+    #[serde(skip)]
+    pub has_type: bool,
 }
 
 /// How much time the details may take.
@@ -78,7 +81,7 @@ enum Verdict {
 
 impl Verdict {
     fn passes_over(part: Part, name: &str, why: String) -> Self {
-        Self::PassesOver(PassedOver { part, name: name.to_owned(), why })
+        Self::PassesOver(PassedOver { part, name: name.to_owned(), why, has_type: false })
     }
 }
 
@@ -141,7 +144,8 @@ impl Followed {
                 Verdict::Wants(step) if part == Part::Target => targets.push(step),
                 Verdict::Wants(step) => consumers.push(step),
                 Verdict::PassesOver(other) => {
-                    if passed_over.iter().filter(|known| known.part == other.part).count() < MOST_PASSING {
+                    let listed = passed_over.iter().filter(|known| known.part == other.part).count();
+                    if other.has_type || listed < MOST_PASSING {
                         passed_over.push(other);
                     } else {
                         *more_passed_over += 1;

@@ -11,7 +11,7 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
 
 use super::step::{Obstacle, Step, StepState};
-use super::{Verdict, Verdicts, other_stream};
+use super::{PassedOver, Verdict, Verdicts, other_stream};
 use crate::Redaction;
 use crate::consumers::reading::{Reader, connect};
 use crate::consumers::{ConsumerState, GivenUp, given_up};
@@ -86,7 +86,9 @@ impl Consumer {
         if !matches!(progress, EventProgress::Open(_))
             && let Some(why) = self.mismatch(found.stored()?)
         {
-            return Some(Verdict::passes_over(Part::Consumer, name, why));
+            let full_type = found.stored()?.event.full_type();
+            let has_type = self.types.iter().flatten().any(|declared| matches_pattern(&declared.pattern, &full_type));
+            return Some(Verdict::PassesOver(PassedOver { part: Part::Consumer, name: name.clone(), why, has_type }));
         }
         let event = found.stored().map_or(&found.event, |stored| &stored.event);
         let obstacle = self.obstacle(&event.full_type());

@@ -123,11 +123,13 @@ fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwan
             rows.extend(step.hint.clone().map(|hint| ("hint", hint)));
         }
     }
+    let line = |PassedOver { part, name, why, .. }: &PassedOver| ("not for", format!("{} {name}: {why}", word(part)));
     if let Some(unwanted) = unwanted {
         rows.push(("unwanted", unwanted.clone()));
-        let line = |PassedOver { part, name, why }: &PassedOver| ("not for", format!("{} {name}: {why}", word(part)));
         rows.extend(passed_over.iter().map(line));
         rows.extend((*more_passed_over > 0).then(|| ("not for", format!("{more_passed_over} more"))));
+    } else {
+        rows.extend(passed_over.iter().filter(|other| other.has_type).map(line));
     }
     rows
 }
