@@ -27,7 +27,7 @@ def test_the_first_failure_is_shown_everywhere_without_a_second_attempt() -> Non
         assert "told to fail" in waljet("status")
         assert '"waljet.delivery" does not exist' not in (trial.service.folder / "postgres.log").read_text()
         wait_for("the error in wait", lambda: "told to fail" in waljet("wait", "--timeout", "2s", code=UNFINISHED))
-        assert waljet("dead-letters", "show", "1", "--consumer", name).startswith("retrying ")
+        assert waljet("dead-letters", "show", "1", "--consumer", name).startswith("failed event ")
 
         trial.publish([Event(str(aggregate), {"do": "fail"}) for aggregate in range(2, 8)])
         wait_for("all rows", lambda: trial.service.sql("SELECT count(*) FROM waljet.consumer_event") == [(7,)])

@@ -1,7 +1,7 @@
 //! Creates what the relay needs on both servers.
 
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, Invocation, Runner};
 use waljet_job::{Exit, Failure};
 use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl};
 use waljet_relay::checkpoint::Store;
@@ -61,7 +61,7 @@ pub(super) async fn create(
     let inherited = journal::for_new_stream(relay).await?;
     for done in waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await? {
         if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
-            if !relay.catches_up {
+            if !relay.catches_up && !matches!(Invocation::current().runner, Runner::Dev) {
                 reporter.warn(&format!(
                     "{} replaces a lost one; to refill it, start the relay once as: {CatchUp}",
                     done.what

@@ -153,8 +153,8 @@ fn details(details: &Details) -> String {
     let [kind, aggregate_type, aggregate_id, id] =
         [&of.event_type, &of.aggregate_type, &of.aggregate_id, &of.id].map(word);
     let title = match of.state {
-        DeadLetterState::Retry => "retrying",
-        DeadLetterState::Parked => "waiting",
+        DeadLetterState::Retry => "failed event",
+        DeadLetterState::Parked => "waiting event",
         _ => "dead letter",
     };
     let mut rows = vec![

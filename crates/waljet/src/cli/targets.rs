@@ -264,7 +264,7 @@ fn attempt(of: &Attempt) -> String {
 fn pause(Pause { name, waiting, .. }: &Pause) -> String {
     match waiting {
         None => format!("paused  {}\n", plain_text(name)),
-        Some(waiting) => format!("resumed  {}, with {waiting} waiting events\n", plain_text(name)),
+        Some(waiting) => format!("resumed  {}, with at least {waiting} waiting events\n", plain_text(name)),
     }
 }
 

@@ -115,8 +115,10 @@ impl Step {
                     _ if row.is_postponed => "the handler has postponed it".to_owned(),
                     attempts => format!("attempt {attempts} failed"),
                 };
-                let due =
-                    row.due.and_then(headers::commit_time).map_or_else(|| "now".to_owned(), |due| format!("at {due}"));
+                let due = row
+                    .due
+                    .and_then(headers::commit_time)
+                    .map_or_else(|| "as soon as possible".to_owned(), |due| format!("at {due}"));
                 with_letter(StepState::Retry, format!("{result}: {error}; again {due}"), "show").unless(obstacle)
             }
             (None, reason) => {
