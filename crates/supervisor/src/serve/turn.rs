@@ -34,6 +34,8 @@ use crate::standby::{Next, Standby};
 const LOOK: Duration = Duration::from_millis(200);
 /// The pause between two renewals of the lease, and after a fault.
 const RENEW: Duration = Duration::from_secs(1);
+/// In a smaller folder, the files of NATS leave so little room that the relay evicts after every few events.
+const SMALL_STORE: u64 = 12 << 20;
 
 pub(super) struct ServeTurn<'a> {
     context: &'a Context<'a>,
@@ -117,6 +119,11 @@ impl<'a> ServeTurn<'a> {
     /// Keeps the store filled until the process has a lease, or has to begin again.
     async fn wait_for_lease(&self, views: &Views) -> Waited {
         let spare = self.context.base.own_nats.is_some().then(|| Spare::new(&self.prepared.config.relay));
+        let max_store = self.prepared.config.relay.max_store;
+        if spare.is_some() && max_store < SMALL_STORE {
+            let hint = "give serve.max_store 32MiB or more, and the temporary folder twice as much free space";
+            warn!(code = %SERVE, max_store, hint, "the built-in store is so small that events are published slowly");
+        }
         let mut waiting = Waiting { views, spare, since: Instant::now(), rules: Standby::default(), checked: None };
         let mut logged = None;
         views.show_idle(Idle::Filling(Progress::default()));
