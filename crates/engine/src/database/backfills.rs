@@ -9,6 +9,9 @@ use super::{Backfill, Coverage, Owned, SkippedEvents};
 use crate::rules::Arrived;
 use crate::sql::{Connection, SqlError, base64};
 
+/// The value of `recorded_since` from the takeover by a service with the crate until that by a dispatcher.
+const NOT_RECORDED: &str = "timestamptz '9999-01-01 00:00+00'";
+
 /// A change that may not apply. The declaration, which is read after it, shows whether it did.
 #[derive(Debug)]
 pub enum CoverageChange<M> {
@@ -65,6 +68,25 @@ impl Owned {
                 tx.rows(&statement, &[json!(patterns).to_string()]).await.map(drop)
             }
         }
+    }
+
+    /// A service that reads the stream itself ignores the declared types. So all events are in doubt that are committed
+    /// before a dispatcher has taken over again.
+    pub(super) async fn note_takeover(self, tx: &mut dyn Connection, is_dispatcher: bool) -> Result<(), SqlError> {
+        let is_possible = "SELECT '' FROM pg_attribute
+            WHERE attrelid = to_regclass('waljet.consumer_declaration') AND attname = 'recorded_since'
+                AND has_table_privilege(attrelid, 'SELECT') AND has_column_privilege(attrelid, attnum, 'UPDATE')";
+        if tx.rows(is_possible, &[]).await?.is_empty() {
+            return Ok(());
+        }
+        let (since, comparison) =
+            if is_dispatcher { ("clock_timestamp()", "=") } else { (NOT_RECORDED, "IS DISTINCT FROM") };
+        let statement = format!(
+            "UPDATE waljet.consumer_declaration SET recorded_since = {since}
+            WHERE {} AND recorded_since {comparison} {NOT_RECORDED}",
+            self.has_own_name()
+        );
+        tx.rows(&statement, &[]).await.map(drop)
     }
 
     fn has_own_name(self) -> String {

@@ -17,7 +17,8 @@ pub struct Coverage {
     pub types: Vec<TypeState>,
     /// Those that were dropped.
     pub former_types: Vec<TypeRange>,
-    /// Set if the consumer is older than this record. An earlier event is *in doubt*: an unknown type may have covered it.
+    /// Set if the consumer is older than this record, or has read the stream itself. An earlier event is *in doubt*: an
+    /// unknown type or subject may have covered it.
     pub recorded_since: Option<i64>,
 }
 

@@ -244,6 +244,7 @@ pub(crate) async fn take_over(
         has_fingerprints: row.get(6)?,
         has_id_hashes: row.get(8)?,
     };
+    owned.note_takeover(tx, abandoned == Abandoned::All).await?;
     let former_subjects = String::from_utf8_lossy(&row.bytes(9)?).into_owned();
     let is_added = |subject: &&String| !former_subjects.split(' ').any(|former| covers(former, subject));
     let added_subjects = subjects.iter().filter(is_added).cloned().collect();

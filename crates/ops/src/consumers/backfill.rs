@@ -12,7 +12,7 @@ use waljet_dispatch::{Backfill, Coverage, TypeRange};
 use waljet_event::headers::commit_time;
 use waljet_event::{Timestamp, check_pattern, matches_pattern, patterns_overlap};
 use waljet_fault::{Fault, command};
-use waljet_job::{Reporter, halt};
+use waljet_job::{Reporter, halt, now};
 
 use super::Consumers;
 use super::location::{Location, locate};
@@ -176,11 +176,11 @@ fn targets<'a>(name: &str, pattern: &'a str, coverage: &'a Coverage) -> Result<V
 }
 
 fn about_doubt(coverage: &Coverage, in_doubt: u64, since: Option<i64>) -> Option<String> {
-    let upgraded_at = commit_time(Timestamp(coverage.recorded_since.filter(|_| in_doubt > 0)?))?;
+    let recorded_since = commit_time(Timestamp(coverage.recorded_since.filter(|_| in_doubt > 0)?.min(now().0)))?;
     let result = if since.is_some() { "--since includes them" } else { "to include them, add --since TIME" };
     Some(format!(
-        "in doubt: {} from before the upgrade at {upgraded_at}. If the consumer has had this type before, and it was \
-         dropped, their effects would repeat; {result}",
+        "in doubt: {} from before {recorded_since}. If the consumer has processed them, with a type that was dropped \
+         before the upgrade or without a dispatcher, their effects would repeat; {result}",
         events(in_doubt)
     ))
 }
