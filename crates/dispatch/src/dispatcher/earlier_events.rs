@@ -19,6 +19,8 @@ use crate::backfill::{Batch, Scan, Search, backfill_command, find_skipped, repai
 const BATCH_TIME: Duration = Duration::from_secs(1);
 /// The pause after the stream could not be read.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
+/// A search is stalled when it has made no progress for so long.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) struct EarlierEvents {
     source: Arc<Source>,
@@ -31,6 +33,8 @@ pub(super) struct EarlierEvents {
     to_check_again: Vec<String>,
     /// Whether a change is under way, so that the coverage is outdated.
     is_changing: bool,
+    /// When the first search began after the last one that has made progress.
+    searching_since: Option<Instant>,
 }
 
 struct Source {
@@ -56,6 +60,7 @@ impl EarlierEvents {
             checked: None,
             to_check_again: Vec::new(),
             is_changing: false,
+            searching_since: None,
         }
     }
 
@@ -65,6 +70,9 @@ impl EarlierEvents {
         if self.coverage.as_ref() != coverage || !late_types.is_empty() {
             self.log_backfills(coverage);
             (self.coverage, self.reading, self.checked) = (coverage.cloned(), None, None);
+        }
+        if !coverage.is_some_and(|coverage| coverage.backfills().any(Backfill::is_searching)) {
+            self.searching_since = None;
         }
         for pattern in late_types {
             let consumer = &self.source.consumer;
@@ -92,6 +100,7 @@ impl EarlierEvents {
         let is_busy = self.reading.is_some() || self.checked.is_some() || self.is_changing;
         let Some(coverage) = self.coverage.as_ref().filter(|_| !is_busy) else { return };
         if backfills.wants_batch() {
+            self.searching_since.get_or_insert_with(Instant::now);
             let all: Vec<_> = backfills.all().cloned().collect();
             let paused = self.paused.take().filter(|paused| paused.0.backfills() == all);
             let source = self.source.clone();
@@ -108,12 +117,18 @@ impl EarlierEvents {
         }
     }
 
+    /// Returns whether the search of the backfills keeps failing, or hangs.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.searching_since.is_some_and(|since| since.elapsed() >= STALLED_AFTER)
+    }
+
     /// Waits for the end of the reading, and returns its batch if it has one. Cancel safe.
     pub(super) async fn next(&mut self) -> Option<Batch<Event>> {
         let found = ready(self.reading.as_mut()).await;
         self.reading = None;
         match found? {
             Found::Batch(batch, search) => {
+                self.searching_since.take_if(|_| batch.old != batch.new);
                 self.paused = Some(search);
                 Some(batch)
             }

@@ -180,6 +180,7 @@ impl RemoteWorkers {
 
     fn report(&mut self, flow: &Flow<Event>) {
         let mut status = OwnerStatus { attempts: flow.attempts(), ..self.rules.status() };
+        status.report.is_search_stalled = self.earlier.is_stalled();
         let report = Some((status.workers, status.unserved_types.clone(), status.report.clone()));
         // The date differs a little from one call to the next, so it is not compared.
         for handler in &mut status.report.handlers {

@@ -24,6 +24,8 @@ pub struct Report {
     pub last_skip: Option<i64>,
     /// Whether the owner and its tables know backfills.
     pub runs_backfills: bool,
+    /// Whether the search of the backfills keeps failing, or hangs.
+    pub is_search_stalled: bool,
     /// Set while the workers return their tasks instead of running them. It is the last reason that one has given.
     pub returning: Option<String>,
     /// Whether events that could start stay in the stream, because the database holds as many as it may.

@@ -194,6 +194,10 @@ fn of_late_type(consumer: &str, late: &LateType, workers: &WorkersState) -> Opti
             let what = format!("the backfill of {pattern} waits for a dispatcher of waljet 0.5.0 or later");
             Cause::problem(Attention, "backfill", what, "upgrade the dispatchers")
         }
+        Some(backfill) if workers.is_search_stalled && backfill.is_searching() => {
+            let what = format!("the backfill of {pattern} cannot read the stream after message {}", backfill.after);
+            Cause::problem(Stuck, "backfill", what, "read the log of the dispatcher, which keeps trying")
+        }
         Some(Backfill { after, to: Some(to), .. }) => {
             Cause::normal("backfill", format!("the backfill of {pattern} is at message {} of {to}", after.min(to)))
         }

@@ -106,6 +106,9 @@ pub struct WorkersState {
     /// Whether its dispatcher knows backfills.
     #[serde(skip)]
     pub(crate) runs_backfills: bool,
+    /// Whether their search makes no progress.
+    #[serde(skip)]
+    pub(crate) is_search_stalled: bool,
     /// Whether the named stream does not exist.
     #[serde(skip)]
     pub(crate) lacks_stream: bool,
@@ -141,6 +144,7 @@ impl From<DeclarationRow> for WorkersState {
             rival_stream,
             late_types,
             runs_backfills: report.runs_backfills,
+            is_search_stalled: report.is_search_stalled,
             lacks_stream: false,
             is_in_copy,
             confirmed_pauses: report.paused_types,
