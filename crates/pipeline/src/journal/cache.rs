@@ -16,10 +16,11 @@ mod fill;
 mod read_back;
 mod room;
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::ops::Range;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -43,6 +44,8 @@ pub struct Cache {
     holder: watch::Sender<Option<Holder>>,
     shortfall: watch::Sender<Option<Shortfall>>,
     has_warned: AtomicBool,
+    /// The crates without a dispatcher that were there before the first eviction, or were noticed since then.
+    known_crates: OnceLock<Mutex<BTreeSet<String>>>,
     /// Where the first generation has read the stream back from.
     first_from: OnceLock<Position>,
 }
@@ -83,7 +86,7 @@ pub struct Shortfall {
 /// A reader that keeps a cache above its limit. Scripts rely on the member names.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Holder {
-    /// `consumer` or `target`.
+    /// `consumer` or `target`; or `journal`, without a name, if no reader could get the messages back.
     pub kind: String,
     /// Its name.
     pub name: String,
@@ -98,6 +101,7 @@ enum Reason {
     Durable,
     Replay,
     NoRow,
+    NoPage,
 }
 
 impl Holder {
@@ -109,14 +113,21 @@ impl Holder {
             Reason::Durable => "is a durable consumer of NATS, and is behind",
             Reason::Replay => "still needs the copies of a replay",
             Reason::NoRow => "still needs events that have no row in the outbox",
+            Reason::NoPage => "lacks some messages",
         };
-        format!("{} {:?} {why}, so the built-in store grows beyond serve.max_store", self.kind, self.name)
+        let who = if self.reason == Reason::NoPage {
+            "the journal".to_owned()
+        } else {
+            format!("{} {:?}", self.kind, self.name)
+        };
+        format!("{who} {why}, so the built-in store grows beyond serve.max_store")
     }
 
     /// Says how to end that.
     #[must_use]
     pub fn hint(&self) -> String {
         let remove = match self.reason {
+            Reason::NoPage => return format!("to see which ones it has: {}", command("check")),
             Reason::Durable => "restart waljet serve, which removes all durable consumers".to_owned(),
             _ => command(format!("{}s remove {}", self.kind, shell_operand(&self.name))),
         };
@@ -136,6 +147,7 @@ impl Cache {
             holder: watch::Sender::new(None),
             shortfall: watch::Sender::new(None),
             has_warned: AtomicBool::new(false),
+            known_crates: OnceLock::new(),
             first_from: OnceLock::new(),
         }
     }
@@ -169,6 +181,13 @@ impl Cache {
     /// Returns the first sequence that was not evicted, in a stream that began at `first` when it was last seen.
     pub(super) fn beginning(&self, first: u64) -> u64 {
         first.max(self.evicted_before.load(Ordering::Relaxed))
+    }
+
+    async fn readers(&self) -> Result<Vec<ReaderPosition>, Fault> {
+        let readers = self.database.readers().await?;
+        let crates = readers.iter().filter(|reader| reader.reads_only_stream);
+        self.known_crates.get_or_init(|| Mutex::new(crates.map(|reader| reader.name.clone()).collect()));
+        Ok(readers)
     }
 
     fn report(&self, holder: Option<Holder>) {

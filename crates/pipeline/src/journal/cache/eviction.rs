@@ -39,7 +39,11 @@ impl Recorder {
                 return Ok(has_evicted);
             }
             let wanted = cache.capacity.wanted_first(&state);
-            let Some(head) = self.covering(&state, wanted - 1).await? else { break };
+            let Some(head) = self.covering(&state, wanted - 1).await? else {
+                let holder = Holder { kind: "journal".to_owned(), name: String::new(), reason: Reason::NoPage };
+                cache.report((state.bytes > cache.capacity.0).then_some(holder));
+                break;
+            };
             let durable = self.held_by_durable(state.first..wanted).await?;
             let among = state.first..durable.as_ref().map_or(wanted, |(at, _)| *at);
             let (held, holder) = cache.first_held(&*self.journal, &head, among).await?.or(durable).unzip();
@@ -75,7 +79,7 @@ impl Recorder {
 
 impl Cache {
     async fn first_held(&self, journal: &dyn Journal, head: &Head, among: Range<u64>) -> Result<Option<Held>, Fault> {
-        let readers = self.database.readers().await?;
+        let readers = self.readers().await?;
         let next_of = |reader: &ReaderPosition| among.start.max(reader.done_to.saturating_add(1));
         let held_by = |reader: &ReaderPosition| {
             if reader.reads_only_stream {

@@ -2,7 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use waljet_fault::Fault;
+use tracing::warn;
+use waljet_fault::{Fault, command, shell_operand};
 
 use super::{Cache, ReaderPosition, Shortfall, stored_size};
 use crate::journal::{Journal, Originals, Reader, StreamState, removals};
@@ -29,7 +30,7 @@ impl Cache {
             Some(spare) if spare.bytes > self.capacity.credit() => spare.last,
             _ => return Ok(None),
         };
-        let Some(readers) = self.unless_lasting(self.database.readers().await)? else { return Ok(None) };
+        let Some(readers) = self.unless_lasting(self.readers().await)? else { return Ok(None) };
         let crates = readers.iter().filter(|reader| reader.reads_only_stream);
         Ok(Some(crates.fold(first, |first, reader| first.min(reader.done_to + 1))))
     }
@@ -40,7 +41,8 @@ impl Cache {
         journal: &dyn Journal,
         state: &StreamState,
     ) -> Result<(), Fault> {
-        let readers = self.unless_lasting(self.database.readers().await)?.unwrap_or_default();
+        let readers = self.unless_lasting(self.readers().await)?.unwrap_or_default();
+        self.warn_of_new_crates(&readers, state.first);
         let is_short = |reader: &ReaderPosition| reader.reads_only_stream && reader.done_to + 1 < state.first;
         let Some(reader) = readers.into_iter().filter(is_short).min() else { return Ok(()) };
         let Some(head) = removals::head_of(journal, state).await? else { return Ok(()) };
@@ -53,6 +55,22 @@ impl Cache {
                 .send_replace(Some(Shortfall { consumer: reader.name, sequences: reader.done_to + 1..state.first }));
         }
         Ok(())
+    }
+
+    /// A crate that does not see the journal takes the store's beginning for that of the stream. Its position does not
+    /// show whether it has asked only for new events, so a person has to decide.
+    fn warn_of_new_crates(&self, readers: &[ReaderPosition], first: u64) {
+        let Some(Ok(mut known)) = self.known_crates.get().map(|known| known.lock()) else { return };
+        for ReaderPosition { name, done_to, .. } in readers.iter().filter(|reader| reader.reads_only_stream) {
+            if known.insert(name.clone()) && done_to + 1 >= first {
+                let rewind = command(format!("consumers rewind --since 2020-01-01T00:00:00Z {}", shell_operand(name)));
+                warn!(
+                    consumer = name,
+                    hint = format!("to give it all kept events, which repeats its effects so far: {rewind}"),
+                    "a new consumer without a dispatcher may have begun after the events that the store has evicted"
+                );
+            }
+        }
     }
 
     /// Returns where the last sequences of a range begin that are within the limits of a refill.
