@@ -204,6 +204,13 @@ impl Health {
         }
     }
 
+    /// An operator believes that the target works again. Its `Retry-After` still counts.
+    pub(super) fn probe_now(&mut self) {
+        if self.is_unhealthy() {
+            self.run.probe_at = Time::default();
+        }
+    }
+
     pub(super) fn wait_until(&mut self, time: Time) {
         self.not_before = self.not_before.max(time);
     }

@@ -139,6 +139,7 @@ impl<B: Clone> Scheduler<B> {
                     entry.tries.crashes = 0;
                     lanes.release(sequence);
                     target.repeats.forget_failures();
+                    target.health.probe_now();
                 }
             }
         });
