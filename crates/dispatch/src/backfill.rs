@@ -49,6 +49,27 @@ pub async fn count(
     Ok(count)
 }
 
+/// Counts the events that the unfinished backfills have yet to find. `is_meant` gets the type and the tenant of each.
+pub async fn count_remaining(
+    (stream, replays): (&Stream, &[String]),
+    coverage: &Coverage,
+    is_meant: &(dyn Fn(&str, Option<&str>) -> bool + Sync),
+) -> Result<u64, Fault> {
+    let (mut started, last) = (coverage.clone(), stream.last().await?.sequence);
+    for request in coverage.backfills().filter(|backfill| backfill.to.is_none()) {
+        started.start_backfill(request, last);
+    }
+    let wanted: Vec<_> = started.backfills().map(|backfill| backfill.wanted.clone()).collect();
+    let mut search = Search::new(started.backfills().cloned().collect());
+    let (mut scan, mut count) = (Scan::open((stream, replays), &wanted, search.positions()).await?, 0);
+    while let Some(events) = scan.next().await? {
+        events.into_iter().for_each(|event| search.read(event));
+        let found = search.take_batch(scan.read_to()).events;
+        count += found.iter().filter(|event| is_meant(&event.kind, event.tenant.as_deref())).count() as u64;
+    }
+    Ok(count)
+}
+
 /// Returns the command for a backfill. `flags` is empty, or begins with a blank.
 #[must_use]
 pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> String {

@@ -237,7 +237,8 @@ impl Consumers {
             let timers = if types.is_empty() { None } else { self.waiting_timers(&types, None).await };
             let before =
                 DryRun { consumers: self, tables: &tables, row: consumer.as_ref(), declaration: declaration.as_ref() };
-            let loss = Loss::count(effect, Box::pin(before.in_stream())).await;
+            let (earlier, uncounted) = before.in_backfills(effect, causes::ALL_TYPES, &|_, _| true).await;
+            let loss = Loss::count(effect, Box::pin(before.in_stream())).await.plus(earlier);
             let removed = effect.is_confirmed();
             match &consumer {
                 Some(consumer) if removed => tables.remove(consumer, declaration.is_some()).await?,
@@ -262,7 +263,6 @@ impl Consumers {
                  {loss} from the stream",
                 waiting + dead_letters
             );
-            let uncounted = declaration.as_ref().and_then(|row| backfill::about_unfinished(row, causes::ALL_TYPES));
             Ok(Outcome::of(report).remarks(uncounted).remark(again).and(effect.confirm(&what)))
         })
     }

@@ -1,12 +1,16 @@
 //! Counts the events that a command would take from a consumer.
 
+use waljet_dispatch::backfill::count_remaining;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
 use super::Consumers;
+use super::backfill::about_unfinished;
 use super::unread::{Unread, counts_for};
+use crate::Effect;
+use crate::loss::Loss;
 
 /// A consumer before a change.
 #[derive(Clone, Copy)]
@@ -47,11 +51,35 @@ impl<'a> DryRun<'a> {
         Ok(unread.all(|event, position| !counts_for(&declared, event, position)).await?.count())
     }
 
+    /// Counts the events of a pattern that backfills have yet to find, or else returns a remark. `is_meant` gets the type
+    /// and the tenant of each. Only a dry run searches, so that the change itself also works for a backfill that is stuck.
+    pub(super) async fn in_backfills(
+        self,
+        effect: Effect,
+        pattern: &str,
+        is_meant: &(dyn Fn(&str, Option<&str>) -> bool + Sync),
+    ) -> (u64, Option<String>) {
+        let Some(declaration) = self.declaration else { return (0, None) };
+        let Some(remark) = about_unfinished(declaration, pattern) else { return (0, None) };
+        let counting = Box::pin(async {
+            let stream = self.row.map_or(self.named_stream(), |row| &row.stream);
+            let stream = self.consumers.streams.events(stream, ">").await?;
+            let replays = self.tables.accepted_replays(&declaration.name).await?;
+            let coverage = self.tables.coverage(&declaration.name).await?.unwrap_or_default();
+            let is_meant = |kind: &str, tenant: Option<&str>| matches_pattern(pattern, kind) && is_meant(kind, tenant);
+            Box::pin(count_remaining((&stream, &replays), &coverage, &is_meant)).await
+        });
+        Loss::count(effect, counting).await.events().map_or((0, Some(remark)), |count| (count, None))
+    }
+
+    fn named_stream(self) -> &'a str {
+        let named = self.declaration.and_then(|declaration| declaration.settings.as_ref()?.stream.as_ref());
+        named.unwrap_or(&self.consumers.relay.stream.stream)
+    }
+
     async fn unread(self) -> Result<Unread<'a>, Fault> {
         let Self { consumers, tables, row, declaration } = self;
-        let named = declaration.and_then(|declaration| declaration.settings.as_ref()?.stream.as_ref());
-        let unread =
-            Unread::open(&consumers.streams, tables, row, named.unwrap_or(&consumers.relay.stream.stream)).await?;
+        let unread = Unread::open(&consumers.streams, tables, row, self.named_stream()).await?;
         match declaration {
             Some(declaration) => unread.of_workers(&declaration.name).await,
             None => Ok(unread),

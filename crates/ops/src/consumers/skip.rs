@@ -16,7 +16,7 @@ use waljet_job::{halt, now};
 use waljet_stream::Event;
 
 use super::Consumers;
-use super::backfill::about_unfinished;
+use super::dry_run::DryRun;
 use super::reading::report_of;
 use super::unread::{Sequences, Unread};
 use crate::error::{CONSUMER, NOT_CONFIRMED};
@@ -70,7 +70,10 @@ impl Consumers {
             let (tables, declaration, consumer) = self.declared(name).await?;
             let name = &*declaration.name;
             check_type(name, pattern, &declaration.types)?;
-            let uncounted = about_unfinished(&declaration, pattern);
+            let before =
+                DryRun { consumers: self, tables: &tables, row: consumer.as_ref(), declaration: Some(&declaration) };
+            let has_tenant = |_: &str, own: Option<&str>| tenant.is_none() || own == tenant;
+            let (earlier, uncounted) = before.in_backfills(effect, pattern, &has_tenant).await;
             let Some(consumer) = consumer else {
                 let what = format!("no dispatcher has served consumer {name:?} yet, so it has no place in a stream");
                 return Err(halt(CONSUMER, what).hint(format!("start one: {StartDispatcher}")).into());
@@ -97,7 +100,7 @@ impl Consumers {
             let is_meant =
                 |sequence, event: &Event| skip.includes_event(sequence, event) && !in_stream.contains(sequence);
             let in_database = tables.count_waiting(&consumer, &is_meant).await?;
-            let events = in_stream.count() + in_database;
+            let events = earlier + in_stream.count() + in_database;
             let skipped = effect.is_confirmed();
             if skipped {
                 wait_for_journal(&tables, &consumer.stream, skip.to).await?;

@@ -11,7 +11,7 @@ use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
-use super::backfill::{about_unfinished, check_drop, wait_for_drop};
+use super::backfill::{check_drop, wait_for_drop};
 use super::dry_run::DryRun;
 use super::location::{Location, locate};
 use super::reading::report_of;
@@ -128,7 +128,9 @@ impl Consumers {
             }
             let before =
                 DryRun { consumers: self, tables: &tables, row: consumer.as_ref(), declaration: Some(&declaration) };
-            let loss = Loss::count(effect, Box::pin(before.only_of(&pattern))).await;
+            let is_lost = |kind: &str, _: Option<&str>| !types.iter().any(|other| matches_pattern(other, kind));
+            let (earlier, uncounted) = before.in_backfills(effect, &pattern, &is_lost).await;
+            let loss = Loss::count(effect, Box::pin(before.only_of(&pattern))).await.plus(earlier);
             let dropped = effect.is_confirmed();
             if dropped {
                 let narrower: Vec<_> = types.iter().filter(|other| matches_pattern(&pattern, other)).collect();
@@ -139,7 +141,6 @@ impl Consumers {
                 "consumer {name:?} would skip {loss} of {pattern:?} now, and all later ones that no other type matches"
             );
             let timers = self.waiting_timers(&[&pattern], None).await;
-            let uncounted = about_unfinished(&declaration, &pattern);
             Ok(Outcome::of(TypeRemoval {
                 name: name.to_owned(),
                 pattern,

@@ -18,7 +18,7 @@ use super::{Part, Problem};
 use crate::PartStatus;
 use crate::consumers::ConsumerState;
 use crate::problem::{dead_letters, events, late, late_after};
-use crate::targets::monitor::Webhooks;
+use crate::targets::monitor::{IN_OVERVIEW, Webhooks};
 use crate::targets::patterns::of_patterns;
 
 /// A consumer stores its position only now and then, so a lag of fewer seconds says nothing.
@@ -92,7 +92,11 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
             .hint("read the log of the deliverer, or ask its /readyz")
     });
     let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
-    let of_types = webhooks.with_suspect_patterns.iter().filter_map(of_patterns);
+    let of_types = webhooks.with_suspect_patterns.iter().take(IN_OVERVIEW).filter_map(of_patterns);
+    let more_of_types = (webhooks.with_suspect_patterns.len() > IN_OVERVIEW).then(|| {
+        let what = format!("more than these {IN_OVERVIEW} targets have a wrong type");
+        Problem::new(Part::Webhooks, "", Attention, "wrong type", what).hint(command("targets list"))
+    });
     // Those that fail come first, so only then the others may have a problem, too.
     let ends_with_problem = webhooks.targets.last().is_some_and(|last| of_target(&last.status).is_some());
     let unlisted = webhooks.target_count.saturating_sub(webhooks.targets.len() as u64);
@@ -100,7 +104,7 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
         let what = format!("{unlisted} more targets are not listed, and may have problems, too");
         Problem::new(Part::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
     });
-    stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).chain(cut).collect()
+    stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).chain(more_of_types).chain(cut).collect()
 }
 
 fn no_deliverer(config: &Config) -> Problem {

@@ -19,7 +19,7 @@ use crate::streams::StreamTimes;
 
 /// The most targets in a status, and in the overview. `waljet targets` lists all.
 const IN_STATUS: usize = 200;
-const IN_OVERVIEW: usize = 50;
+pub(crate) const IN_OVERVIEW: usize = 50;
 /// The pause between two readings for a relay's status, while nobody asks for it.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// How long a relay's status shows a reading.
@@ -50,7 +50,7 @@ pub(crate) struct Webhooks {
     /// Up to where the deliverer has read the stream.
     #[serde(skip)]
     pub(crate) head: Option<u64>,
-    /// These seem healthy, so they need not be among `targets`.
+    /// These seem healthy, so they need not be among `targets`. One more than is listed shows that the list is cut.
     #[serde(skip)]
     pub(crate) with_suspect_patterns: Vec<TargetRow>,
 }
@@ -174,7 +174,7 @@ impl TargetReader {
         let in_use = overview.filter(|overview| overview.owner.is_some() || overview.target_count > 0);
         let Some(Overview { owner, target_count, head, .. }) = in_use else { return Ok(None) };
         let (targets, totals) = (self.list("").await?, self.store.totals().await?);
-        let with_suspect_patterns = self.store.with_suspect_patterns(IN_OVERVIEW).await?;
+        let with_suspect_patterns = self.store.with_suspect_patterns(IN_OVERVIEW + 1).await?;
         Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns }))
     }
 
