@@ -4,6 +4,8 @@ import json
 import os
 import re
 import shlex
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -14,7 +16,7 @@ from rig.consumer import Consumer, Event
 from rig.process import Process, free_port, wait_for
 from rig.programs import Program, registered
 from rig.releases import built
-from rig.serve import installed
+from rig.serve import Installation, Instance, installed
 from rig.servers import program as server
 from rig.service import Service, Setup, running
 from rig.usage import peak_mebibytes
@@ -169,6 +171,26 @@ def test_events_from_before_the_record_need_a_time(consumer: Consumer) -> None:
 
 
 @pytest.mark.slow
+def test_events_are_in_doubt_until_a_dispatcher_takes_over_from_the_crate(consumer: Consumer) -> None:
+    service, of_the_crate = consumer.service, events("paid")
+    deploy(consumer)
+    consumer.publish(*of_the_crate)
+    pass_over(consumer)
+    # What the takeover by a service without a dispatcher writes.
+    service.sql(
+        """WITH taken AS (UPDATE waljet.consumer SET epoch = epoch + 1 WHERE name = %s RETURNING name)
+        UPDATE waljet.consumer_declaration SET recorded_since = '9999-01-01 00:00Z' WHERE name IN (TABLE taken)""",
+        [consumer.name],
+    )
+    pass_over(consumer)
+    consumer.publish(*events("paid", 2))
+    pass_over(consumer)
+    deploy(consumer, "paid")
+    assert backfill(consumer, "paid") == (2, 3)
+    check_effects(consumer, *of_the_crate)
+
+
+@pytest.mark.slow
 def test_a_handler_for_an_old_type_is_no_problem_and_a_skip_ends_a_backfill(consumer: Consumer) -> None:
     service, news = consumer.service, f"{consumer.name}.news"
     unwanted = [Event(str(n), event_type="news") for n in range(1000)]
@@ -213,6 +235,90 @@ def test_the_repair_in_the_status_of_serve_needs_only_the_database() -> None:
         assert "25 events" in shop.waljet(*shlex.split(repair))
         shop.waljet("wait", "--timeout", "50s")
         assert shop.count("effect") == 50
+        shop.check_effects()
+
+
+EARLIER_WORKER = """
+import os, waljet, waljet.psycopg
+worker = waljet.Worker("billing", waljet.psycopg.Database(os.environ["DATABASE_URL"]))
+worker.on("order.created")(lambda event, tx: None)
+waljet.run(worker)
+"""
+ASK_FOR_EARLIER = "SELECT waljet.add_consumer('billing', '{order.changed}', 'first', 5, NULL, '{order.changed}')"
+
+
+def pass_over_in_a_tiny_store(shop: Installation, count: int) -> Instance:
+    shop.variables["WALJET_SERVE__MAX_STORE"] = "5200KiB"
+    serve = shop.serve(("--", sys.executable, "-c", EARLIER_WORKER))
+    serve.wait_until("to lead", serve.leads)
+    shop.wait_for_rows("waljet.consumer", 1)
+    shop.place(count, padding=400_000 // count)
+    shop.wait_for_rows(f"waljet.consumer_position WHERE done_to >= {count}", 1)
+    shop.wait_for_rows(f"waljet.journal_page WHERE last_sequence >= {count}", 1)
+    assert serve.stored() < count
+    return serve
+
+
+def check_dry_runs(shop: Installation, count: int) -> None:
+    for command in "skip billing order.changed", "drop-type billing order.changed", "remove billing":
+        report, _ = json.JSONDecoder().raw_decode(shop.waljet("consumers", *command.split(), "--json", code=2))
+        assert sum(report.get(member, 0) for member in ("events", "waiting", "in_stream")) == count, command
+
+
+@pytest.mark.slow
+def test_dry_runs_count_the_events_of_a_requested_backfill() -> None:
+    with installed(has_slot=False) as shop:
+        pass_over_in_a_tiny_store(shop, 10).stop()
+        shop.sql(ASK_FOR_EARLIER)
+        shop.sql("UPDATE waljet.consumer_declaration SET declared_at = '2020-01-01'")
+        shop.sql("UPDATE waljet.consumer_position SET seen_at = '2020-01-01'")
+        check_dry_runs(shop, 10)
+
+
+@pytest.mark.long
+def test_a_backfill_that_cannot_read_its_events_is_a_problem_until_it_can() -> None:
+    with installed(has_slot=True) as shop:
+        pass_over_in_a_tiny_store(shop, 10)
+        shop.sql("REVOKE SELECT ON outbox FROM shop")
+        shop.sql(ASK_FOR_EARLIER)
+        shop.wait_for_rows("waljet.consumer_dispatch WHERE report -> 'is_search_stalled' = 'true'", 1)
+        assert "the backfill of order.changed cannot read" in shop.waljet("status")
+        shop.sql("GRANT SELECT ON outbox TO shop")
+        shop.wait_for_rows("waljet.consumer_event", 10)
+        shop.wait_for_rows("waljet.consumer_dispatch WHERE report -> 'is_search_stalled' = 'false'", 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_slot", [True, False])
+def test_a_dump_from_the_middle_of_a_backfill_gives_each_event_once(has_slot: bool) -> None:
+    with installed(has_slot=has_slot) as shop:
+        pass_over_in_a_tiny_store(shop, 700).stop()
+        # The last batch cannot be stored, so the dump has a part of the stream left to search.
+        shop.sql(
+            """CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE serialization_failure; END';
+            CREATE TRIGGER hold BEFORE INSERT ON waljet.consumer_event
+                FOR EACH ROW WHEN (NEW.sequence = 700) EXECUTE FUNCTION hold()"""
+        )
+        shop.sql(ASK_FOR_EARLIER)
+        serve = shop.lead()
+        halfway = "waljet.consumer_type WHERE (backfill ->> 'after')::int BETWEEN 1 AND 699"
+        shop.wait_for_rows(halfway, 1)
+        binaries, database = shop.postgres.binaries, f"--dbname={shop.postgres.url(database='shop')}"
+        dump = subprocess.check_output([binaries / "pg_dump", "--format=custom", database])
+        release = "CREATE OR REPLACE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'"
+        shop.sql(release)
+        shop.check_effects()
+        assert serve.stop() == 0
+
+        subprocess.run([binaries / "pg_restore", "--clean", "--if-exists", database], input=dump, check=True)
+        assert shop.count(halfway) == 1
+        shop.sql(release)
+        shop.waljet("serve", "--is-original")
+        left = 700 - shop.count("effect WHERE consumer = 'billing'")
+        assert f"never process {left} events" in shop.waljet("consumers", "skip", "billing", "order.changed", code=2)
+        shop.lead()
+        shop.check_effects()
+        shop.place(10)
         shop.check_effects()
 
 

@@ -7,6 +7,7 @@ import pytest
 from rig.consumer import Consumer, Event
 from rig.process import wait_for
 from rig.programs import registered
+from rig.serve import installed
 from rig.trial import PROGRAM, new_trial
 
 pytestmark = pytest.mark.slow
@@ -60,6 +61,22 @@ def test_an_event_after_a_discarded_one_is_due_at_once(consumer: Consumer) -> No
     assert wait_for("the stored event", lambda: service.sql(DUE, [later.id])) != [(None,)]
 
 
+def test_a_retry_does_not_wait_for_the_next_probe_of_a_target() -> None:
+    with installed(has_slot=False) as shop:
+        serve = shop.serve((), WALJET_DELIVER__RETRY_INITIAL="10m", WALJET_DELIVER__RETRY_MAX="10m")
+        serve.wait_until("to lead", serve.leads)
+        shop.target.is_down = True
+        shop.add_target()
+        for count in range(1, 6):
+            shop.place(1)
+            shop.wait_for_rows(f"waljet.target_status WHERE failed_attempts >= {count}", 1)
+        shop.wait_for_rows("waljet.target_status WHERE state = 'unhealthy'", 1)
+        shop.target.is_down = False
+        [(event,)] = shop.sql("SELECT id::text FROM outbox WHERE aggregate_id = '3'")
+        shop.waljet("targets", "resend", "acme", "--event", event)
+        wait_for("the webhook", lambda: (3, 1) in shop.target.versions())
+
+
 def test_what_a_worker_needs_is_not_removed_right_after_a_rewind(consumer: Consumer) -> None:
     service, name = consumer.service, consumer.name
     consumer.start(registered()[PROGRAM], kinds=["plain"])
@@ -90,3 +107,9 @@ def test_wait_and_dry_runs_know_which_events_of_the_stream_are_for_a_stopped_par
         assert removal["waiting"] + removal["in_stream"] == 3
         assert json.loads(waljet("consumers", "drop-type", name, f"{name}.news", "--json", code=DRY_RUN))["events"] == 2
         assert json.loads(waljet("targets", "remove", "acme", "--json", code=DRY_RUN))["unread"] == 2
+
+        service.sql(
+            """INSERT INTO waljet.target (name, url, events)
+            SELECT 't' || n, 'https://acme.example/', '{order.paid;order.sent}' FROM generate_series(1, 51) n"""
+        )
+        assert "more than these 50 targets have a wrong type" in waljet("status", "--json")

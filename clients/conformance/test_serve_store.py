@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import re
 import subprocess
 from collections.abc import Iterator
 
@@ -129,6 +130,39 @@ def test_it_keeps_what_a_crate_without_a_dispatcher_needs(shop: Installation) ->
     assert serve.stored() == 6
     assert 'consumer "crate" is behind' in shop.waljet("status", beside=serve)
     shop.waljet("consumers", "remove", "crate", "--yes", beside=serve)
+    wait_for_eviction(serve)
+
+
+@pytest.mark.long
+def test_a_crate_that_begins_after_evicted_events_is_logged_with_a_repair(shop: Installation) -> None:
+    serve = shop.lead()
+    shop.place(10)
+    shop.wait_for_rows("waljet.consumer_position WHERE done_to = 10", 2)
+    wait_for_eviction(serve)
+    shop.sql(
+        """WITH new AS (
+            INSERT INTO waljet.consumer (name, stream, stream_created)
+            SELECT 'crate', stream, stream_created FROM waljet.consumer LIMIT 1 RETURNING id)
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at) SELECT id, 9, 0, now() FROM new"""
+    )
+    [repair] = wait_for("the warning", lambda: re.findall(r"consumers rewind \S+ \S+ crate", serve.log.read_text()))
+    shop.waljet(*repair.split(), "--yes")
+    assert shop.count("waljet.consumer_position WHERE done_to = 0") == 1
+
+
+def test_a_missing_page_of_the_journal_is_reported_while_it_prevents_eviction(shop: Installation) -> None:
+    serve = without_workers(shop)
+    shop.place(3)
+    wait_for_checkpoint(shop, 3)
+
+    def is_reported() -> bool:
+        # The relay's first look at the journal may still repair this.
+        shop.sql("UPDATE waljet.journal SET missing = '{[1,2)}'")
+        shop.place(1)
+        return "the journal lacks some messages" in shop.waljet("status", beside=serve)
+
+    serve.wait_until("to report it", is_reported)
+    shop.sql("UPDATE waljet.journal SET missing = '{}'")
     wait_for_eviction(serve)
 
 
