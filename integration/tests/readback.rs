@@ -13,7 +13,9 @@ use async_nats::jetstream::stream::{Config, ConsumerLimits, RetentionPolicy, Sub
 use futures_util::{StreamExt, future};
 use serde_json::Value;
 use tokio_postgres::Client;
-use waljet_integration::{LIMIT, broker, commit_singly, confirmed, jetstream_at, options, save_no_slot, status};
+use waljet_integration::{
+    LIMIT, broker, commit_singly, confirmed, jetstream_at, not_ready_for, options, save_no_slot, status,
+};
 use waljet_testbed::{
     Direction, Mode, Nats, NatsCluster, NatsOptions, Pair, Program, Proxy, Rig, STREAM, connect, http_get, wait_for,
 };
@@ -273,7 +275,15 @@ async fn a_broker_that_was_started_again_after_a_purge_does_not_know_the_ids_any
     store_unconfirmed(&mut rig, &proxy).await?;
     broker(&rig).await?.get_stream(STREAM).await?.purge().await?;
     rig.nats.restart().await?;
-    let status = restart_and_settle(&mut rig).await?;
+    // A power cut leaves the same state, so the relay publishes nothing until the operator has decided.
+    rig.start_relay()?;
+    not_ready_for(&rig, "waljet run --accept-gap").await?;
+    assert_eq!(rig.stored().await?, 0);
+    rig.relay()?.kill()?;
+    rig.start_relay_with(&["run", "--accept-gap"])?;
+    rig.ready().await?;
+    rig.settle(LIMIT).await?;
+    let status = status(&rig).await?;
     assert_eq!(rig.stored().await?, u64::from(EVENTS), "the broker refused them");
     warned(&rig, &status, EVENTS.into(), "the stream had messages, and none that is left is from a relay").await
 }
