@@ -90,6 +90,9 @@ class Instance(Process):
 class Target(ThreadingHTTPServer):
     """A customer's endpoint."""
 
+    # With the default of 5, the kernel drops some of ten parallel connections, and each of those waits for a second.
+    request_queue_size = 128
+
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Request)
         self.url = f"http://127.0.0.1:{self.server_port}/"

@@ -11,8 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::Mutex;
 use waljet_fault::Fault;
 
+use crate::read_ahead::ReadAhead;
 use crate::{Absences, Message, StreamPosition};
 
 /// The kept events of a stream whose store in NATS is only a cache of the newest ones.
@@ -77,10 +79,11 @@ pub(crate) struct SharedArchive {
     pub(crate) floor: AtomicU64,
     /// The last [lost](Excerpt::lost) sequence that a search has found.
     pub(crate) last_lost: AtomicU64,
+    pub(crate) read_ahead: Mutex<ReadAhead>,
 }
 
 impl SharedArchive {
     pub(crate) fn new(archive: Arc<dyn Archive>) -> Arc<Self> {
-        Arc::new(Self { archive, floor: AtomicU64::new(1), last_lost: AtomicU64::new(0) })
+        Arc::new(Self { archive, floor: AtomicU64::new(1), last_lost: AtomicU64::new(0), read_ahead: Mutex::default() })
     }
 }

@@ -34,6 +34,7 @@ mod journaled;
 mod message;
 mod note;
 mod packed;
+mod read_ahead;
 pub mod reader;
 mod refill;
 mod requests;

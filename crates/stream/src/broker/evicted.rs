@@ -103,9 +103,16 @@ impl Broker {
 
     /// Reads a message that the store has just lacked.
     pub(super) async fn evicted_message(&self, sequence: u64) -> Result<Option<Message>, Refused> {
-        let Some(mut evicted) = self.evicted_after(sequence.saturating_sub(1)).await? else { return Ok(None) };
-        evicted.unread.end = evicted.unread.end.min(sequence + 1);
-        Ok(evicted.next(0).await?.and_then(|mut excerpt| excerpt.messages.pop()))
+        let Some(shared) = &self.archive else { return Ok(None) };
+        // Other requests wait for this reading, since it probably has their messages, too.
+        let mut read_ahead = shared.read_ahead.lock().await;
+        if let Some(message) = read_ahead.take(sequence) {
+            return Ok(Some(message));
+        }
+        let evicted = self.evicted_after(sequence.saturating_sub(1)).await?;
+        let Some(mut evicted) = evicted.filter(|evicted| evicted.unread.start == sequence) else { return Ok(None) };
+        evicted.length = read_ahead.length_from(sequence);
+        Ok(evicted.next(0).await?.and_then(|excerpt| read_ahead.keep(sequence, excerpt.messages)))
     }
 
     /// Finds the first evicted event at or after a sequence.

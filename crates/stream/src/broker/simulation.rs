@@ -338,6 +338,22 @@ async fn events_are_found_by_sequence_and_by_time_also_without_a_store() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_series_of_single_events_is_read_ahead_but_an_erased_one_does_not_stay() {
+    let world = World::at_rest();
+    let stream = Stream::inspecting(world.broker()).await.unwrap();
+    let id_at = async |sequence| stream.event_at(sequence).await.unwrap().map(|event| event.id().to_owned());
+    assert!(id_at(1).await.is_some());
+    assert_eq!(world.servers().rows_read, 1);
+    for sequence in 2..=70 {
+        assert_eq!(id_at(sequence).await, Some(sequence.to_string()));
+    }
+    assert!(world.servers().archive_requests < 70, "a request for the extent and one for the row would be 140");
+    world.servers().rowless.extend(71..=80);
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(id_at(71).await, None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_ids_before_a_position_need_no_rows() {
     let (world, (sender, mut messages)) = (World::at_rest(), tokio::sync::mpsc::channel(10));
     let (broker, created) = (world.broker().with_only_ids_to(70), crate::requests::micros(CREATED));
