@@ -17,6 +17,8 @@ from .cluster import Cluster
 from .writers import Writers
 
 HERE = Path(__file__).parent
+# The files of nats-server take 5 MiB. The rest has room for about 30 events, of which a start fills in five.
+TINY_STORE = "5192KiB"
 
 
 class Shop:
@@ -25,7 +27,7 @@ class Shop:
     ) -> None:
         self._folder, self._cleanup, self._numbers = folder, cleanup, itertools.count(1)
         self.release, self.has_slot, self.chance = release, source == "slot", random.Random(seed)
-        # Each event then evicts the earlier ones. Any three seeds in a row also try the default, with each source.
+        # Any three seeds in a row also try the default, with each source.
         self._has_tiny_store = (seed + self.has_slot) % 3 != 2
         self.newcomers: dict[str, str] = {}
         """The consumers that were added later, with their option `start`."""
@@ -96,7 +98,7 @@ class Shop:
 
     def _variables(self) -> dict[str, str]:
         knows_limit = self.release.program == program("WALJET_PROGRAM")
-        store = {"WALJET_SERVE__MAX_STORE": "5MiB"} if self._has_tiny_store and knows_limit else {}
+        store = {"WALJET_SERVE__MAX_STORE": TINY_STORE} if self._has_tiny_store and knows_limit else {}
         return store | {
             "DATABASE_URL": self.url(),
             "PATH": f"{program('WALJET_NATS_SERVER').parent}:/usr/bin:/bin",
