@@ -42,7 +42,8 @@ simulations() {
 # simulate SEEDS FILTER: runs the simulations of the filter in an optimized build.
 simulate() {
     export WALJET_SIM_SEEDS="$1"
-    rust --profile long --cargo-profile simulation -p waljet-pipeline -p waljet-dispatch -p waljet-deliver --filterset "$2"
+    rust --profile long --cargo-profile simulation -p waljet-pipeline -p waljet-dispatch -p waljet-deliver \
+        -p waljet-stream --filterset "$2"
 }
 
 # soak MINUTES [ARGUMENT...]
