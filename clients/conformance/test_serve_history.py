@@ -45,6 +45,7 @@ def evict(shop: Installation, serve: Instance) -> None:
     assert serve.stored() < 7
 
 
+@pytest.mark.long
 def test_a_running_consumer_falls_behind_the_store_and_returns_to_it(shop: Installation) -> None:
     shop.variables["WALJET_DISPATCH__MAX_MOVED_EVENTS"] = "1"
     serve = lead(shop, WITH_WORKER)
@@ -134,3 +135,15 @@ def test_deleted_messages_and_rows_are_one_gap_for_a_consumer_and_stop_no_target
     assert '"missed": 20,' in accepted
     shop.check_effects("billing")
     shop.check_webhooks()
+
+
+def test_the_clean_up_keeps_older_events_until_a_new_consumer_has_its_position(shop: Installation) -> None:
+    serve = lead(shop, ())
+    shop.place(10)
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 10", 1)
+    assert serve.stop() == 0
+    shop.sql("ALTER TABLE waljet.consumer ADD CONSTRAINT gets_no_position CHECK (false)")
+    shop.sql("SELECT waljet.add_consumer('billing', '{order.changed}', 'first', 15)")
+    serve = shop.serve((), WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="200ms")
+    serve.wait_until("to clean up", lambda: "still needs events" in serve.log.read_text() or not shop.count("outbox"))
+    assert shop.count("outbox") == 10

@@ -56,11 +56,9 @@ pub async fn reader_positions(
         WHERE stream = {}",
         quote_literal(stream)
     );
-    // Until its first dispatcher, a consumer needs what the stream has stored since its declaration.
+    // A dispatcher may be giving a declared consumer its first position right now, and that can be any kept sequence.
     let of_declared = format!(
-        "SELECT 'consumer' AS kind, name, coalesce((SELECT max((mark ->> 'sequence')::bigint)
-            FROM jsonb_array_elements(stream_marks) mark WHERE mark ->> 'stream' = {stream}), 0) AS done_to
-        FROM waljet.consumer_declaration d
+        "SELECT 'consumer' AS kind, name, 0 AS done_to FROM waljet.consumer_declaration d
         WHERE name NOT IN (SELECT name FROM waljet.consumer) AND coalesce(to_jsonb(d) ->> 'stream', {stream}) = {stream}",
         stream = quote_literal(stream)
     );
