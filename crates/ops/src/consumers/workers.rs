@@ -175,7 +175,9 @@ pub(super) async fn with_known_workers(
     mut row: DeclarationRow,
 ) -> Result<DeclarationRow, Fault> {
     let is_unsure = |row: &DeclarationRow| {
-        row.is_between_owners || row.crew.as_ref().and_then(report_of).is_some_and(|report| report.awaits_workers)
+        // Until a new owner has written its first report, the row shows the workers that the former one knew.
+        let awaits_workers = |crew| report_of(crew).is_none_or(|report| report.awaits_workers);
+        row.is_between_owners || row.crew.as_ref().is_some_and(awaits_workers)
     };
     let deadline = Instant::now() + OWNER_WAIT;
     while is_unsure(&row) && Instant::now() < deadline {
