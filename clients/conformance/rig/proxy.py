@@ -18,7 +18,8 @@ class Mode(enum.Enum):
 class Proxy:
     def __init__(self, target: int) -> None:
         self.target, self.mode = target, Mode.FORWARD
-        self.accepted = 0
+        self.accepted = self.bytes_to_target = self.bytes_from_target = 0
+        self._counting = threading.Lock()
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=256)
         self.port: int = self._listener.getsockname()[1]
         self._sockets: list[socket.socket] = []
@@ -78,4 +79,12 @@ class Proxy:
                     if not (data := source.recv(1 << 16)):
                         return
                     if client not in self._hanging:
+                        self._count(len(data), is_to_target=source is client)
                         destination.sendall(data)
+
+    def _count(self, size: int, *, is_to_target: bool) -> None:
+        with self._counting:
+            if is_to_target:
+                self.bytes_to_target += size
+            else:
+                self.bytes_from_target += size
