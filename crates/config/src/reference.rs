@@ -8,9 +8,7 @@ use super::lookup::header;
 /// The text before the tables.
 const INTRODUCTION: &str = "# Configuration
 
-This page lists every configuration key of the program `waljet`. You need it if you run the program on a server and want to change a
-setting. The options of workers are not here, but in [Workers](../build/workers.md). The *relay* is the process `waljet run`, which publishes the
-events of the outbox table to a stream in NATS. The [glossary](glossary.md) explains the other terms.
+These are the keys of the program `waljet`. Workers have [options of their own](../build/workers.md#options).
 
 Most keys have a default. A small `waljet.toml` names only the two servers:
 
@@ -25,11 +23,11 @@ url = \"nats://nats.example:4222\"
 Without these keys, every command uses the variables [`DATABASE_URL` and `NATS_URL`](#which-servers-are-used).
 [`waljet serve`](../run/serve.md) has other defaults for `postgres.source`, `postgres.on_gap`, `[nats]` and `[retention]`.
 
-To look up a key such as `nats.max_age`, go to the section [`[nats]`](#nats), and find the row `max_age`. `waljet config show` prints the
-values in use and where each value comes from, without secrets. `waljet config validate` checks your configuration without connecting to
-a server. waljet refuses keys and `WALJET_` variables that it does not know, and reports all errors at once.
+`waljet config show` prints the values in use and where each value comes from, without secrets. `waljet config validate` checks your
+configuration without connecting to a server. waljet refuses keys and `WALJET_` variables that it does not know.
 
-waljet does not reload its configuration. After you change a key, restart the process.
+After you change a key, restart the process. Only [`[[targets]]`](../advanced/webhooks-operation.md#endpoints-of-your-own) and
+[files with secrets](../advanced/security.md#rotation) need no restart.
 
 ## Where values come from
 
@@ -80,7 +78,7 @@ variables it has followed, so a new installation never depends on `127.0.0.1:422
 - In a variable, write a list with commas, as in `order.*, user.*`, or as in TOML: `[\"order.*\", \"user.*\"]`. Only the second form can have an
   item with a comma.
 - *or file* means that you can keep the value in a file. Add `_file` to the key, as in `nats.password_file`, and give the file's path. A
-  line break at the end of the file is ignored. You can [replace the file while waljet runs](../advanced/security.md#rotation).
+  line break at the end of the file is ignored.
 - A default such as `PGHOST` is an environment variable of libpq, PostgreSQL's client library. waljet uses the variable if neither the key
   nor `postgres.url` has the value. waljet ignores libpq's other variables.
 - The default *by preset* means that `outbox.preset` gives the name of the column.

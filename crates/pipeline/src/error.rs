@@ -225,17 +225,17 @@ pub const CODES: &[(Code, &str)] = &[
         "The last event in the stream does not belong to the history of the connected database. This happens, for \
          example, after a restore, or after a failover that lost transactions. The event comes from another cluster, \
          from a timeline that had ended before the event, or from WAL that the server no longer has. Events that the \
-         database lost stay in the stream. If the cluster is the same as before, `waljet run --catch-up` publishes the \
-         events that the database has and the stream lacks. If it is another cluster, use another stream, or continue \
-         with this stream with `waljet run --accept-gap`.",
+         database lost stay in the stream. After a restore, a move or a failover, `waljet run --catch-up` publishes \
+         the events that the database has and the stream lacks; [Backup and \
+         restore](../run/recovery.md#backup-and-restore) has all steps. If the stream belongs to another database, \
+         correct `postgres.url`, or use another stream.",
     ),
     (
         OTHER_CLUSTER,
         "Another PostgreSQL cluster than before answers at the address: the server has a different system identifier. \
          The relay has confirmed nothing to the slot of that cluster. If the address is wrong, correct `postgres.url`. \
-         Otherwise find out what happened to the database, and then continue with `waljet run --accept-gap`. If the \
-         database of a [polling relay](../advanced/polling.md#after-a-failover-or-a-restore) was restored into another \
-         cluster, use `waljet run --catch-up` instead.",
+         If you have [restored or moved the database](../run/recovery.md#backup-and-restore), `waljet run --catch-up` \
+         publishes the events that the stream lacks. `waljet run --accept-gap` continues without them.",
     ),
     (
         DATABASE_CHANGED,

@@ -130,7 +130,7 @@ pub(super) const KEYS: &[Key] = &[
         "deliver.retry_initial",
         Kind::Duration { min: "10ms", max: "1h" },
         "5s",
-        "The first pause before a failed event is tried again, and before an unhealthy target gets a test request.",
+        "The first pause of the exponential backoff, for a failed event and for the probes of an unhealthy target.",
     ),
     key("deliver.retry_max", Kind::Duration { min: "10ms", max: "6h" }, "5m", "The longest of these pauses."),
     key(

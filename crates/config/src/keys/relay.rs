@@ -27,7 +27,7 @@ pub(super) const KEYS: &[Key] = &[
         "nats.duplicate_window",
         Kind::Duration { min: "100ms", max: "7d" },
         "2m",
-        "For a stream that `waljet init` creates: how long it remembers message ids, to refuse duplicates.",
+        "For a stream that `waljet init` creates: how long it remembers message ids for deduplication.",
     ),
     key(
         "nats.max_age",
@@ -72,13 +72,8 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
         "auto",
         "How the relay keeps events in order. `auto` chooses `fast`, `chain`, `lanes` or `serial`, depending on the \
-         server and the stream. Each mode keeps the order under [its own condition](guarantees.md#publisher-modes). \
-         `fast` sends fast-ingest batches, and needs nats-server 2.14 and a stream with `allow_batched`. With `chain`, \
-         each message names the last sequence number that it expects in the stream. `lanes` sends one event of each \
-         aggregate at a time. `serial` sends one event at a time. `auto` never chooses `atomic`, which stores all \
-         events of a transaction at once, but splits a transaction that exceeds [the limits of a \
-         batch](guarantees.md#whole-transactions) or `[window]`. `atomic` needs nats-server 2.12.1 and a stream with \
-         `allow_atomic`.",
+         server and the stream. [Publisher modes](guarantees.md#publisher-modes) describes what each mode needs. \
+         `atomic` stores [all events of a transaction at once](guarantees.md#whole-transactions).",
     ),
     key(
         "publisher.ack_timeout",
@@ -139,7 +134,9 @@ pub(super) const KEYS: &[Key] = &[
         "off",
         "Whether the relay removes old rows from the outbox tables. `delete`: it deletes rows in small batches. \
          `partitions`: it drops whole partitions and creates new ones, which needs a table that is partitioned by time \
-         (`waljet init --partitioned`). It removes only rows that are stored in the stream, and no dead letters.",
+         (`waljet init --partitioned`). It removes only rows that it has read past, and keeps those of dead letters. \
+         It also removes [rows that it has never published](../advanced/outbox.md#cleanup-and-retention), such as \
+         those from before its first start.",
     ),
     key(
         "retention.keep",
@@ -179,7 +176,8 @@ pub(super) const KEYS: &[Key] = &[
         "retry.initial",
         Kind::Duration { min: "1ms", max: "1m" },
         "50ms",
-        "The upper limit of the relay's first pause after a failure. The limit doubles with each further failure.",
+        "The relay retries with exponential backoff and jitter. This is the upper limit of its first pause. The limit \
+         doubles with each further failure.",
     ),
     key("retry.max", Kind::Duration { min: "10ms", max: "10m" }, "5s", "The longest pause between two attempts."),
     key(

@@ -101,7 +101,7 @@ enum Command {
         /// Its new name, which no other consumer may have
         #[arg(value_name = "NEW")]
         new: String,
-        /// Make the change; without this flag, the command only shows what it would do
+        /// Make the change; without this flag, the command is a dry run
         #[arg(long)]
         yes: bool,
     },
@@ -153,7 +153,7 @@ struct Named {
     /// The name of the consumer
     #[arg(value_name = "NAME")]
     name: String,
-    /// Make the change; without this flag, the command only shows what it would do
+    /// Make the change; without this flag, the command is a dry run
     #[arg(long)]
     yes: bool,
 }

@@ -23,7 +23,7 @@ pub(crate) struct Declare {
     /// Prepare the database that `waljet dev` uses in this folder, so that `waljet dev` accepts it
     #[arg(long, conflicts_with = "database")]
     dev: bool,
-    /// Make the change; without this flag, the command only shows what it would do
+    /// Make the change; without this flag, the command is a dry run
     #[arg(long)]
     pub(super) yes: bool,
     /// Print JSON

@@ -79,8 +79,7 @@ fn completions(shell: Shell) -> String {
 /// The text before the sections of the codes.
 const ERRORS: &str = "# Errors
 
-This page is for you if waljet has reported an error, and you want to know what it means and what to do. Each error has a code, which
-stands in brackets at the end of the message:
+Each error has a code, which stands in brackets at the end of the message:
 
 ```text
 error: configuration file \"shop.toml\" cannot be read [config-file]
@@ -102,7 +101,7 @@ Many sections end with one of these lines, which says what the relay does about 
 the relay does something else, the section is right for that case. An error of another command, such as `waljet seek`,
 does not stop the relay.
 
-- **The relay tries again by itself.** It never gives up, and it skips no event. Its pauses grow up to `retry.max`. You may still have to
+- **The relay tries again by itself.** It never gives up, and it skips no event. Its backoff grows up to `retry.max`. You may still have to
   remove the cause. The relay then continues without a restart, unless you change the configuration or the section asks for a restart.
 - **The event becomes a dead letter.** The error concerns one event, which cannot be published until you fix the event or the cause.
   [Dead letters](dead-letters.md#dead-letters-of-the-relay) explains how to fix the event, and what happens to later events.
@@ -156,11 +155,7 @@ fn effect(code: Code) -> Option<String> {
 
 /// The text before the sections of the commands.
 const COMMANDS: &str = "\
-This page lists every command of the program `waljet` with its arguments. Use it when you need the exact name, meaning or default of a flag.
-If you are new to waljet, begin with the [tutorial](../start/tutorial.md). The [glossary](glossary.md) explains the terms.
-
-To look something up, search this page for the command, or add `--help` to the command in a terminal. For example, `waljet tail --help`
-shows the flag `--aggregate`, and `waljet tail --aggregate order/42` then prints only the events of order 42.
+In a terminal, add `--help` to a command to get its section of this page.
 
 | task | commands |
 | --- | --- |

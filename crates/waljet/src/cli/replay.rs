@@ -57,7 +57,7 @@ pub(crate) struct Replay {
     /// interrupted, give the name and the range that the replay printed; no event is then published twice
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
-    /// Publish the events; without this flag, only their number is shown
+    /// Publish the events; without this flag, a dry run counts them
     #[arg(long)]
     yes: bool,
     /// Print JSON

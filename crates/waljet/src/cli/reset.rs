@@ -11,7 +11,7 @@ use crate::render::{lines, print};
 /// Forget all events.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Make the change; without this flag, the command only shows what it would remove
+    /// Make the change; without this flag, the command is a dry run
     #[arg(long)]
     yes: bool,
     /// Print JSON

@@ -39,7 +39,7 @@ pub(crate) enum Command {
     },
     /// Drop the slot; events that the relay has not confirmed can then no longer be read from the WAL
     Drop {
-        /// Drop the slot; without this flag, only show how many events would be lost
+        /// Drop the slot; without this flag, a dry run counts the events that would be lost
         #[arg(long)]
         yes: bool,
         /// Print JSON
@@ -51,7 +51,7 @@ pub(crate) enum Command {
         /// The new position, such as 16/B374D848
         #[arg(long, value_name = "LSN")]
         to: Lsn,
-        /// Move the slot; without this flag, only show how many events would be lost
+        /// Move the slot; without this flag, a dry run counts the events that would be lost
         #[arg(long)]
         yes: bool,
         /// Print JSON

@@ -97,7 +97,7 @@ enum Command {
     /// Confirm that you changed the master key on purpose; until then, the deliverer and `waljet check` report the
     /// change
     AcceptKey {
-        /// Make the change; without this flag, the command only shows what it would do
+        /// Make the change; without this flag, the command is a dry run
         #[arg(long)]
         yes: bool,
     },
@@ -105,7 +105,7 @@ enum Command {
     Remove {
         #[command(flatten)]
         target: Named,
-        /// Make the change; without this flag, the command only shows what it would do
+        /// Make the change; without this flag, the command is a dry run
         #[arg(long)]
         yes: bool,
     },
