@@ -445,7 +445,7 @@ fn accept_ignored(name: &str, value: &str) -> Result<(), Fault> {
         None if name.starts_with("service") => Err(invalid(format!("{name}: service files are not read"))
             .hint("copy the options of the service to postgres.url, or to the file of postgres.url_file")),
         None => Err(invalid(format!("the connection option {name:?} is not known"))
-            .hint("docs/advanced/security.md lists the supported options of libpq")),
+            .hint("docs/reference/connections.md lists the supported options of libpq")),
     }
 }
 
