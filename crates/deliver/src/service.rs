@@ -266,8 +266,15 @@ impl Deliverer {
                     lease.identify_head(stream.identified(lease.head()).await.map_err(stream_fault)?);
                     return Ok(());
                 };
-                // The clean-up waits only for targets, and without one, nobody misses what it has removed.
-                if lease.first_target_at.is_some() || !matches!(gap, Gap::Expired { .. }) {
+                // The clean-up waits only for the targets that exist, and a later one misses none of those events.
+                let is_harmless = match (gap, lease.first_target_at) {
+                    (Gap::Expired { .. }, None) => true,
+                    (Gap::Expired { to, .. }, Some(added)) => {
+                        database.expired_are_older(&self.source.stream, to, added).await?
+                    }
+                    _ => false,
+                };
+                if !is_harmless {
                     self.pass(self.source.gap_fault(gap), self.catch_up_closes(gap), "targets may miss events")?;
                     if !self.catch_up_closes(gap) {
                         lease.note_given_up(database, gap).await?;

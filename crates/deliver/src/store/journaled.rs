@@ -66,6 +66,18 @@ impl Database {
         Ok(self.rows(context, &format!("{WITHOUT_WAITING}; {}", end_of(&quote_literal(stream)))).await?.pop())
     }
 
+    /// Returns whether the journal shows that the events up to a sequence have expired, and were stored before a time.
+    pub(crate) async fn expired_are_older(&self, stream: &str, last: u64, time: Time) -> Result<bool, Fault> {
+        let context = "read the floor of the journal";
+        // A slot that is not used any more may have left a journal, too.
+        let sql = format!(
+            "SELECT 'true' FROM waljet.journal WHERE stream = {}
+            HAVING every((floor > {last} AND below_floor_at < '{time}') IS TRUE)",
+            quote_literal(stream)
+        );
+        Ok(self.run(context, IS_READABLE).await? && self.run(context, &sql).await?)
+    }
+
     /// Reads the ids of the displaced rows. An id that is cut off could be that of another event.
     pub(crate) async fn displaced(&self) -> Result<Vec<(TargetId, Box<str>)>, Fault> {
         let sql = format!(
