@@ -129,7 +129,11 @@ pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'stati
 async fn next(pages: &mut Pages) -> Result<Page, Gap> {
     let page = pages.next().await?;
     if let Some((from, to)) = page.removed {
-        let hint = format!("to send them: add a name to deliver.replays, and run {} with that name", command("replay"));
+        let hint = format!(
+            "nothing brings back an event whose outbox row was deleted; if the rows still exist, add a name to \
+             deliver.replays, and run {} with that name",
+            command("replay")
+        );
         tracing::error!(code = %EXPIRED, from, to, hint, "messages were removed from the stream that may have been for a target");
     }
     Ok(page)

@@ -86,7 +86,7 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
 
 /// `unread_since` is when the first event was stored that a deliverer with the lease has not read.
 pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Option<Timestamp>) -> Vec<Problem> {
-    let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0).then(|| no_deliverer(config));
+    let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0).then(|| no_deliverer(config, webhooks));
     let behind = unread_since.and_then(late_webhook).map(|what| {
         Problem::new(Part::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
             .hint("read the log of the deliverer, or ask its /readyz")
@@ -107,10 +107,15 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
     stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).chain(more_of_types).chain(cut).collect()
 }
 
-fn no_deliverer(config: &Config) -> Problem {
+fn no_deliverer(config: &Config, webhooks: &Webhooks) -> Problem {
     let problem = |what: &str| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", what);
     if config.deliver.is_used() || !matches!(Invocation::current().runner, Runner::Serve { .. }) {
         return problem("no deliverer runs").hint(StartDeliverer.to_string());
+    }
+    // A deliverer has run before, so a key exists.
+    if webhooks.head.is_some() {
+        let hint = format!("{StartDeliverer}; if that runs already, it lacks your WALJET_DELIVER__MASTER_KEY");
+        return problem("no deliverer runs").hint(hint);
     }
     // A command does not see the secrets of the process, so it must not advise to replace the key.
     problem("no deliverer runs, and waljet serve starts one only with a master key").hint(format!(
