@@ -16,8 +16,9 @@ use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, command, shell_option};
+use waljet_job::Reporter;
 use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::{ConnectOptions, PinnedSession, ServerError};
+use waljet_postgres::{CleanUpLock, ConnectOptions, PinnedSession, ServerError};
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 use waljet_stream::StreamPosition;
 
@@ -74,6 +75,7 @@ impl ConsumerRow {
 #[derive(Debug)]
 pub struct ConsumerTables {
     session: PinnedSession,
+    options: Box<ConnectOptions>,
     /// How long the events stay that this session discards.
     keep: Option<Duration>,
 }
@@ -81,7 +83,7 @@ pub struct ConsumerTables {
 impl ConsumerTables {
     /// Connects.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
-        Ok(Self { session: PinnedSession::connect(options).await?, keep: None })
+        Ok(Self { session: PinnedSession::connect(options).await?, options: Box::new(options.clone()), keep: None })
     }
 
     /// Sets how long the events stay that this session discards.
@@ -119,6 +121,13 @@ impl ConsumerTables {
         let rows =
             self.query("count the finished events", sql, &[&consumer.id, &position], |row| row.try_get(0)).await?;
         Ok(rows.into_iter().map(i64::cast_unsigned).sum())
+    }
+
+    /// Waits until no round of a stream's clean-up runs. Take this lock before choosing a position in that stream, and
+    /// hold it until the position is stored.
+    pub async fn hold_clean_up(&self, stream: &str, reporter: &dyn Reporter) -> Result<CleanUpLock, Fault> {
+        let on_wait = || reporter.remark(&format!("waiting for the running clean-up of stream {stream:?}"));
+        CleanUpLock::for_consumer(&self.options, stream, &on_wait).await
     }
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.

@@ -4,6 +4,7 @@
 //! `waljet consumers` and `waljet dead-letters --consumer` use the same tables and the same lock.
 
 mod backfills;
+mod clean_up;
 mod coverage;
 mod due;
 mod failed_tries;
@@ -18,6 +19,7 @@ pub(crate) mod watchdog;
 mod workers;
 
 pub use self::backfills::CoverageChange;
+pub(crate) use self::clean_up::hold_clean_up;
 pub use self::coverage::{Backfill, Coverage, EarlierEvent, SkippedEvents, TypeRange, TypeState};
 pub use self::due::{DueCursor, DuePage, InventoryPage};
 pub use self::failed_tries::StoredTry;

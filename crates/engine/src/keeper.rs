@@ -13,7 +13,7 @@ use waljet_stream::{Event, JournalEnd};
 use crate::LOG;
 use crate::database::{
     Abandoned, CoverageChange, Declaration, DueCursor, DuePage, InventoryPage, Issuer, JobChanges, JobReport, JobTable,
-    Listing, Owned, OwnerStatus, Takeover, add, journal_end, look, prepare, store_floor, take_over,
+    Listing, Owned, OwnerStatus, Takeover, add, hold_clean_up, journal_end, look, prepare, store_floor, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::rules::{Command, EventLocation, Loaded, MovedMark, Opened, Position};
@@ -38,6 +38,10 @@ pub enum Job {
     Prepare,
     /// Find the consumer with this name.
     Look(String),
+    /// Begin a transaction during which this stream is not cleaned up, unless a round of the clean-up runs.
+    HoldCleanUp(String),
+    /// End that transaction.
+    ReleaseCleanUp,
     /// Add a consumer, unless it exists.
     Add {
         /// Its name.
@@ -167,7 +171,7 @@ pub enum Reply {
     Declaration(Declaration),
     /// Those of the events that are done.
     Committed(HashSet<EventLocation>),
-    /// A row is locked, so nothing was changed. The job has to be done again.
+    /// A lock was not available, so nothing was changed. The job has to be done again.
     Locked(Option<Box<Job>>),
     /// The job is done, and has no result.
     Done,
@@ -192,6 +196,11 @@ impl Keeper {
     /// Makes a keeper, which connects at its first job.
     pub fn new(pool: impl Pool, consumer: &str) -> Self {
         Self { pool: Arc::new(pool), consumer: consumer.into(), connection: Arc::default(), outages: Arc::default() }
+    }
+
+    /// Returns a keeper with another connection.
+    pub(crate) fn second(&self) -> Self {
+        Self { connection: Arc::default(), ..self.clone() }
     }
 
     /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
@@ -248,7 +257,7 @@ impl Keeper {
                 None if job.owned().is_some() && !matches!(job, Job::Release(_)) => return Ok(Reply::NotOwner),
                 None => self.pool.dedicated().await?,
             };
-            let reply = if job.only_reads() {
+            let reply = if job.only_reads() || matches!(job, Job::HoldCleanUp(_) | Job::ReleaseCleanUp) {
                 perform(&mut *connection, job).await?
             } else {
                 in_transaction(&mut *connection, job).await?
@@ -289,6 +298,8 @@ impl Job {
             Self::Prepare
             | Self::Look(_)
             | Self::StoreFloor(_)
+            | Self::HoldCleanUp(_)
+            | Self::ReleaseCleanUp
             | Self::Add { .. }
             | Self::TakeOver { .. }
             | Self::ReportJobs(..) => None,
@@ -351,6 +362,14 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
     match job {
         Job::Prepare => Ok(prepare(tx).await?.map_or(Reply::Done, |fault| Reply::Refused(Box::new(fault)))),
         Job::Look(name) => look(tx, name).await.map(Reply::Listing),
+        Job::HoldCleanUp(stream) => {
+            tx.rows(BEGIN, &[]).await?;
+            if hold_clean_up(tx, stream).await? {
+                return Ok(Reply::Done);
+            }
+            tx.rows("COMMIT", &[]).await.map(|_| Reply::Locked(None))
+        }
+        Job::ReleaseCleanUp => tx.rows("COMMIT", &[]).await.map(|_| Reply::Done),
         Job::Add { name, stream, created, position } => add(tx, name, stream, *created, *position).await.map(done),
         Job::TakeOver { consumer, subjects, abandoned } => {
             take_over(tx, *consumer, subjects, *abandoned).await.map(Reply::Takeover)

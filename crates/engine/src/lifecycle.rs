@@ -7,13 +7,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, sleep, timeout};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Repeats};
-use waljet_stream::{Broker, Event, Part, Refused};
+use waljet_stream::{Broker, Event, JournalEnd, Part, Refused};
 
 use crate::LOG;
 use crate::database::{STAND_BY, Takeover};
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
 use crate::hints::Situation;
-use crate::keeper::{Job, Reply};
+use crate::keeper::{Job, Keeper, Reply};
 use crate::outlet::{End, Outlet};
 use crate::ownership::Ownership;
 use crate::rules::gap::{Gap, Seen, can_begin};
@@ -24,8 +24,8 @@ use crate::session::Session;
 /// The pause after the broker gave no answer.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// How often a consumer that begins at the stream's end looks for the journal to get there, and the pause in between.
-const LOOKS_AT_JOURNAL: (u32, Duration) = (50, Duration::from_millis(100));
+/// The pause between two looks for the end of a round of the clean-up.
+const DURING_CLEAN_UP: Duration = Duration::from_millis(100);
 
 /// How often a consumer looks for `waljet serve` to begin a store that has its evicted events.
 const LOOKS_AT_STORE: u32 = 60;
@@ -79,7 +79,7 @@ impl Service {
                     }
                 }
                 Reply::Listing(None) if may_add => {
-                    self.add().await?;
+                    Box::pin(self.add()).await?;
                     may_add = false;
                     continue;
                 }
@@ -100,7 +100,34 @@ impl Service {
         }
     }
 
+    /// Adds the consumer between two rounds of the clean-up. One that has begun earlier would remove its first events.
     async fn add(&self) -> Result<(), Fault> {
+        if self.origin.is_some() {
+            // Later rounds see the declaration and keep all events, so a dispatcher needs no second connection.
+            self.hold_clean_up(&self.keeper).await?;
+            self.perform(Job::ReleaseCleanUp).await?;
+            return self.store_first_position().await;
+        }
+        let holder = self.keeper.second();
+        self.hold_clean_up(&holder).await?;
+        self.store_first_position().await?;
+        // If this fails, the lock ends with the connection.
+        let _ = timeout(AGAIN, holder.perform(Job::ReleaseCleanUp)).await;
+        Ok(())
+    }
+
+    async fn hold_clean_up(&self, holder: &Keeper) -> Result<(), Fault> {
+        let mut is_logged = false;
+        while let Reply::Locked(_) = holder.clone().perform(Job::HoldCleanUp(self.broker.stream.clone())).await? {
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::info!(target: LOG, consumer = self.name, "a new consumer waits for the running clean-up");
+            }
+            sleep(DURING_CLEAN_UP).await;
+        }
+        Ok(())
+    }
+
+    async fn store_first_position(&self) -> Result<(), Fault> {
         let seen = self.until_answered(|| self.broker.inspect_for_new_reader()).await?;
         let beginning = Position::new(seen.first - 1, 0);
         let position = match self.start {
@@ -114,24 +141,17 @@ impl Service {
         };
         // At a position before the loss, each owner finds the gap.
         let (created, position) = loss.unwrap_or((seen.created, position));
-        self.wait_for_journal(position).await?;
+        JournalEnd::wait_for(position.sequence, || self.journal_end()).await?;
         let name = self.name.clone();
         let stream = self.broker.stream.clone();
         self.perform(Job::Add { name, stream, created, position }).await.map(drop)
     }
 
-    /// Waits until a new position would mean the same in the next store of `waljet serve`.
-    async fn wait_for_journal(&self, position: Position) -> Result<(), Fault> {
-        let (looks, pause) = LOOKS_AT_JOURNAL;
-        for _ in 0..looks {
-            match self.perform(Job::JournalEnd(None, self.broker.stream.clone())).await? {
-                Reply::JournalEnd(Some(end)) if end.is_built_in && end.sequence < position.sequence => {
-                    sleep(pause).await;
-                }
-                _ => break,
-            }
+    async fn journal_end(&self) -> Result<Option<JournalEnd>, Fault> {
+        match self.perform(Job::JournalEnd(None, self.broker.stream.clone())).await? {
+            Reply::JournalEnd(end) => Ok(end),
+            _ => Ok(None),
         }
-        Ok(())
     }
 
     /// Returns the position before the events that the built-in store has evicted, for a reader that has only that store.
@@ -243,7 +263,7 @@ impl Service {
                 after = position.sequence,
                 "the gap was accepted, continuing after it"
             );
-            self.wait_for_journal(position).await?;
+            JournalEnd::wait_for(position.sequence, || self.journal_end()).await?;
             takeover.created = seen.created;
             takeover.position = position;
             if let Reply::NotOwner = self.perform(Job::MoveTo(takeover.owned, takeover.created, position)).await? {

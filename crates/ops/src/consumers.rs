@@ -12,6 +12,7 @@ mod handlers;
 pub(crate) mod location;
 pub(crate) mod monitor;
 mod pause;
+mod polling;
 pub(crate) mod problems;
 pub(crate) mod reading;
 mod rename;
@@ -32,7 +33,7 @@ use waljet_dispatch::store::{Backlog, TypesAtRewind};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::{command, plain_text};
-use waljet_job::halt;
+use waljet_job::{Reporter, halt};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
@@ -167,7 +168,12 @@ impl Consumers {
     }
 
     /// Lets a consumer process the events again that its stream has stored since a time.
-    pub fn rewind<'a>(&'a self, request: RewindRequest<'a>, effect: Effect) -> Operation<'a, Rewind> {
+    pub fn rewind<'a>(
+        &'a self,
+        request: RewindRequest<'a>,
+        effect: Effect,
+        reporter: &'a dyn Reporter,
+    ) -> Operation<'a, Rewind> {
         Box::pin(async move {
             let RewindRequest { name, since, before_declaration } = request;
             let (tables, consumer) = find(&self.databases, name).await?;
@@ -179,6 +185,10 @@ impl Consumers {
                 (true, false) => TypesAtRewind::Unchanged,
                 (true, true) => TypesAtRewind::From(since),
             };
+            let rewound = effect.is_confirmed();
+            let lock = if rewound { Some(tables.hold_clean_up(&consumer.stream, reporter).await?) } else { None };
+            // It may have come further during the wait, and the clean-up with it.
+            let consumer = tables.consumers().await?.into_iter().find(|row| row.name == name).unwrap_or(consumer);
             let stream = stream_of(&self.streams, &consumer, 0).await?;
             // A new position would hide the gap.
             if let Some(code) = gap(&consumer, &stream, &self.streams).await? {
@@ -198,9 +208,8 @@ impl Consumers {
                     command("replay")
                 )
             });
-            let rewound = effect.is_confirmed();
-            if rewound {
-                tables.rewind(&consumer, after, stream.stored_at(after).await?, types).await?;
+            if let Some(lock) = lock {
+                lock.during(tables.rewind(&consumer, after, stream.stored_at(after).await?, types)).await?;
             }
             let (from, to) = (consumer.position, after.min(consumer.position));
             let skipped = later.iter().filter(|_| !before_declaration).map(|(pattern, declared_at)| {

@@ -8,7 +8,7 @@ use waljet_fault::{Fault, command};
 use waljet_job::halt;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
-use waljet_postgres::{Cleaner, slot, timeline_start};
+use waljet_postgres::{CleanUpLock, Cleaner, slot, timeline_start};
 use waljet_relay::error::RETENTION;
 use waljet_relay::journal;
 use waljet_relay::readers::Readers;
@@ -62,46 +62,69 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         }
         let (dead, mut all, mut remarks) = (dead_letter_ids(relay).await?, Vec::new(), Vec::new());
         let last = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
-        match Box::pin(check_broker(relay, &checkpoint)).await.and(check_readers(relay, &checkpoint).await) {
-            Err(fault) if !effect.is_confirmed() => {
-                remarks.push(format!("--yes would remove nothing now: {}", fault.summary()));
-            }
-            checked => checked?,
-        }
-        for (index, (table, name)) in tables.into_iter().enumerate() {
-            let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead) else {
-                remarks.push(format!(
-                    "{name} has no column with the time of the insert: only a running relay can clean it up"
-                ));
-                continue;
-            };
-            let estimate = cleaner.estimate(&clean_up).await?;
-            let (deleted, partitions) = match created.get(index).cloned() {
-                Some(partitions_created) => {
-                    let changes = Box::pin(cleaner.remove_partitions(&clean_up, old_partitions(relay))).await?;
-                    let (partitions_dropped, partitions_detached) = (changes.dropped, changes.detached);
-                    (changes.deleted, Some(Partitions { partitions_created, partitions_dropped, partitions_detached }))
+        let lock =
+            match Box::pin(check_broker(relay, &checkpoint)).await.and(check_readers(relay, &checkpoint, effect).await)
+            {
+                Err(fault) if !effect.is_confirmed() => {
+                    remarks.push(format!("--yes would remove nothing now: {}", fault.summary()));
+                    CleanUpLock::default()
                 }
-                None if effect.is_confirmed() => (Box::pin(cleaner.delete(&clean_up)).await?, None),
-                None => (0, None),
+                checked => checked?,
             };
-            let (rows, due, bytes, partitions_due) = (estimate.rows, estimate.due, estimate.bytes, estimate.partitions);
-            all.push(TableCleanUp { table: name.to_string(), rows, due, bytes, partitions_due, deleted, partitions });
-        }
-        if effect.is_confirmed()
-            && let Err(fault) = journal::trim(relay, last).await
-        {
-            remarks.push(format!("warning: the journal is not trimmed: {}", why_unread(&fault)));
-        }
+        let round = async {
+            for (index, (table, name)) in tables.into_iter().enumerate() {
+                let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead) else {
+                    remarks.push(format!(
+                        "{name} has no column with the time of the insert: only a running relay can clean it up"
+                    ));
+                    continue;
+                };
+                let estimate = cleaner.estimate(&clean_up).await?;
+                let (deleted, partitions) = match created.get(index).cloned() {
+                    Some(partitions_created) => {
+                        let changes = Box::pin(cleaner.remove_partitions(&clean_up, old_partitions(relay))).await?;
+                        let (partitions_dropped, partitions_detached) = (changes.dropped, changes.detached);
+                        (
+                            changes.deleted,
+                            Some(Partitions { partitions_created, partitions_dropped, partitions_detached }),
+                        )
+                    }
+                    None if effect.is_confirmed() => (Box::pin(cleaner.delete(&clean_up)).await?, None),
+                    None => (0, None),
+                };
+                let (rows, due, bytes, partitions_due) =
+                    (estimate.rows, estimate.due, estimate.bytes, estimate.partitions);
+                all.push(TableCleanUp {
+                    table: name.to_string(),
+                    rows,
+                    due,
+                    bytes,
+                    partitions_due,
+                    deleted,
+                    partitions,
+                });
+            }
+            if effect.is_confirmed()
+                && let Err(fault) = journal::trim(relay, last).await
+            {
+                remarks.push(format!("warning: the journal is not trimmed: {}", why_unread(&fault)));
+            }
+            Ok(())
+        };
+        lock.during(Box::pin(round)).await?;
         Ok(Outcome::of(all).remarks(remarks))
     })
 }
 
 /// With `retention.stream`, checks that no consumer or target needs the rows that the checkpoint shows.
-async fn check_readers(relay: &RelayOptions, checkpoint: &Checkpoint) -> Result<(), Fault> {
-    let readers = Readers::read(relay).await?;
+async fn check_readers(relay: &RelayOptions, checkpoint: &Checkpoint, effect: Effect) -> Result<CleanUpLock, Fault> {
+    let (readers, lock) = if effect.is_confirmed() {
+        Readers::lock(relay).await?
+    } else {
+        (Readers::read(relay).await?, CleanUpLock::default())
+    };
     match &readers.hold {
-        _ if readers.have_passed(checkpoint) => Ok(()),
+        _ if readers.have_passed(checkpoint) => Ok(lock),
         Some(hold) => Err(halt(RETENTION, hold.describe()).hint(hold.hint())),
         None => Err(halt(RETENTION, "a consumer or a target has not processed all stored events yet")
             .hint("repeat the command later, or let the relay clean up: retention.mode")),

@@ -1,5 +1,6 @@
 //! Reads and deletes rows of the outbox tables with SQL.
 
+pub(crate) mod clean_up_lock;
 pub(crate) mod columns;
 pub(crate) mod layout;
 pub(crate) mod limits;

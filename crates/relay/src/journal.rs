@@ -8,6 +8,9 @@ pub(crate) mod refill;
 mod rows;
 mod spare;
 
+use std::time::Duration;
+
+use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
 use waljet_pipeline::journal::{Change, Head, Holes, IdRule, Journal, Recorder, find_holes, upkeep};
@@ -21,6 +24,9 @@ pub(crate) use self::originals::Outbox;
 use self::rows::Tables;
 pub use self::spare::{Filled, Spare};
 use crate::{Call, RelayOptions, checkpoint};
+
+/// For how long a row can have been written before its commit, and still stay as long as its event.
+const LONGEST_TRANSACTION: Duration = Duration::from_secs(60);
 
 /// Returns the store of the journal, unless the configuration allows none.
 pub(crate) fn table(config: &RelayOptions, shared: Option<SharedConnection>) -> Option<JournalTable> {
@@ -124,12 +130,25 @@ pub fn trim(config: &RelayOptions, last: u64) -> Call<'_, Result<bool, Fault>> {
     })
 }
 
-/// Removes the events that are older than `retention.keep` from the journal and the stream, up to the sequence `last`.
+/// With `retention.stream`, removes the events that are older than `retention.keep` from the journal and the stream, up
+/// to the sequence `last`.
 pub(crate) async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault> {
-    let Some(journal) = table(config, None) else { return Ok(()) };
+    let Some(journal) = table(config, None).filter(|_| config.retention.stream) else { return Ok(()) };
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
     upkeep::expire(&journal, &stream, (config.retention.keep, waljet_job::now()), last).await
+}
+
+/// With `retention.stream`, returns a time before the rows of all events up to the sequence `last` that have not expired.
+///
+/// Rows are not written in the order of their commits. Removing them by their own age would leave holes among the oldest
+/// events, at which a new consumer stops.
+pub(crate) async fn before_kept_rows(config: &RelayOptions, last: u64) -> Result<Option<Timestamp>, Fault> {
+    let Some(journal) = table(config, None).filter(|_| config.retention.stream) else { return Ok(None) };
+    let Some(head) = usable_head(&journal).await?.filter(|head| head.floor <= last) else { return Ok(None) };
+    let first = journal.pages(head.floor, 0).await?.first().and_then(|page| page.oldest_row_at.or(page.stored_at));
+    let margin = LONGEST_TRANSACTION.min(config.retention.keep).as_micros() as i64;
+    Ok(first.map(|committed| Timestamp(committed.0.saturating_sub(margin))))
 }
 
 /// Adds the last events of a stream that is about to be discarded, as far as the database has them.

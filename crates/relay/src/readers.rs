@@ -7,7 +7,7 @@ use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::units::format_duration;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::journal::ReaderPosition;
-use waljet_postgres::reader_positions;
+use waljet_postgres::{CleanUpLock, JournalTable, reader_positions};
 
 use crate::{Call, RelayOptions, journal};
 
@@ -52,23 +52,40 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Reads their positions. Without `retention.stream`, no reader counts.
+    const NOBODY: Self = Self { done_to: u64::MAX, hold: None };
+
+    /// Reads their positions for a preview. Without `retention.stream`, no reader counts.
     pub fn read(config: &RelayOptions) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
-            let nobody = Self { done_to: u64::MAX, hold: None };
-            let Some(journal) = journal::table(config, None).filter(|_| config.retention.stream) else {
-                return Ok(nobody);
-            };
-            // Rows are deleted because of the answer, and an old connection could lead to a server that was replaced.
-            let own = config.source.connect.without_common_connection();
-            let mut all = reader_positions(&own, &config.stream.stream, Some(&[])).await?;
+            let Some(journal) = Self::journal(config) else { return Ok(Self::NOBODY) };
+            let mut all = reader_positions(&config.source.connect, &config.stream.stream, Some(&[])).await?;
             for database in &config.reader_databases {
                 all.extend(reader_positions(database, &config.stream.stream, None).await?);
             }
-            let Some(ReaderPosition { done_to, kind, name, .. }) = all.into_iter().min() else { return Ok(nobody) };
-            let age = journal.age_after(done_to).await?.filter(|age| *age > config.retention.keep);
-            Ok(Self { done_to, hold: age.map(|age| Hold { kind, name, age_seconds: age.as_secs() }) })
+            Self::of(all, &journal, config.retention.keep).await
         })
+    }
+
+    /// Reads them in order to remove events. While the lock is held, no consumer gets an earlier position.
+    ///
+    /// It takes new connections, since an old one could lead to a server that was replaced.
+    pub fn lock(config: &RelayOptions) -> Call<'_, Result<(Self, CleanUpLock), Fault>> {
+        Box::pin(async move {
+            let Some(journal) = Self::journal(config) else { return Ok((Self::NOBODY, CleanUpLock::default())) };
+            let lock =
+                CleanUpLock::for_round(&config.source.connect, &config.reader_databases, &config.stream.stream).await?;
+            Ok((Self::of(lock.reader_positions().await?, &journal, config.retention.keep).await?, lock))
+        })
+    }
+
+    fn journal(config: &RelayOptions) -> Option<JournalTable> {
+        journal::table(config, None).filter(|_| config.retention.stream)
+    }
+
+    async fn of(all: Vec<ReaderPosition>, journal: &JournalTable, keep: Duration) -> Result<Self, Fault> {
+        let Some(ReaderPosition { done_to, kind, name, .. }) = all.into_iter().min() else { return Ok(Self::NOBODY) };
+        let age = journal.age_after(done_to).await?.filter(|age| *age > keep);
+        Ok(Self { done_to, hold: age.map(|age| Hold { kind, name, age_seconds: age.as_secs() }) })
     }
 
     /// Returns whether no reader needs an event that a checkpoint counts as stored. Then none needs one of the rows that

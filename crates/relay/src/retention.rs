@@ -62,10 +62,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
         match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut next_trim, views).await {
             Ok(()) => {
                 logged = None;
-                // Its lock and its settings do not fit into the common connection.
-                if let Some((idle, _)) = cleaner.take_if(|_| config.source.connect.has_common_connection()) {
-                    deletes = idle.close();
-                }
+                close(config, (&mut cleaner, &mut deletes));
             }
             Err(fault) => {
                 cleaner = None;
@@ -119,18 +116,19 @@ async fn clean(
         let Some(found) = Cleaner::connect(&config.source.connect, &config.source.slot).await? else { return Ok(()) };
         *cleaner = Some((found.after(std::mem::take(deletes)), config.fitted().await?));
     }
-    let Some((cleaner, config)) = cleaner else { return Ok(()) };
+    let Some((open, fitted)) = cleaner else { return Ok(()) };
+    let config = &Box::new(fitted.clone());
     // Producers need their partitions also while the broker is away.
     if config.retention.mode == Some(RetentionMode::Partitions) {
         for (_, name) in config.tables() {
-            let created = cleaner.create_partitions(name, config.retention.partition, config.polls()).await?;
+            let created = open.create_partitions(name, config.retention.partition, config.polls()).await?;
             if !created.is_empty() {
                 info!(table = %name, created = created.join(", "), "partitions changed");
             }
         }
     }
     let Some(checkpoint) = checkpoint::load(config).await? else { return Ok(()) };
-    if checkpoint.confirmed.history != cleaner.history() {
+    if checkpoint.confirmed.history != open.history() {
         return Err(Fault::new(
             waljet_postgres::error::UNAVAILABLE,
             "the checkpoint belongs to another cluster or timeline",
@@ -139,40 +137,62 @@ async fn clean(
     if checkpoint.stream.is_none() || checkpoint.gap.is_some() || views.holes().is_some() {
         return Ok(());
     }
-    let readers = Readers::read(config).await?;
+    // This needs a connection, too, so it comes before the lock takes one.
+    let checked = async {
+        let dead = dead_letter_ids(config).await?;
+        check_broker(config, &checkpoint).await.map(|()| dead)
+    };
+    let dead = checked.await;
+    let (readers, lock) = Readers::lock(config).await?;
     views.show_hold(readers.hold.clone());
-    if !passed.advance(&checkpoint, &readers).is_some_and(|passed| stored.add(&passed, Instant::now())) {
-        return Ok(());
-    }
-    let dead = dead_letter_ids(config).await?;
-    check_broker(config, &checkpoint).await?;
-    if config.retention.mode.is_some() {
-        Box::pin(remove(config, cleaner, (stored, &dead), views)).await?;
-        if Instant::now() >= *next_trim {
-            let pauses = journal::trim(config, passed.sequence).await.unwrap_or_else(|fault| {
-                warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the journal is not trimmed");
-                fault.action != Action::Retry
-            });
-            if pauses {
-                *next_trim = Instant::now() + RARELY;
-            }
+    let round = async {
+        if !passed.advance(&checkpoint, &readers).is_some_and(|passed| stored.add(&passed, Instant::now())) {
+            return Ok(());
         }
-    }
-    if config.retention.stream {
-        Box::pin(journal::expire(config, passed.sequence)).await?;
-    }
-    Ok(())
+        let (dead, last) = (dead?, passed.sequence);
+        let tables = config.tables().filter_map(|table| clean_up(config, table, stored, &dead)).collect();
+        // Events expire before their rows go, so a round that is interrupted leaves no holes among the kept ones. A
+        // stream that refuses the purge does not keep the rows.
+        let expired = Box::pin(journal::expire(config, last)).await;
+        let Some((open, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else { return expired };
+        Box::pin(remove(config, open, (tables, last), views)).await?;
+        close(config, (cleaner, deletes));
+        trim(config, last, next_trim).await;
+        expired
+    };
+    lock.during(Box::pin(round)).await
 }
 
-/// Removes the rows that are stored and old enough, except those of `dead` letters.
+/// Closes the cleaner if the process saves connections. Its lock and its settings do not fit into the common one.
+fn close(config: &RelayOptions, (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes)) {
+    if let Some((idle, _)) = cleaner.take_if(|_| config.source.connect.has_common_connection()) {
+        *deletes = idle.close();
+    }
+}
+
+async fn trim(config: &RelayOptions, last: u64, next_trim: &mut Instant) {
+    if Instant::now() < *next_trim {
+        return;
+    }
+    let pauses = journal::trim(config, last).await.unwrap_or_else(|fault| {
+        warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the journal is not trimmed");
+        fault.action != Action::Retry
+    });
+    if pauses {
+        *next_trim = Instant::now() + RARELY;
+    }
+}
+
+/// Removes the due rows, whose events end at the sequence `last`.
 async fn remove(
     config: &RelayOptions,
     cleaner: &mut Cleaner,
-    (stored, dead): (&Snapshots, &[String]),
+    (tables, last): (Vec<CleanUp<'_>>, u64),
     views: &Views,
 ) -> Result<(), Fault> {
-    for (table, name) in config.tables() {
-        let Some(clean_up) = clean_up(config, (table, name), stored, dead) else { continue };
+    let until = journal::before_kept_rows(config, last).await?;
+    for table in tables {
+        let (name, clean_up) = (table.table, CleanUp { until, ..table });
         if config.retention.mode == Some(RetentionMode::Partitions) {
             let PartitionChanges { dropped, detached, deleted } =
                 cleaner.remove_partitions(&clean_up, old_partitions(config)).await?;
@@ -234,6 +254,7 @@ pub fn clean_up<'a>(
         created_at,
         keep,
         since: config.retention.rows_since,
+        until: None,
         stored: &snapshot?.snapshot,
         polled: config.polls().then_some(config.source.slot.as_str()),
         // A dead letter may be older than the table's id prefix. Then it has the id of its row.

@@ -1,4 +1,5 @@
-//! How a reader of a stream finds the end of the journal in its own database. Each query has one column of JSON.
+//! How a reader of a stream finds the end of the journal in its own database, and keeps the floor where it is. Each
+//! query has one column of JSON.
 
 /// Has a row if the role may read the journal. A statement that fails would be in the server's log each time.
 ///
@@ -29,4 +30,13 @@ pub fn end_of(stream: &str) -> String {
                     WHERE slot = j.slot AND store <> 'shared' AND renewed_at > now() - interval '1 min') AS is_built_in
             FROM waljet.journal j WHERE stream = {stream} ORDER BY is_built_in DESC, sequence DESC LIMIT 1) found"
     )
+}
+
+/// Returns the key of the advisory lock that a round of the clean-up holds in each database of a stream's consumers.
+/// `stream` is an expression for the name of the stream.
+///
+/// A round reads the positions only once. So whoever puts a position before kept events takes this lock in shared mode.
+#[must_use]
+pub fn clean_up_key(stream: &str) -> String {
+    format!("hashtextextended('clean-up of stream ' || {stream}, 0)")
 }

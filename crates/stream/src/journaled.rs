@@ -7,12 +7,16 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde::Deserialize;
+use tokio::time::sleep;
+use waljet_fault::Fault;
 
 use crate::StreamPosition;
 
 /// With a shared NATS server, a journal that stands still for this long is not waited for. It may be turned off, and the
 /// messages after its end would expire in front of the position.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How often a new position looks for the journal, which is usually a second behind, and the pause in between.
+const LOOKS: (u32, Duration) = (50, Duration::from_millis(100));
 /// The most positions that wait for the journal. A further one replaces the last.
 const MOST_WAITING: usize = 256;
 
@@ -23,6 +27,28 @@ pub struct JournalEnd {
     pub sequence: u64,
     /// Whether the stream is in the built-in store of `waljet serve`, which each start fills from the journal.
     pub is_built_in: bool,
+}
+
+impl JournalEnd {
+    /// Waits some seconds until the sequences up to `last` would mean the same events in the next store of
+    /// `waljet serve`.
+    ///
+    /// # Errors
+    ///
+    /// The fault of `read`.
+    pub async fn wait_for<F>(last: u64, read: impl Fn() -> F) -> Result<(), Fault>
+    where
+        F: Future<Output = Result<Option<Self>, Fault>>,
+    {
+        let (looks, pause) = LOOKS;
+        for _ in 0..looks {
+            if read().await?.is_none_or(|end| !end.is_built_in || end.sequence >= last) {
+                break;
+            }
+            sleep(pause).await;
+        }
+        Ok(())
+    }
 }
 
 /// The last position of a reader that the journal covers.

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use waljet_event::headers;
 use waljet_stream::{Event, StoredHead};
 
+use super::clean_up::is_between_rounds;
 use super::tickets::list;
 use super::{Backfill, Coverage, Owned, SkippedEvents};
 use crate::rules::Arrived;
@@ -22,7 +23,8 @@ pub enum CoverageChange<M> {
         /// It had read the stream up to this sequence.
         read_to: u64,
     },
-    /// Backfills start, move on or end. None of them may end after the consumer's stored position.
+    /// Backfills start, move on or end. None of them may end after the consumer's stored position, or start during a
+    /// round of the clean-up, which may not have seen its request.
     Backfills {
         /// All backfills. Nothing happens if the database has others.
         old: Vec<Backfill>,
@@ -113,8 +115,11 @@ impl Owned {
 
     /// Locks the backfills, and checks the conditions of [`CoverageChange::Backfills`].
     async fn may_replace(self, tx: &mut dyn Connection, old: &[Backfill], new: &[Backfill]) -> Result<bool, SqlError> {
+        let requests = |all: &[Backfill]| all.iter().filter(|backfill| backfill.to.is_none()).count();
+        let stream = format!("(SELECT stream FROM waljet.consumer WHERE id = {})", self.consumer);
+        let may_start = if requests(new) < requests(old) { is_between_rounds(&stream) } else { "true".to_owned() };
         let statement = format!(
-            "SELECT backfill::text FROM waljet.consumer_type WHERE {} AND backfill IS NOT NULL
+            "SELECT backfill::text FROM waljet.consumer_type WHERE {} AND backfill IS NOT NULL AND {may_start}
                 AND (SELECT done_to FROM waljet.consumer_position WHERE consumer = {}) >= {}
             ORDER BY pattern FOR NO KEY UPDATE SKIP LOCKED",
             self.has_own_name(),

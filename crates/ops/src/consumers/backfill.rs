@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 use waljet_dispatch::backfill::{Count, count};
 use waljet_dispatch::store::{ConsumerTables, Crew, DeclarationRow};
 use waljet_dispatch::{Backfill, Coverage, TypeRange};
@@ -15,15 +14,16 @@ use waljet_fault::{Fault, command};
 use waljet_job::{Reporter, halt, now};
 
 use super::Consumers;
+use super::dry_run::DryRun;
 use super::location::{Location, locate};
+use super::polling::poll;
 use super::reading::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::problem::events;
 use crate::{Effect, Operation, Outcome};
 
-/// How long `drop-type` waits for the dispatcher, and the pause between two looks.
+/// How long `drop-type` waits for the dispatcher.
 const FOR_DISPATCHER: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(100);
 
 /// Which earlier events a consumer is to get.
 #[derive(Clone, Copy, Debug)]
@@ -111,9 +111,8 @@ impl Consumers {
         wanted: &[TypeRange],
         reporter: &dyn Reporter,
     ) -> Result<Count, Fault> {
-        let named = declaration.as_ref().and_then(|row| row.settings.as_ref()?.stream.as_ref());
-        let stream = consumer.as_ref().map(|row| &row.stream).or(named).unwrap_or(&self.relay.stream.stream);
-        let (stream, replays) = (self.streams.events(stream, ">").await?, tables.accepted_replays(name).await?);
+        let before = DryRun { consumers: self, tables, row: consumer.as_ref(), declaration: declaration.as_ref() };
+        let (stream, replays) = before.stream_and_replays(name).await?;
         Box::pin(count((&stream, &replays), coverage, wanted, reporter.begin("reading the stream"))).await
     }
 }
@@ -212,12 +211,9 @@ pub(super) fn check_drop(
 
 /// Waits until the dispatcher has noticed a dropped type. A backfill can give only the events that it reads after that.
 pub(super) async fn wait_for_drop(tables: &ConsumerTables, name: &str, crew: Option<&Crew>) -> Result<(), Fault> {
-    let deadline = Instant::now() + FOR_DISPATCHER;
-    while crew.and_then(report_of).is_some_and(|report| report.runs_backfills)
-        && Instant::now() < deadline
-        && tables.coverage(name).await?.is_some_and(|coverage| !coverage.unnoticed_drops().is_empty())
-    {
-        sleep(POLL).await;
+    if crew.and_then(report_of).is_some_and(|report| report.runs_backfills) {
+        let is_noticed = |coverage: &Option<Coverage>| coverage.iter().all(|known| known.unnoticed_drops().is_empty());
+        poll(FOR_DISPATCHER, || tables.coverage(name), is_noticed).await?;
     }
     Ok(())
 }

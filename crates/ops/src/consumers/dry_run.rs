@@ -5,6 +5,7 @@ use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_stream::Event;
+use waljet_stream::reader::Stream;
 
 use super::Consumers;
 use super::backfill::about_unfinished;
@@ -62,14 +63,18 @@ impl<'a> DryRun<'a> {
         let Some(declaration) = self.declaration else { return (0, None) };
         let Some(remark) = about_unfinished(declaration, pattern) else { return (0, None) };
         let counting = Box::pin(async {
-            let stream = self.row.map_or(self.named_stream(), |row| &row.stream);
-            let stream = self.consumers.streams.events(stream, ">").await?;
-            let replays = self.tables.accepted_replays(&declaration.name).await?;
+            let (stream, replays) = self.stream_and_replays(&declaration.name).await?;
             let coverage = self.tables.coverage(&declaration.name).await?.unwrap_or_default();
             let is_meant = |kind: &str, tenant: Option<&str>| matches_pattern(pattern, kind) && is_meant(kind, tenant);
             Box::pin(count_remaining((&stream, &replays), &coverage, &is_meant)).await
         });
         Loss::count(effect, counting).await.events().map_or((0, Some(remark)), |count| (count, None))
+    }
+
+    /// Opens its whole stream, and reads the replays whose copies it gets.
+    pub(super) async fn stream_and_replays(self, name: &str) -> Result<(Stream, Vec<String>), Fault> {
+        let stream = self.row.map_or(self.named_stream(), |row| &row.stream);
+        Ok((self.consumers.streams.events(stream, ">").await?, self.tables.accepted_replays(name).await?))
     }
 
     fn named_stream(self) -> &'a str {

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
 use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
 use waljet_fault::{Fault, command, plain_text, shell_option};
@@ -14,6 +13,7 @@ use waljet_job::{Failure, halt};
 use super::Consumers;
 use super::causes::{ALL_TYPES, resume_command};
 use super::location::{Location, locate};
+use super::polling::poll_declaration;
 use super::reading::report_of;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::{Operation, Outcome};
@@ -21,8 +21,6 @@ use crate::{Operation, Outcome};
 /// The longest pattern, in bytes, and the most pauses. A consumer has the same limits for its declared types.
 const LONGEST_PATTERN: usize = 255;
 const MOST_PAUSES: usize = 1000;
-/// The pause between two looks for the dispatcher's confirmation.
-const POLL: Duration = Duration::from_millis(100);
 
 /// What is paused or resumed.
 #[derive(Clone, Copy, Debug)]
@@ -131,29 +129,27 @@ impl<'a> PauseRequest<'a> {
 
 /// Waits until the running dispatcher follows the declaration. Without a dispatcher, there is nothing to wait for.
 async fn confirmation(tables: &ConsumerTables, request: PauseRequest<'_>) -> Result<Outcome<PauseChange>, Failure> {
-    let (name, deadline) = (request.name, Instant::now() + request.patience);
-    loop {
-        let declaration = tables.declarations().await?.into_iter().find(|row| row.name == name);
-        let Some(DeclarationRow { crew, pauses: Some(pauses), .. }) = declaration else {
-            return Err(halt(CONSUMER, format!("consumer {name:?} was removed in the meantime")).into());
-        };
-        let report = crew.as_ref().and_then(report_of);
-        let confirmed = report.as_ref().is_some_and(|report| {
-            let has_all = |these: &[String], those: &[String]| those.iter().all(|pause| these.contains(pause));
-            let (followed, wanted) = (&report.paused_types, &pauses.types);
-            report.resumes == pauses.resumes && has_all(followed, wanted) && has_all(wanted, followed)
-        });
-        let (name, pattern) = (name.to_owned(), request.pattern().to_owned());
-        let outcome = Outcome::of(PauseChange { name, pattern, paused_types: pauses.types, confirmed });
-        if confirmed {
-            return Ok(outcome);
-        } else if crew.is_none() {
-            return Ok(outcome.remark("no dispatcher serves the consumer now; the next one follows the change"));
-        } else if Instant::now() >= deadline {
-            return Ok(outcome.missing(vec![not_confirmed(request, report.is_some())]));
-        }
-        sleep(POLL).await;
-    }
+    let name = request.name;
+    let is_settled = |row: &DeclarationRow| row.crew.is_none() || is_followed(row);
+    let declaration = poll_declaration((tables, name), request.patience, is_settled).await?;
+    let confirmed = declaration.as_ref().is_some_and(is_followed);
+    let Some(DeclarationRow { crew, pauses: Some(pauses), .. }) = declaration else {
+        return Err(halt(CONSUMER, format!("consumer {name:?} was removed in the meantime")).into());
+    };
+    let (name, pattern) = (name.to_owned(), request.pattern().to_owned());
+    let outcome = Outcome::of(PauseChange { name, pattern, paused_types: pauses.types, confirmed });
+    Ok(match crew {
+        None => outcome.remark("no dispatcher serves the consumer now; the next one follows the change"),
+        Some(_) if confirmed => outcome,
+        Some(crew) => outcome.missing(vec![not_confirmed(request, report_of(&crew).is_some())]),
+    })
+}
+
+fn is_followed(DeclarationRow { crew, pauses, .. }: &DeclarationRow) -> bool {
+    let Some((report, pauses)) = crew.as_ref().and_then(report_of).zip(pauses.as_ref()) else { return false };
+    let has_all = |these: &[String], those: &[String]| those.iter().all(|pause| these.contains(pause));
+    let (followed, wanted) = (&report.paused_types, &pauses.types);
+    report.resumes == pauses.resumes && has_all(followed, wanted) && has_all(wanted, followed)
 }
 
 fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pauses: bool) -> Fault {

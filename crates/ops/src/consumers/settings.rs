@@ -5,10 +5,10 @@ use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, NewPos
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, command};
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_job::halt;
+use waljet_job::{Reporter, halt};
+use waljet_stream::JournalEnd;
 
 use super::Consumers;
-use super::skip::wait_for_journal;
 use crate::error::CONSUMER;
 use crate::{Effect, Operation, Outcome};
 
@@ -52,11 +52,18 @@ pub struct Binding {
 
 impl Consumers {
     /// Lets a consumer read another stream. If it reads that one already, this only records the stream's name.
-    pub fn move_to<'a>(&'a self, request: MoveRequest<'a>, effect: Effect) -> Operation<'a, Move> {
+    pub fn move_to<'a>(
+        &'a self,
+        request: MoveRequest<'a>,
+        effect: Effect,
+        reporter: &'a dyn Reporter,
+    ) -> Operation<'a, Move> {
         Box::pin(async move {
             let MoveRequest { name, stream, since } = request;
             let (tables, name, consumer) = self.with_settings(name).await?;
             let name = &*name;
+            let gets_position = effect.is_confirmed() && consumer.as_ref().is_some_and(|row| row.stream != stream);
+            let lock = if gets_position { Some(tables.hold_clean_up(stream, reporter).await?) } else { None };
             let times = self.streams.times(stream).await.map_err(|fault| {
                 if fault.code == STREAM_MISSING && !self.relay.has_own_broker {
                     fault.hint("name a stream of the server in nats.url")
@@ -90,10 +97,10 @@ impl Consumers {
                 Some(time) => times.last_before(time).await?,
                 None => times.first - 1,
             };
-            if moved {
+            if let Some(lock) = lock {
                 let (created, stored_at) = (times.created.unwrap_or(Timestamp(0)), times.stored_at(sequence).await?);
-                wait_for_journal(&tables, stream, sequence).await?;
-                tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at }).await?;
+                JournalEnd::wait_for(sequence, || tables.journal_end(stream)).await?;
+                lock.during(tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at })).await?;
             }
             let twice = "if the new stream has events that the consumer has processed in the old one, they take effect \
                 again; --since TIME begins after them. Its waiting events and dead letters stay";

@@ -6,30 +6,26 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 use waljet_dispatch::Skip;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::{check_pattern, patterns_overlap};
 use waljet_fault::Remedy::StartDispatcher;
 use waljet_fault::{Fault, command, shell_operand};
 use waljet_job::{halt, now};
-use waljet_stream::Event;
+use waljet_stream::{Event, JournalEnd};
 
 use super::Consumers;
 use super::dry_run::DryRun;
+use super::polling::poll_declaration;
 use super::reading::report_of;
 use super::unread::{Sequences, Unread};
+use super::workers::with_first_report;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
 use crate::{Caller, Effect, Operation, Outcome};
 
-/// The pause between two looks for the dispatcher's confirmation, or at the journal.
-const POLL: Duration = Duration::from_millis(100);
 /// How long the dispatcher may be silent.
 const PATIENCE: Duration = Duration::from_secs(30);
-
-/// How long a command waits for the journal, which is usually a second behind.
-const FOR_JOURNAL: Duration = Duration::from_secs(5);
 
 /// Which events are given up.
 #[derive(Clone, Debug)]
@@ -68,6 +64,7 @@ impl Consumers {
         Box::pin(async move {
             let SkipRequest { name, pattern, tenant, caller } = request;
             let (tables, declaration, consumer) = self.declared(name).await?;
+            let declaration = with_first_report(&tables, declaration).await?;
             let name = &*declaration.name;
             check_type(name, pattern, &declaration.types)?;
             let before =
@@ -103,7 +100,7 @@ impl Consumers {
             let events = earlier + in_stream.count() + in_database;
             let skipped = effect.is_confirmed();
             if skipped {
-                wait_for_journal(&tables, &consumer.stream, skip.to).await?;
+                JournalEnd::wait_for(skip.to, || tables.journal_end(&consumer.stream)).await?;
                 tables.write_skip(&consumer, &skip).await?;
                 confirmation(&tables, name, &skip).await?;
                 tables.discard_skipped(&consumer, &skip).await?;
@@ -158,26 +155,14 @@ fn check_type(name: &str, pattern: &str, declared: &[String]) -> Result<(), Faul
     Ok(())
 }
 
-/// Waits until the sequences up to `last` would mean the same events in the next store of `waljet serve`.
-pub(super) async fn wait_for_journal(tables: &ConsumerTables, stream: &str, last: u64) -> Result<(), Fault> {
-    let deadline = Instant::now() + FOR_JOURNAL;
-    while Instant::now() < deadline
-        && tables.journal_end(stream).await?.is_some_and(|end| end.is_built_in && end.sequence < last)
-    {
-        sleep(POLL).await;
-    }
-    Ok(())
-}
-
 /// Waits until the running dispatcher follows a skip. The next dispatcher does so from its start.
 async fn confirmation(tables: &ConsumerTables, name: &str, skip: &Skip) -> Result<(), Fault> {
-    let deadline = Instant::now() + PATIENCE;
-    while Instant::now() < deadline {
-        let crew = tables.declarations().await?.into_iter().find(|row| row.name == name).and_then(|row| row.crew);
-        if crew.is_none_or(|crew| report_of(&crew).is_some_and(|report| report.last_skip >= Some(skip.skip_id))) {
-            return Ok(());
-        }
-        sleep(POLL).await;
+    let is_followed = |row: &DeclarationRow| {
+        let last_skip = |crew| report_of(crew).and_then(|report| report.last_skip);
+        row.crew.as_ref().is_none_or(|crew| last_skip(crew) >= Some(skip.skip_id))
+    };
+    if poll_declaration((tables, name), PATIENCE, is_followed).await?.as_ref().is_none_or(is_followed) {
+        return Ok(());
     }
     let what = format!(
         "the skip is stored, but the dispatcher of consumer {name:?} has not confirmed it within {} s, so the \

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::matches_pattern;
@@ -14,6 +13,7 @@ use super::Consumers;
 use super::backfill::{check_drop, wait_for_drop};
 use super::dry_run::DryRun;
 use super::location::{Location, locate};
+use super::polling::poll_declaration;
 use super::reading::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
 use crate::loss::Loss;
@@ -22,9 +22,8 @@ use crate::{Effect, Operation, Outcome};
 /// A dispatcher that has just started needs a moment to find a gap.
 const GAP_WAIT: Duration = Duration::from_secs(3);
 
-/// A change of the owner takes at most a lease. The pause between two looks at it follows.
+/// A change of the owner takes at most a lease.
 const OWNER_WAIT: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(100);
 
 /// What an operator says about a gap.
 #[derive(Clone, Copy, Debug)]
@@ -76,15 +75,11 @@ impl Consumers {
     /// Lets a consumer continue after the gap at which its dispatcher has stopped.
     pub fn accept_gap<'a>(&'a self, decision: GapDecision<'a>, effect: Effect) -> Job<'a, Outcome<GapAcceptance>> {
         Box::pin(async move {
-            let (tables, mut declaration, consumer) = self.declared(decision.name).await?;
+            let (tables, declaration, consumer) = self.declared(decision.name).await?;
             let name = &*declaration.name.clone();
             let decision = GapDecision { name, ..decision };
-            let deadline = Instant::now() + GAP_WAIT;
-            while declaration.gap.is_none() && Instant::now() < deadline {
-                sleep(GAP_WAIT / 10).await;
-                declaration =
-                    tables.declarations().await?.into_iter().find(|row| row.name == name).unwrap_or(declaration);
-            }
+            let with_gap = poll_declaration((&tables, name), GAP_WAIT, |row| row.gap.is_some()).await?;
+            let declaration = with_gap.unwrap_or(declaration);
             let Some(gap) = declaration.gap.clone() else {
                 let what = format!("no dispatcher has stopped at a gap of consumer {name:?}");
                 let hint =
@@ -170,22 +165,22 @@ impl Consumers {
 }
 
 /// Reads a declaration again while its owner changes, since running workers seem to be missing then.
-pub(super) async fn with_known_workers(
-    tables: &ConsumerTables,
-    mut row: DeclarationRow,
-) -> Result<DeclarationRow, Fault> {
-    let is_unsure = |row: &DeclarationRow| {
-        // Until a new owner has written its first report, the row shows the workers that the former one knew.
-        let awaits_workers = |crew| report_of(crew).is_none_or(|report| report.awaits_workers);
-        row.is_between_owners || row.crew.as_ref().is_some_and(awaits_workers)
+pub(super) async fn with_known_workers(tables: &ConsumerTables, row: DeclarationRow) -> Result<DeclarationRow, Fault> {
+    let are_known = |row: &DeclarationRow| {
+        let awaits_workers = row.crew.as_ref().and_then(report_of).is_some_and(|report| report.awaits_workers);
+        is_up_to_date(row) && !row.is_between_owners && !awaits_workers
     };
-    let deadline = Instant::now() + OWNER_WAIT;
-    while is_unsure(&row) && Instant::now() < deadline {
-        sleep(POLL).await;
-        let Some(again) = tables.declarations().await?.into_iter().find(|again| again.name == row.name) else { break };
-        row = again;
-    }
-    Ok(row)
+    Ok(poll_declaration((tables, &row.name), OWNER_WAIT, are_known).await?.unwrap_or(row))
+}
+
+/// Reads a declaration again until it shows what a new owner can do.
+pub(super) async fn with_first_report(tables: &ConsumerTables, row: DeclarationRow) -> Result<DeclarationRow, Fault> {
+    Ok(poll_declaration((tables, &row.name), OWNER_WAIT, is_up_to_date).await?.unwrap_or(row))
+}
+
+/// Until a new owner has written its first report, the row shows the workers that the former one knew.
+fn is_up_to_date(row: &DeclarationRow) -> bool {
+    row.crew.as_ref().is_none_or(|crew| report_of(crew).is_some())
 }
 
 /// Lets a consumer continue that has stopped at a type which may be older than its declaration.

@@ -40,14 +40,6 @@ impl ConnectOptions {
         self.common = Some(Arc::new(Common::<Control>::new()));
     }
 
-    /// Returns the options for a request that needs a new connection.
-    #[must_use]
-    pub fn without_common_connection(&self) -> Self {
-        let mut options = self.clone();
-        options.common = None;
-        options
-    }
-
     /// Returns whether the process should keep as few connections open as it can.
     #[must_use]
     pub fn has_common_connection(&self) -> bool {

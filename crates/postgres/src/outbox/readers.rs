@@ -34,9 +34,19 @@ pub async fn reader_positions(
     stream: &str,
     target_replays: Option<&[String]>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
-    const CONTEXT: &str = "read the positions of consumers and targets";
     let connection = Reopening::common(database);
     let control = connection.turn(Control::connect(database)).await?;
+    let all = positions_in(&control, stream, target_replays).await?;
+    control.keep();
+    Ok(all)
+}
+
+pub(super) async fn positions_in(
+    control: &Control,
+    stream: &str,
+    target_replays: Option<&[String]>,
+) -> Result<Vec<ReaderPosition>, Fault> {
+    const CONTEXT: &str = "read the positions of consumers and targets";
     let has = |table| format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}')");
     let sql = format!(
         "SELECT {} AS has_consumers, {} AS has_targets, EXISTS (
@@ -81,7 +91,6 @@ pub async fn reader_positions(
     {
         all.push(position(row, replays.to_vec())?);
     }
-    control.keep();
     Ok(all)
 }
 

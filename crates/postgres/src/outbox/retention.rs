@@ -66,6 +66,8 @@ pub struct CleanUp<'a> {
     pub keep: Duration,
     /// Rows that were written before this time stay. It needs `created_at`.
     pub since: Option<Timestamp>,
+    /// Rows that were written since this time stay, and so do partitions that end after it.
+    pub until: Option<Timestamp>,
     /// The snapshot of a checkpoint. All rows that are visible in it are stored.
     pub stored: &'a str,
     /// The ids of dead letters, and of events that wait for one. Their rows are kept.
@@ -79,12 +81,20 @@ impl CleanUp<'_> {
         format!("clean up {}", self.table)
     }
 
+    /// Returns the time before which rows are old enough, as SQL.
+    fn cut_off(&self) -> String {
+        let by_age = format!("now() - interval '1 second' * {}", self.keep.as_secs_f64());
+        match self.until {
+            Some(until) => format!("least({by_age}, {})", timestamptz(until)),
+            None => by_age,
+        }
+    }
+
     /// Returns the condition for rows that may be deleted.
     fn condition(&self) -> String {
         let mut all = vec![format!("({})", Snapshot::new(self.stored).is_deletable(self.xid))];
         if let Some(created_at) = self.created_at {
-            let keep = self.keep.as_secs_f64();
-            all.push(format!("{} < now() - interval '1 second' * {keep}", quote_ident(created_at)));
+            all.push(format!("{} < {}", quote_ident(created_at), self.cut_off()));
             let is_later = |since| format!("{} >= {}", quote_ident(created_at), timestamptz(since));
             all.extend(self.since.map(is_later));
         }
@@ -423,9 +433,9 @@ impl Cleaner {
     async fn due_partitions(&self, clean_up: &CleanUp<'_>) -> Result<Vec<Partition>, Fault> {
         let table = clean_up.table;
         let ended = format!(
-            "{} SELECT name, quoted FROM parts WHERE stop < now() - interval '1 second' * {} ORDER BY stop",
+            "{} SELECT name, quoted FROM parts WHERE stop < {} ORDER BY stop",
             parts(table),
-            clean_up.keep.as_secs_f64()
+            clean_up.cut_off()
         );
         let mut due = Vec::new();
         for row in self.control.rows(&format!("look for old partitions of {table}"), &ended).await? {
@@ -557,6 +567,7 @@ mod tests {
             keep: Duration::from_secs(90),
             stored: "5:9:6",
             since: None,
+            until: None,
             dead: vec!["a'b"],
             polled: None,
         };

@@ -206,11 +206,11 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
         }
         Some(Command::Rewind { since, before_declaration, consumer: Named { name, yes } }) => {
             let request = RewindRequest { name, since: *since, before_declaration: *before_declaration };
-            print(wait(consumers.rewind(request, effect(*yes)))?, args.json, rewind)
+            print(wait(consumers.rewind(request, effect(*yes), &Terminal))?, args.json, rewind)
         }
         Some(Command::Move { stream, since, consumer: Named { name, yes } }) => {
             let request = MoveRequest { name, stream, since: *since };
-            print(wait(consumers.move_to(request, effect(*yes)))?, args.json, move_to)
+            print(wait(consumers.move_to(request, effect(*yes), &Terminal))?, args.json, move_to)
         }
         Some(Command::Bind { name, role, .. }) => {
             print(wait(consumers.bind(name, role.as_deref()))?, args.json, |of| {

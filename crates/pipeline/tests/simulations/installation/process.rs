@@ -188,13 +188,13 @@ impl Installation {
             return;
         }
         self.expired_to.set(last.max(self.expired_to.get()));
+        expire(&self.journal, &self.world.broker, (Duration::ZERO, Timestamp(i64::MAX)), last).await.unwrap();
         if self.deletes_rows {
             for row in &mut self.world.server.lock().unwrap().committed[OLD_ROWS..] {
                 row.deleted |= visible.shows(row.xmin);
             }
             trim(&self.journal, &mut self.world.clone(), Duration::ZERO, last).await.unwrap();
         }
-        expire(&self.journal, &self.world.broker, (Duration::ZERO, Timestamp(i64::MAX)), last).await.unwrap();
     }
 }
 
