@@ -165,32 +165,25 @@ def test_10000_tenants_have_limits_of_their_own(trial: Trial, size: int) -> None
     trial.finish(events)
 
 
-class BacklogWasMoved(Exception):
-    """An expected failure accepts only this one, so it hides no lost or repeated effect."""
-
-
-MOVES_BACKLOG = pytest.mark.xfail(
-    raises=BacklogWasMoved, reason="the dispatcher moves the backlog of two slow handlers"
-)
-
-
 @pytest.mark.parametrize(
-    ("kinds", "size", "seconds"),
+    ("kinds", "size", "aggregates", "seconds"),
     [
-        (["first"], 20_000, 0),
-        pytest.param(["first", "second"], 10_000, 0.05, marks=MOVES_BACKLOG),
+        (["first"], 20_000, 1000, 0),
+        (["first", "second"], 10_000, 1000, 0.05),
+        (["first", "second"], 10_000, 10_000, 0.05),
         # These handlers are slow only on a busy machine.
-        pytest.param(["first", "second"], 20_000, 0, marks=MOVES_BACKLOG(strict=False)),
+        (["first", "second"], 20_000, 1000, 0),
     ],
 )
-def test_a_plain_backlog_stays_in_the_stream(trial: Trial, kinds: list[str], size: int, seconds: float) -> None:
+def test_a_plain_backlog_stays_in_the_stream(
+    trial: Trial, kinds: list[str], size: int, aggregates: int, seconds: float
+) -> None:
     trial.service.sql(COUNT_STORED_EVENTS)
     trial.deploy(*BOTH)
-    events = [Event(f"a-{n % 1000}", {"sleep": seconds}, kinds[n % 3 % len(kinds)]) for n in range(size)]
+    events = [Event(f"a-{n % aggregates}", {"sleep": seconds}, kinds[n % 3 % len(kinds)]) for n in range(size)]
     work_off(trial, events)
     trial.finish(events)
-    if moved := trial.service.sql("SELECT count(*) FROM stored")[0][0]:
-        raise BacklogWasMoved(f"{moved} of {size} events were copied into the database")
+    assert trial.service.sql("SELECT count(*) FROM stored") == [(0,)]
 
 
 def work_off(trial: Trial, events: list[Event]) -> None:

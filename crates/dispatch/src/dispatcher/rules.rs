@@ -471,7 +471,7 @@ impl<M> Dispatch<M> {
             self.prefetch.request_review();
         }
         if verdict.is_done() {
-            self.gates.committed(pass);
+            self.gates.committed(pass, verdict.task().time_for_event());
         } else if matches!(verdict.answer(), Answer::Failed(Failure::Conflict, _)) {
             self.gates.conflict(pass, verdict.task().number, self.tasks.last_number());
         }

@@ -3,6 +3,7 @@
 //! The other simulations show that no fault loses or repeats an event. This one shows *when* events start: it records
 //! each call that a provider gets, also across takeovers. The limits of memory are the real ones.
 
+mod backlogs;
 mod deployments;
 mod fairness;
 mod limits;

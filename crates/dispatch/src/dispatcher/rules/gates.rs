@@ -149,6 +149,11 @@ impl Gates {
         !self.paused_types.is_empty() || self.all.values().any(is_hindered)
     }
 
+    /// Returns the limit of a handler, if its events wait for `rate` or `max_running`.
+    pub(super) fn exhausted_limit(&self, id: GateId, now: Time) -> Option<LimitId> {
+        self.get(id).filter(|gate| gate.is_limited(now)).map(Gate::limit)
+    }
+
     pub(super) fn have_limit_per_tenant(&self) -> bool {
         self.all.values().any(|gate| gate.quota().is_per_tenant)
     }
@@ -206,9 +211,9 @@ impl Gates {
         self.update(pass.gate, |gate| gate.end_trial(pass.scope));
     }
 
-    /// A task is done.
-    pub(super) fn committed(&mut self, pass: Pass) {
-        self.update(pass.gate, Gate::committed);
+    /// A task is done, and has taken so long for each of its events.
+    pub(super) fn committed(&mut self, pass: Pass, time_for_event: Duration) {
+        self.update(pass.gate, |gate| gate.committed(time_for_event));
     }
 
     /// A call has ended without an error. If that ends an outage, it returns which failed events should be tried at

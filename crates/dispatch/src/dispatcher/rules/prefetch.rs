@@ -2,11 +2,13 @@
 //!
 //! From time to time, a *review* goes through the queues. It loads the events whose turn is near, and chooses the lanes
 //! for the [`trials`] of handlers that are down. If the [`lookahead`] has seen an event in the stream that could start,
-//! the review moves the events in its way into the database.
+//! the review moves the events in its way into the database, unless that event belongs to the same [`mix`] as those.
 //!
 //! All this decides only where an event waits. It gets the flow's [`Schedule`], which cannot finish or discard an event.
 
 mod lookahead;
+mod mix;
+mod predecessors;
 mod trials;
 
 use std::collections::BTreeSet;
@@ -17,6 +19,7 @@ use waljet_engine::rules::{Flow, Queue, QueuePosition, Schedule, Tenant, Time};
 
 use self::lookahead::Lookahead;
 pub(crate) use self::lookahead::{Progress, Sighting};
+use self::mix::Mix;
 use self::trials::Candidates;
 use super::clock::{Beat, Clock};
 use super::declared::Declared;
@@ -44,6 +47,7 @@ const READ_AHEAD: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Prefetch {
     lookahead: Lookahead,
+    mix: Mix,
     /// The most events that are moved into the database, so that others can start.
     max_moved_events: usize,
     /// Whether something has happened that needs a review.
@@ -93,13 +97,17 @@ impl Prefetch {
 
     /// Takes what the scout has seen.
     pub(super) fn sight<M>(&mut self, flow: &Flow<M>, sighting: Sighting, declared: &Declared<M>) {
-        let is_wanted = declared.wants(&sighting.kind, sighting.committed);
+        let is_wanted = sighting.sequence > flow.last_read() && declared.wants(&sighting.kind, sighting.committed);
+        if is_wanted {
+            self.mix.add(&sighting.kind, sighting.sequence, flow.last_read());
+        }
         self.lookahead.sight(flow, sighting, is_wanted);
     }
 
     /// Forgets what the scout has seen, because it has to tell tenants apart from now on.
     pub(super) fn forget_sightings(&mut self) {
         self.lookahead.begin_again();
+        self.mix = Mix::default();
     }
 }
 
@@ -134,8 +142,7 @@ impl Prefetch {
         review.visits += queues.len();
 
         let demand = review.demand(schedule, &served);
-        self.lookahead.look(schedule, |kind, tenant| review.would_start_soon(schedule, kind, tenant, &demand));
-        if self.lookahead.holds_back() && schedule.is_nearly_full() {
+        if self.finds_event_to_let_pass(schedule, &mut review, &demand) && schedule.is_nearly_full() {
             schedule.clear_the_way(now, self.max_moved_events);
         }
         for gate in review.gates.need_trials().collect::<Vec<_>>() {
@@ -153,6 +160,27 @@ impl Prefetch {
         self.at_the_latest = Some(now + LONGEST_REST.max(rest * 3));
         self.read_to = schedule.last_read();
         true
+    }
+
+    /// Returns whether an unread event is held back, and should overtake the events in memory.
+    fn finds_event_to_let_pass<M>(
+        &mut self,
+        schedule: &Schedule<'_, M>,
+        review: &mut Review<'_, M>,
+        demand: &Demand,
+    ) -> bool {
+        let workers = review.workers;
+        let exhausted = demand.busy.iter().filter_map(|id| review.gates.exhausted_limit(*id, review.now)).collect();
+        let mut competitors = self.mix.competitors(schedule.last_read(), review.gates, workers, &exhausted);
+        // A backlog in the database goes first, so the stream would stand still.
+        if review.declared.is_fair() || schedule.has_backlog() {
+            competitors.clear();
+        }
+        self.lookahead.look(
+            schedule,
+            |kind, tenant| review.would_start_soon(schedule, kind, tenant, demand),
+            |kind| workers.route(kind).is_some_and(|route| !competitors.contains(&route.gate)),
+        )
     }
 
     /// Notes what has happened since the last review, and returns whether it is time for the next one.

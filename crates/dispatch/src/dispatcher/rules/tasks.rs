@@ -392,6 +392,11 @@ impl Tasks {
 }
 
 impl Task {
+    /// Returns how long it has taken for each of its events, once it has ended.
+    pub(super) fn time_for_event(&self) -> Duration {
+        self.took / self.locations().count().max(1) as u32
+    }
+
     /// Returns all its events.
     pub(super) fn locations(&self) -> impl Iterator<Item = EventLocation> {
         self.runs.iter().flat_map(|run| &run.locations).copied()

@@ -6,7 +6,7 @@ use waljet_engine::rules::Failure;
 use super::{Call, Service, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{Handler, Quota};
 
-fn sharing(handler: Handler) -> Handler {
+pub(super) fn sharing(handler: Handler) -> Handler {
     Handler { limit: Some("mailer".to_owned()), ..handler }
 }
 

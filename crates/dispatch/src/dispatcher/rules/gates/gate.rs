@@ -18,6 +18,8 @@ use super::outage::{Outage, Trial};
 const LIMITED_FOR: Duration = Duration::from_secs(3);
 /// New workers make the failed events of a handler due at most once in this time.
 const BETWEEN_DEPLOYMENTS: Duration = Duration::from_secs(60);
+/// The time of a handler's calls is averaged over about so many of them.
+const AVERAGED_CALLS: u32 = 32;
 
 /// Orders the handlers whose events wait, and the queues of one handler. The first field that differs decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +56,8 @@ pub(crate) struct Gate {
     next_deployment: Time,
     /// Until when the handler counts as limited, because an event has had to wait for `rate` or `max_running`.
     limited_until: Time,
+    /// A moving average of how long its successful calls take for an event.
+    time_for_event: Option<Duration>,
 }
 
 /// Whether a call may start.
@@ -84,6 +88,11 @@ impl Gate {
             self.note_limited(now);
         }
         has_room
+    }
+
+    /// Returns whether an event has just had to wait for `rate` or `max_running`.
+    pub(super) fn is_limited(&self, now: Time) -> bool {
+        self.limited_until > now
     }
 
     fn note_limited(&mut self, held_until: Time) {
@@ -118,6 +127,10 @@ impl Gate {
 
     pub(crate) fn quota(&self) -> Quota {
         self.quota
+    }
+
+    pub(crate) fn time_for_event(&self) -> Option<Duration> {
+        self.time_for_event
     }
 
     /// Returns whether its tasks have to start as soon as they are sent, so that none may wait in a worker's queue.
@@ -203,7 +216,9 @@ impl Gate {
         ended.iter().flatten().any(Outage::is_down)
     }
 
-    pub(super) fn committed(&mut self) {
+    pub(super) fn committed(&mut self, time_for_event: Duration) {
+        let before = self.time_for_event.unwrap_or(time_for_event);
+        self.time_for_event = Some((before * (AVERAGED_CALLS - 1) + time_for_event) / AVERAGED_CALLS);
         self.contention.succeeded();
     }
 
@@ -307,7 +322,7 @@ impl Gate {
         } else if self.contention.is_active() {
             Some(Hindrance::Conflicts)
         } else {
-            (self.limited_until > now).then_some(Hindrance::Limited)
+            self.is_limited(now).then_some(Hindrance::Limited)
         }
     }
 

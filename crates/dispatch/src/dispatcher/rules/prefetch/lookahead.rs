@@ -6,7 +6,8 @@
 //! events of each type and tenant.
 //!
 //! A noted event is *held back* if its handler could take it soon and has nothing else to do. With `fair` or `per`,
-//! it is enough that its tenant has nothing else. For as long as one is held back, [`Prefetch`](super::Prefetch) moves events.
+//! it is enough that its tenant has nothing else. The same must hold for its unread [`Predecessors`]. For as long as
+//! one is held back, [`Prefetch`](super::Prefetch) reads on, and moves the events in its way.
 
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
@@ -16,9 +17,12 @@ use waljet_engine::rules::{Flow, Tenant};
 
 use super::super::clock::{Beat, Clock};
 use super::super::workers::{Worker, Workers};
+use super::predecessors::{Aggregates, Kinds, Predecessors};
 
 /// How many events are noted for a type and tenant.
 const NOTED: usize = 4;
+/// For how many sets of predecessors it is noted that there are more.
+const DROPPED: usize = 16;
 /// For how many types and tenants events are noted. Beyond that, further tenants count as one, and beyond twice that,
 /// further types are not noticed.
 const MOST_NOTED: usize = 20_000;
@@ -59,37 +63,56 @@ pub(crate) struct Progress {
     pub(crate) is_fair: bool,
 }
 
+/// An unread event.
+#[derive(Debug)]
+struct Note {
+    sequence: u64,
+    key: Arc<str>,
+    predecessors: Predecessors,
+}
+
 /// What the scout has seen of one type and tenant.
 #[derive(Debug, Default)]
 struct Notes {
-    /// The sequences and keys of the last events, each of another aggregate.
-    events: Vec<(u64, Arc<str>)>,
-    /// The sequence of the last event that had no room there, although it could have started.
-    last_dropped: u64,
+    /// The last events.
+    events: Vec<Note>,
+    /// The events that had no room there, and no earlier event in the flow: the types of their predecessors, each set
+    /// with the sequence of the last such event.
+    dropped: Vec<(Kinds, u64)>,
 }
 
 impl Notes {
-    fn add<M>(&mut self, flow: &Flow<M>, sequence: u64, key: Arc<str>) {
-        // Of an aggregate, only one event can start. The note of its last one stays until all of them are read.
-        self.events.retain(|(sequence, noted)| *sequence > flow.last_read() && *noted != key);
-        self.events.push((sequence, key));
-        if self.events.len() > NOTED {
-            // The newest note always stays, since its aggregate may be free when all others are read.
-            match self.events.iter().take(NOTED).position(|(_, key)| flow.has_events_of(key)) {
-                Some(has_to_wait) => drop(self.events.remove(has_to_wait)),
-                None => self.last_dropped = self.events.remove(0).0,
-            }
+    fn add<M>(&mut self, flow: &Flow<M>, new: Note) {
+        let kinds = |note: &Note| note.predecessors.unread_kinds(flow.last_read());
+        // An event stands for the earlier ones of its aggregate that wait for the same types.
+        self.events.retain(|old| old.sequence > flow.last_read() && (old.key != new.key || kinds(old) != kinds(&new)));
+        self.events.push(new);
+        if self.events.len() <= NOTED {
+            return;
         }
+        // The newest note always stays, since its aggregate may be free when all others are read.
+        if let Some(has_to_wait) = self.events.iter().take(NOTED).position(|note| flow.has_events_of(&note.key)) {
+            self.events.remove(has_to_wait);
+            return;
+        }
+        let oldest = self.events.remove(0);
+        self.dropped.retain(|(others, sequence)| *sequence > flow.last_read() && *others != kinds(&oldest));
+        self.dropped.insert(0, (kinds(&oldest), oldest.sequence));
+        // The fewer types an event waits for, the more likely it can start.
+        self.dropped.sort_by_key(|(kinds, _)| kinds.count_ones());
+        self.dropped.truncate(DROPPED);
     }
 
     fn has_unread<M>(&self, flow: &Flow<M>) -> bool {
-        self.last_dropped > flow.last_read() || self.events.iter().any(|(sequence, _)| *sequence > flow.last_read())
+        self.events.last().is_some_and(|note| note.sequence > flow.last_read())
     }
 
-    /// Returns whether one of the unread events does not have to wait for an earlier one of its aggregate.
-    fn could_start<M>(&self, flow: &Flow<M>) -> bool {
-        let is_free = |(sequence, key): &(u64, Arc<str>)| *sequence > flow.last_read() && !flow.has_events_of(key);
-        self.last_dropped > flow.last_read() || self.events.iter().any(is_free)
+    /// Returns the unread events that wait for no event in the flow, each as the types of its predecessors.
+    fn candidates<M>(&self, flow: &Flow<M>) -> impl Iterator<Item = Kinds> {
+        let last_read = flow.last_read();
+        let dropped = self.dropped.iter().filter(move |(_, sequence)| *sequence > last_read);
+        let noted = self.events.iter().filter(move |note| note.sequence > last_read && !flow.has_events_of(&note.key));
+        dropped.map(|(kinds, _)| *kinds).chain(noted.map(move |note| note.predecessors.unread_kinds(last_read)))
     }
 }
 
@@ -97,6 +120,7 @@ impl Notes {
 #[derive(Debug, Default)]
 pub(super) struct Lookahead {
     notes: BTreeMap<(Arc<str>, Tenant), Notes>,
+    aggregates: Aggregates,
     /// The last message that the scout has seen.
     seen_to: u64,
     /// Whether a limit has kept the stream from being read since the last beat.
@@ -137,13 +161,14 @@ impl Lookahead {
         (beat < self.scouts_until).then(|| self.seen_to.max(flow.last_read()))
     }
 
-    /// Takes what the scout has seen. It is noted only if the consumer wants the event.
+    /// Takes what the scout has seen. It is noted only if the event is unread, and the consumer wants it.
     pub(super) fn sight<M>(&mut self, flow: &Flow<M>, sighting: Sighting, is_wanted: bool) {
         let Sighting { sequence, key, kind, tenant, .. } = sighting;
         self.seen_to = sequence;
-        if sequence <= flow.last_read() || !is_wanted {
+        if !is_wanted {
             return;
         }
+        let predecessors = self.aggregates.add(&key, &kind, sequence, flow.last_read());
         let mut name = (kind, tenant.filter(|_| flow.is_by_tenant()));
         if self.notes.len() >= MOST_NOTED && !self.notes.contains_key(&name) {
             name.1 = None;
@@ -151,7 +176,7 @@ impl Lookahead {
                 return;
             }
         }
-        self.notes.entry(name).or_default().add(flow, sequence, key);
+        self.notes.entry(name).or_default().add(flow, Note { sequence, key, predecessors });
     }
 
     /// Decides whether the scout is needed. Call it at each beat.
@@ -173,15 +198,30 @@ impl Lookahead {
             self.scouts_until = clock.beat + LINGER;
         }
         self.notes.retain(|_, notes| notes.has_unread(flow));
+        if self.notes.is_empty() {
+            self.aggregates = Aggregates::default();
+        }
     }
 
     /// Finds out whether a noted event is held back. `would_start_soon` says whether an event of a type and tenant
-    /// would, if it was in memory.
-    pub(super) fn look<M>(&mut self, flow: &Flow<M>, mut would_start_soon: impl FnMut(&Arc<str>, &Tenant) -> bool) {
-        self.holds_back = self.is_needed
-            && self
-                .notes
-                .iter()
-                .any(|((kind, tenant), notes)| notes.could_start(flow) && would_start_soon(kind, tenant));
+    /// would, if it was in memory. Returns whether one of them has a type that `may_overtake` accepts.
+    pub(super) fn look<M>(
+        &mut self,
+        flow: &Flow<M>,
+        mut would_start_soon: impl FnMut(&Arc<str>, &Tenant) -> bool,
+        may_overtake: impl Fn(&Arc<str>) -> bool,
+    ) -> bool {
+        self.holds_back = false;
+        if !self.is_needed {
+            return false;
+        }
+        self.notes.iter().any(|((kind, tenant), notes)| {
+            let mut candidates = notes.candidates(flow).peekable();
+            let is_held_back = candidates.peek().is_some()
+                && would_start_soon(kind, tenant)
+                && candidates.any(|kinds| self.aggregates.names(kinds).all(|other| would_start_soon(other, tenant)));
+            self.holds_back |= is_held_back;
+            is_held_back && may_overtake(kind)
+        })
     }
 }

@@ -1,0 +1,95 @@
+//! Which unread events of its aggregate come before an event that the scout sees.
+//!
+//! The flow does not know them, and yet the event cannot start before they are done. Whatever is forgotten here counts
+//! as absent. That can move events without need, but it holds none back.
+
+use std::collections::HashMap;
+use std::mem::take;
+use std::sync::Arc;
+
+use super::super::handler::stable_hash;
+
+/// The last so many aggregates are remembered, and at most twice as many. That takes about 5 MiB.
+const REMEMBERED: usize = 50_000;
+
+/// A set of types, with a bit for each of the first 64 that the scout has seen.
+pub(super) type Kinds = u64;
+
+/// The earlier events of an aggregate that have other types than the event itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Predecessors {
+    kinds: Kinds,
+    last_sequence: u64,
+}
+
+impl Predecessors {
+    /// Returns their types, unless the flow has read them all.
+    pub(super) fn unread_kinds(self, last_read: u64) -> Kinds {
+        if self.last_sequence > last_read { self.kinds } else { 0 }
+    }
+}
+
+/// The last event that the scout has seen of an aggregate.
+#[derive(Clone, Copy, Debug)]
+struct LastEvent {
+    sequence: u64,
+    kind: Kinds,
+    predecessors: Predecessors,
+}
+
+/// The aggregates that the scout has seen, by the hashes of their keys.
+#[derive(Debug, Default)]
+pub(super) struct Aggregates {
+    kinds: Vec<Arc<str>>,
+    newer: HashMap<u64, LastEvent>,
+    older: HashMap<u64, LastEvent>,
+}
+
+impl Aggregates {
+    /// Takes the next event, and returns its predecessors.
+    pub(super) fn add(&mut self, key: &str, kind: &Arc<str>, sequence: u64, last_read: u64) -> Predecessors {
+        let (key, kind) = (stable_hash(key), self.bit_of(kind));
+        let predecessors = match self.newer.get(&key).or_else(|| self.older.get(&key)) {
+            None => Predecessors::default(),
+            Some(last) if last.kind == kind => last.predecessors,
+            Some(last) => Predecessors {
+                kinds: (last.predecessors.unread_kinds(last_read) | last.kind) & !kind,
+                last_sequence: last.sequence,
+            },
+        };
+        if self.newer.len() >= REMEMBERED {
+            self.older = take(&mut self.newer);
+        }
+        self.newer.insert(key, LastEvent { sequence, kind, predecessors });
+        predecessors
+    }
+
+    /// Returns the types of a set.
+    pub(super) fn names(&self, kinds: Kinds) -> impl Iterator<Item = &Arc<str>> {
+        self.kinds.iter().enumerate().filter(move |(bit, _)| kinds & (1 << bit) != 0).map(|(_, name)| name)
+    }
+
+    fn bit_of(&mut self, kind: &Arc<str>) -> Kinds {
+        if self.kinds.len() < Kinds::BITS as usize && !self.kinds.contains(kind) {
+            self.kinds.push(kind.clone());
+        }
+        self.kinds.iter().position(|known| known == kind).map_or(0, |bit| 1 << bit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn beyond_the_bounds_of_types_and_aggregates_an_event_has_no_predecessors() {
+        let mut aggregates = Aggregates::default();
+        let mut add = |key: usize, kind: usize| aggregates.add(&key.to_string(), &kind.to_string().into(), 1, 0).kinds;
+        (0..70).for_each(|number| _ = add(number, number));
+        assert_eq!((add(63, 0), add(64, 0)), (1 << 63, 0));
+        (100..REMEMBERED + 100).for_each(|key| _ = add(key, 0));
+        assert_eq!(add(1, 0), 1 << 1);
+        (REMEMBERED..2 * REMEMBERED + 100).for_each(|key| _ = add(key, 0));
+        assert_eq!(add(2, 0), 0);
+    }
+}
