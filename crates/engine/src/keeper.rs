@@ -12,8 +12,9 @@ use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
 use crate::database::{
-    Abandoned, CoverageChange, Declaration, DueCursor, DuePage, InventoryPage, Issuer, JobChanges, JobReport, JobTable,
-    Listing, Owned, OwnerStatus, Takeover, add, hold_clean_up, journal_end, look, prepare, store_floor, take_over,
+    Abandoned, CoverageChange, Declaration, DueCursor, DuePage, HandoverChange, InventoryPage, Issuer, JobChanges,
+    JobReport, JobTable, Listing, Owned, OwnerStatus, Takeover, add, hold_clean_up, journal_end, look, prepare,
+    store_floor, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::rules::{Command, EventLocation, Loaded, MovedMark, Opened, Position};
@@ -110,8 +111,8 @@ pub enum Job {
     ChangeCoverage(Owned, CoverageChange<Event>),
     /// Read what the last owner has left for its successor.
     ReadHandover(Owned),
-    /// Leave this JSON for the next owner.
-    HandOver(Owned, String),
+    /// Leave this for the next owner.
+    HandOver(Owned, HandoverChange),
     /// Change and read the long jobs that outlive their owners.
     SyncJobs(Owned, JobChanges),
     /// As a former owner, pass on what workers say about their long jobs.
@@ -163,6 +164,8 @@ pub enum Reply {
     Inventory(InventoryPage),
     /// Its JSON, and its age.
     Handover(Option<(String, Duration)>),
+    /// The handover is written. Says whether the log of waits can be used, if the database was asked that.
+    HandedOver(Option<bool>),
     /// The long jobs, unless their table cannot be used.
     Jobs(Option<JobTable>),
     /// This owner can issue tickets now.
@@ -394,7 +397,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::Due(owned, after) => owned.due(tx, *after).await.map(Reply::Due),
         Job::Inventory(owned, after) => owned.inventory(tx, after).await.map(Reply::Inventory),
         Job::ReadHandover(owned) => owned.handover(tx).await.map(Reply::Handover),
-        Job::HandOver(owned, handover) => owned.hand_over(tx, handover).await.map(done),
+        Job::HandOver(owned, change) => owned.hand_over(tx, change).await.map(Reply::HandedOver),
         Job::SyncJobs(owned, changes) => owned.sync_jobs(tx, changes).await.map(Reply::Jobs),
         Job::ReportJobs(owned, reports) => owned.report_jobs(tx, reports).await.map(done),
         Job::Release(owned) => owned.release(tx).await.map(done),

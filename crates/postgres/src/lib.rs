@@ -62,7 +62,7 @@ pub use setup::grant::journal::{check_journal_reader, journal_grants, journal_gr
 pub use setup::grant::{
     CLEAN_UP, CleansUp, Grant, RoleKind, attempt_grant, check_clean_up, connect_grant, connect_grant_sql,
     consumer_grants, deliverer_grants, dispatcher_grants, grant, let_replicate, long_job_grant, mover_grants,
-    producer_grants, relay_grants, signal_grant, target_grants, timer_grants, watcher_grants,
+    producer_grants, relay_grants, signal_grant, target_grants, timer_grants, wait_log_grant, watcher_grants,
 };
 pub use setup::held_back::WalHolder;
 pub use setup::install::{Done, Outcome, owner_below_superuser, ownership_warning};

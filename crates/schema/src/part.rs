@@ -52,6 +52,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0041_long_jobs",
     "0044_backfills",
     "0045_consumer_names",
+    "0047_wait_log",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -86,6 +87,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0044_backfills.up.sql"),
     "\n",
     include_str!("../migrations/0045_consumer_names.up.sql"),
+    "\n",
+    include_str!("../migrations/0047_wait_log.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

@@ -146,11 +146,14 @@ async fn check_requires_the_grants_of_a_part_only_from_the_role_that_runs_it() -
     follow(&rig, &found(&rig, "postgres-privilege").await?.says(&["cannot dispatch"]).hint).await?;
     ensure!(good(&rig).await?.contains("role \"waljet\" may dispatch"));
 
-    sql_on(&rig, "REVOKE DELETE ON waljet.consumer_job FROM waljet").await?;
-    let checked = good(&rig).await?;
-    let advice = checked.lines().skip_while(|line| !line.contains("cannot hand long jobs over")).nth(1);
-    follow(&rig, advice.context(checked.clone())?).await?;
-    ensure!(!good(&rig).await?.contains("long jobs"));
+    for (table, warning) in [("consumer_job", "cannot hand long jobs over"), ("consumer_wait", "quotas of all tenants")]
+    {
+        sql_on(&rig, &format!("REVOKE DELETE ON waljet.{table} FROM waljet")).await?;
+        let checked = good(&rig).await?;
+        let advice = checked.lines().skip_while(|line| !line.contains(warning)).nth(1);
+        follow(&rig, advice.context(checked.clone())?).await?;
+        ensure!(!good(&rig).await?.contains(warning));
+    }
     Ok(())
 }
 

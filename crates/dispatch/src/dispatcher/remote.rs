@@ -111,7 +111,7 @@ impl RemoteWorkers {
     /// Ends an owner that is drained. Returns its last handover, and what it needs to report about its long jobs.
     pub(super) fn leave(self) -> (Job, (RunningJobs, Post)) {
         let (handover, jobs) = self.rules.leave(self.ownership.since.elapsed());
-        (Job::HandOver(self.post.issuer.owned, serde_json::json!(handover).to_string()), (jobs, self.post))
+        (Job::HandOver(self.post.issuer.owned, handover), (jobs, self.post))
     }
 
     fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
@@ -218,7 +218,7 @@ impl RemoteWorkers {
         let handover = self.rules.take_handover(self.ownership.since.elapsed())?;
         self.being_written.append(&mut self.unwritten);
         self.has_handed_over = true;
-        Some(Job::HandOver(self.post.issuer.owned, serde_json::json!(handover).to_string()))
+        Some(Job::HandOver(self.post.issuer.owned, handover))
     }
 
     fn other_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
@@ -351,8 +351,10 @@ impl Outlet for &mut RemoteWorkers {
                 }
                 self.rules.finish_job_sync(flow, table);
             }
-            // The database does one job at a time, so this is the reply to their handover.
-            Reply::Done if !self.being_written.is_empty() => {
+            Reply::HandedOver(has_log) => {
+                if let Some(has_log) = has_log {
+                    self.rules.note_wait_log(has_log);
+                }
                 let mut written = std::mem::take(&mut self.being_written);
                 written.retain(|assignment| self.rules.is_open(assignment.task));
                 self.send(&written);

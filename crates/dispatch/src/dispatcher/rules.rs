@@ -206,7 +206,7 @@ impl<M> Dispatch<M> {
             self.scheduler.begin_again();
             if self.gates.named_quotas.keep_declared(declaration.types.iter().map(|declared| &declared.pattern)) {
                 self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
-                self.handover.mark_outdated();
+                self.handover.mark_all_outdated();
             }
         }
         self.declared.backfills.note_skips(&declaration.skips);
@@ -243,7 +243,7 @@ impl<M> Dispatch<M> {
         if let Some(resumed) = self.gates.follow_operator(pauses) {
             self.scheduler.begin_again();
             flow.schedule().retry_early(resumed);
-            self.handover.mark_outdated();
+            self.handover.mark_all_outdated();
             self.prefetch.request_review();
         }
     }
@@ -345,6 +345,7 @@ impl<M> Dispatch<M> {
             return;
         }
         self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
+        self.handover.mark_all_outdated();
         self.declared.follow_workers(&self.workers, self.gates.have_limit_per_tenant());
         if self.declared.is_by_tenant() {
             self.tell_tenants_apart(flow);
@@ -400,7 +401,8 @@ impl<M> Dispatch<M> {
     }
 
     fn pause(&mut self, pass: Pass, pause: Duration) {
-        self.gates.pause(pass, self.clock.now + pause);
+        let Some(counter) = self.gates.pause(pass, self.clock.now + pause) else { return };
+        self.handover.note_wait(counter);
         for gate in self.gates.sharing_with(pass.gate).collect::<Vec<_>>() {
             self.gate_has_closed(gate);
         }

@@ -1,24 +1,26 @@
 //! The database, with the rules that the SQL of the crate has.
 
 mod coverage;
+mod handover;
 mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use waljet_engine::database::{Coverage, Declaration, DeclaredType, OperatorPauses, Skip, TicketId};
+use waljet_engine::database::{Coverage, Declaration, DeclaredType, HandoverChange, OperatorPauses, Skip, TicketId};
 use waljet_engine::rules::{
     Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
     Waiting,
 };
 use waljet_schema::waiting::is_no_handler_reason;
 
+use self::handover::StoredHandover;
 use self::jobs::JobRow;
 pub(super) use self::jobs::ticket;
 use super::digest::Digest;
 use super::stream::{Message, id_of};
-use crate::dispatcher::rules::{Beginning, Handover};
+use crate::dispatcher::rules::Beginning;
 
 /// After so many events, a load answers for no further key, as it does after so many bytes.
 const LOADED_AT_ONCE: usize = 150;
@@ -92,8 +94,7 @@ pub(super) struct Database {
     pub(super) skipped: Vec<(usize, u32)>,
     /// A setting of the dispatchers.
     pub(super) max_moved_events: usize,
-    /// The JSON that the last owner has left, and when.
-    handover: Option<(String, Time)>,
+    pub(super) handover: StoredHandover,
     done: BTreeSet<Position>,
     /// The column `id_hash` of these marks.
     id_hashes: BTreeMap<Position, IdHash>,
@@ -124,7 +125,7 @@ impl Database {
     }
 
     pub(super) fn beginning(&self, now: Time) -> Beginning {
-        let handover = self.handover.as_ref().map(|(json, at)| (serde_json::from_str(json).unwrap(), now - *at));
+        let handover = self.handover.read(now);
         let (jobs, owner_lock) = (self.valid_jobs(), self.epoch.cast_signed());
         Beginning {
             declaration: self.declaration(),
@@ -136,11 +137,10 @@ impl Database {
         }
     }
 
-    pub(super) fn hand_over(&mut self, epoch: u64, handover: &Handover, now: Time) {
-        self.digest.add_handover(handover);
-        if epoch == self.epoch {
-            self.handover = Some((serde_json::to_string(handover).unwrap(), now));
-        }
+    /// Returns whether the owner can use the log of waits.
+    pub(super) fn hand_over(&mut self, epoch: u64, change: HandoverChange, now: Time) -> bool {
+        self.digest.add((&change.handover, change.clears_log, &change.waits));
+        epoch == self.epoch && self.handover.write(change, now)
     }
 
     /// An operator runs `waljet consumers resume` for a pattern.
@@ -295,6 +295,7 @@ impl Database {
     pub(super) fn take_over(&mut self) -> (u64, Opened) {
         self.open.retain(|open| self.exempt.contains(open));
         self.delete_revoked_jobs();
+        self.handover.pass_waits_on();
         self.epoch += 1;
         self.done.retain(|done| done.sequence > self.position.sequence);
         let held: BTreeSet<_> = self.rows.values().map(|row| row.key.clone()).collect();

@@ -9,7 +9,7 @@ use waljet_engine::database::OwnerStatus;
 use waljet_engine::rules::{Command, Flow, Record, Tried};
 
 use super::stream::Message;
-use crate::dispatcher::rules::{Assignment, Dispatch, Handover};
+use crate::dispatcher::rules::{Assignment, Dispatch};
 
 /// Prints its value when the run ends.
 #[derive(Debug, Default)]
@@ -57,15 +57,6 @@ impl Digest {
     fn add_tried(&mut self, Tried { record, next, reason, .. }: &Tried) {
         let Record { attempts, retried_for, is_postponed, is_early, was_early_after_outage } = record;
         self.add((attempts, retried_for, is_postponed, is_early, was_early_after_outage, next, reason));
-    }
-
-    pub(super) fn add_handover(&mut self, handover: &Handover) {
-        let mut json = serde_json::to_value(handover).unwrap();
-        // The waits of a gate come from a hash map, whose order differs from run to run.
-        for gate in json["gates"].as_array_mut().unwrap() {
-            gate["waits"].as_array_mut().unwrap().sort_by_key(|wait| wait[0].as_u64());
-        }
-        self.add(json.to_string());
     }
 
     /// Adds what a dispatcher wants to do next.

@@ -114,7 +114,7 @@ impl Dispatcher {
                 database.digest.add_report(&self.rules);
                 // With deployments, the roll calls would fill most of the run.
                 if let Some(handover) = self.rules.take_handover(now).filter(|_| !crew.has_deployments) {
-                    database.hand_over(self.epoch, &handover, now);
+                    self.rules.note_wait_log(database.hand_over(self.epoch, handover, now));
                 }
                 if let Some(open) = self.rules.open_tasks(flow) {
                     database.end_others(self.epoch, &open);

@@ -9,6 +9,7 @@ mod fairness;
 mod limits;
 mod neighbours;
 mod outages;
+mod quotas;
 mod sharing;
 mod skipping;
 
@@ -296,7 +297,7 @@ impl Service {
         }
         if let Some(owner) = self.owner.take_if(|owner| owner.is_stopping && owner.rules.is_drained()) {
             let (handover, jobs) = owner.rules.leave(self.now);
-            self.database.hand_over(owner.epoch, &handover, self.now);
+            self.database.hand_over(owner.epoch, handover, self.now);
             self.former_owners.push((self.server, jobs));
             self.next_owner = self.now + TAKEOVER;
         }
@@ -369,7 +370,7 @@ impl Service {
             rules.finish_check(flow, &committed, now);
         }
         if let Some(handover) = rules.take_handover(now) {
-            database.hand_over(*epoch, &handover, now);
+            rules.note_wait_log(database.hand_over(*epoch, handover, now));
         }
         while flow.make_room(now)
             && rules.wants_message(flow)
@@ -392,7 +393,7 @@ impl Service {
         self.workers.iter_mut().filter(|worker| recalled.contains(&worker.address)).for_each(Worker::return_queue);
         let assignments = if *is_stopping { Vec::new() } else { rules.assign(flow, now, usize::MAX) };
         if assignments.iter().any(|assignment| assignment.is_watched) {
-            database.hand_over(*epoch, &rules.take_handover(now).unwrap(), now);
+            database.hand_over(*epoch, rules.take_handover(now).unwrap(), now);
         }
         database.digest.add(&recalled);
         database.digest.add_assignments(&assignments);

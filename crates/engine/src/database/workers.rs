@@ -1,7 +1,6 @@
 //! What the database knows about the workers of a consumer: what they have declared, and how many there are.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::json;
@@ -180,33 +179,6 @@ impl Owned {
         let skips = Skip::among(&serde_json::from_str::<Vec<String>>(&first.get::<String>(7)?).unwrap_or_default());
         let coverage = serde_json::from_str(&first.get::<String>(9)?).map_err(SqlError::of)?;
         Ok(Some(Declaration { types, attempts: first.get(0)?, pauses, skips, gap, coverage }))
-    }
-
-    /// Reads the JSON that the last owner has left for its successor, and how old it is.
-    pub(crate) async fn handover(self, db: &mut dyn Connection) -> Result<Option<(String, Duration)>, SqlError> {
-        if !self.has_limits {
-            return Ok(None);
-        }
-        let statement = format!(
-            "SELECT handover, extract(epoch FROM now() - handover_at) FROM waljet.consumer_dispatch
-            WHERE consumer = {} AND (handover, handover_at) IS NOT NULL",
-            self.consumer
-        );
-        let Some(row) = db.rows(&statement, &[]).await?.pop() else { return Ok(None) };
-        Ok(Some((row.get(0)?, Duration::try_from_secs_f64(row.get(1)?).unwrap_or_default())))
-    }
-
-    /// Leaves JSON for the next owner.
-    pub(crate) async fn hand_over(self, tx: &mut dyn Connection, handover: &str) -> Result<(), SqlError> {
-        if !self.has_limits {
-            return Ok(());
-        }
-        let statement = format!(
-            "INSERT INTO waljet.consumer_dispatch (consumer, handover, handover_at) VALUES ({}, $1::jsonb, now())
-            ON CONFLICT (consumer) DO UPDATE SET handover = excluded.handover, handover_at = excluded.handover_at",
-            self.consumer
-        );
-        tx.rows(&statement, &[handover.to_owned()]).await.map(drop)
     }
 
     /// Records what `waljet consumers` shows, and ties the declaration to the consumer, so that both are removed

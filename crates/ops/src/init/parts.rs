@@ -8,7 +8,7 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
     ConnectOptions, DELIVER_SQL, Grant, Grantee, attempt_grant, connect_grant, connect_grant_sql, consumer_grants,
     deliverer_grants, dispatcher_grants, init_consumer, init_deliver, journal_grants, journal_grants_sql,
-    long_job_grant, ownership_warning, signal_grant, target_grants, watcher_grants,
+    long_job_grant, ownership_warning, signal_grant, target_grants, wait_log_grant, watcher_grants,
 };
 use waljet_schema::{OWN_RELATIONS, private_statement};
 
@@ -104,7 +104,7 @@ pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
 fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
     let named = [
         service(&roles.grant_to, consumer_grants()),
-        service(&roles.dispatcher, [dispatcher_grants(), vec![long_job_grant()]].concat()),
+        service(&roles.dispatcher, [dispatcher_grants(), vec![long_job_grant(), wait_log_grant()]].concat()),
         service(&roles.watcher, watcher_grants()),
     ];
     named.into_iter().flatten().collect()

@@ -9,7 +9,7 @@ use crate::error::{POOLER, PRIVILEGE};
 use crate::setup::check::before_init::Grantee;
 use crate::setup::check::pooler::shares_sessions;
 use crate::setup::grant::holders::{Duty, Holders};
-use crate::setup::grant::{dispatcher_grants, long_job_grant, signal_grant};
+use crate::setup::grant::{dispatcher_grants, long_job_grant, signal_grant, wait_log_grant};
 use crate::setup::install::{Done, Outcome};
 use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 
@@ -75,6 +75,9 @@ pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: C
         Check::warning(CHECK, what, grant.statement(database, role))
     } else if let Some(grant) = long_job_grant().lacking(&control, "current_user").await? {
         let what = format!("role {role:?} may {work}, but cannot hand long jobs over without {grant}");
+        Check::warning(CHECK, what, format!("as the owner of schema waljet: {init}"))
+    } else if let Some(grant) = wait_log_grant().lacking(&control, "current_user").await? {
+        let what = format!("role {role:?} may {work}, but writes the quotas of all tenants at once without {grant}");
         Check::warning(CHECK, what, format!("as the owner of schema waljet: {init}"))
     } else {
         Check::good(CHECK, format!("role {role:?} may {work}"))

@@ -178,6 +178,13 @@ pub fn long_job_grant() -> Grant {
     Grant { object: Object::Table(table), privileges: vec!["SELECT", "INSERT", "UPDATE", "DELETE"] }
 }
 
+/// Returns what a dispatcher needs to store the quota of one tenant alone. Without that, it writes those of all.
+#[must_use]
+pub fn wait_log_grant() -> Grant {
+    let table = TableName::new(OWN_SCHEMA, "consumer_wait");
+    Grant { object: Object::Table(table), privileges: vec!["SELECT", "INSERT", "DELETE"] }
+}
+
 /// Returns what a role needs to show the state of consumers. It cannot read their events.
 #[must_use]
 pub fn watcher_grants() -> Vec<Grant> {

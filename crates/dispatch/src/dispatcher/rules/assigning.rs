@@ -121,10 +121,9 @@ impl<M> Dispatch<M> {
         let pass = self.gates.start(&mut flow.schedule(), &key, gate, self.tasks.next_number(), self.clock.now);
         self.scheduler.note_start(gate, &self.gates);
         if self.gates.has_slow_rate(gate) {
-            self.handover.mark_outdated();
-        }
-        if self.gates.has_burst(gate) {
-            self.handover.note_start();
+            self.handover.note_slow_start(pass.counter());
+        } else if self.gates.has_burst(gate) {
+            self.handover.note_wait(pass.counter());
         }
         // The trials take the tenants in turn, which needs a queue for each.
         if pass.is_trial && flow.first(&key).is_some_and(|first| first.tenant.is_some()) {

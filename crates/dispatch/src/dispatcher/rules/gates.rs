@@ -35,8 +35,8 @@ use waljet_engine::rules::{EarlyRetry, Flow, Queue, QueuePosition, Schedule, Ten
 use waljet_event::{matches_pattern, patterns_overlap};
 
 pub(super) use self::gate::{Gate, Rank};
-use self::limit::{ALL_TENANTS, CounterId, Limit, Wait};
-pub(super) use self::limit::{LimitId, SETTLING};
+use self::limit::{ALL_TENANTS, Limit, Wait};
+pub(super) use self::limit::{CounterId, LimitId, SETTLING};
 use self::limits::Limits;
 pub(super) use self::named_quotas::NamedQuotas;
 pub(super) use self::outage::Trial;
@@ -77,6 +77,13 @@ pub(super) struct Pass {
     scope: CounterId,
     /// How many calls of its handler ran when it started, with itself.
     calls_at_start: usize,
+}
+
+impl Pass {
+    /// Returns the counter on which the task has started.
+    pub(super) fn counter(self) -> (LimitId, CounterId) {
+        (self.limit, self.counter)
+    }
 }
 
 /// A limit or a gate in a [`Handover`](super::Handover), or both if they have the same id. It is stored as JSON, which
@@ -193,11 +200,12 @@ impl Gates {
         self.limits.update(pass.limit, |limit| limit.end(pass.counter));
     }
 
-    /// The handler of a task wants no event until this time.
-    pub(super) fn pause(&mut self, pass: Pass, until: Time) {
-        let Some(gate) = self.all.get_mut(&pass.gate) else { return };
+    /// The handler of a task wants no event until this time. Returns the counter that has the pause.
+    pub(super) fn pause(&mut self, pass: Pass, until: Time) -> Option<(LimitId, CounterId)> {
+        let gate = self.all.get_mut(&pass.gate)?;
         gate.note_pause();
         self.limits.update(gate.limit(), |limit| limit.pause(pass.counter, until));
+        Some((gate.limit(), pass.counter))
     }
 
     /// Returns the handlers that share their limit with this one, and this one itself.
@@ -338,9 +346,30 @@ impl Gates {
         gates
     }
 
-    /// Returns the limits and outages that a successor has to know.
-    pub(super) fn save(&self, now: Time) -> Vec<SavedGate> {
+    /// Returns how many counters all limits have.
+    pub(super) fn counters(&self) -> usize {
+        self.limits.all().map(|(_, limit)| limit.counters()).sum()
+    }
+
+    /// Returns the waits of all counters. They are sorted, so that a simulation can be repeated.
+    pub(super) fn all_waits(&self, now: Time) -> Vec<(LimitId, Wait)> {
+        let all = self.limits.all().flat_map(|(id, limit)| limit.waits(now).map(move |wait| (id, wait)));
+        let mut waits: Vec<_> = all.collect();
+        waits.sort_unstable();
+        waits
+    }
+
+    /// Returns the waits of those of these counters that have one.
+    pub(super) fn waits_of(&self, counters: BTreeSet<(LimitId, CounterId)>, now: Time) -> Vec<(LimitId, Wait)> {
+        counters.into_iter().filter_map(|(id, counter)| Some((id, self.limits.get(id)?.wait(counter, now)?))).collect()
+    }
+
+    /// Returns the limits and outages that a successor has to know, with these waits.
+    pub(super) fn save(&self, waits: &[(LimitId, Wait)], now: Time) -> Vec<SavedGate> {
         let mut all: BTreeMap<_, _> = self.limits.save(now).map(|saved| (saved.id, saved)).collect();
+        for (id, wait) in waits {
+            all.entry(*id).and_modify(|saved| saved.waits.push(*wait));
+        }
         for gate in self.all.values().filter(|gate| gate.outages().next().is_some()) {
             let saved = all.entry(gate.id()).or_insert_with(|| SavedGate { id: gate.id(), ..SavedGate::default() });
             saved.is_down = gate.is_down();
@@ -525,7 +554,8 @@ mod tests {
         let (mut gates, id) = gates_with(Quota::default());
         let pass = start(&mut gates, id, "a", Time::ZERO);
         gates.pause(pass, 60 * SECOND);
-        let mut successor = Gates::inherit(gates.save(10 * SECOND), 0, 20 * SECOND, Time::ZERO);
+        let saved = gates.save(&gates.all_waits(10 * SECOND), 10 * SECOND);
+        let mut successor = Gates::inherit(saved, 0, 20 * SECOND, Time::ZERO);
         successor.follow_handlers([&Handler::new(vec!["mail".to_owned()], SECOND, 1)].into_iter(), Time::ZERO);
         assert!(!is_open(&mut successor, id, "a", 29 * SECOND));
         assert!(is_open(&mut successor, id, "a", 30 * SECOND));

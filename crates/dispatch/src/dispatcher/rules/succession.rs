@@ -1,6 +1,6 @@
 //! What passes between two owners: the steps of [`Dispatch`] for the handover, for long jobs, and for its stop.
 
-use waljet_engine::database::{JobChanges, JobTable};
+use waljet_engine::database::{HandoverChange, JobChanges, JobTable};
 use waljet_engine::protocol::DEFAULT_SILENCE;
 use waljet_engine::rules::{Flow, Time};
 
@@ -23,24 +23,34 @@ pub(crate) enum Stop {
 
 impl<M> Dispatch<M> {
     /// Returns what to write for the successor, if that has changed. It has all watched tasks that are assigned.
-    pub(crate) fn take_handover(&mut self, now: Time) -> Option<Handover> {
+    pub(crate) fn take_handover(&mut self, now: Time) -> Option<HandoverChange> {
         if self.blame.take_change() {
             self.handover.mark_outdated();
         }
         if self.crashes.take_change() {
             self.handover.mark_urgent();
         }
-        self.handover.is_due(now).then(|| self.write_handover(now))
+        self.handover.is_due(now).then(|| self.write_handover(self.own_handover(), now))
     }
 
-    fn write_handover(&mut self, now: Time) -> Handover {
+    /// Takes the database's answer to whether the log of waits can be used.
+    pub(crate) fn note_wait_log(&mut self, has_log: bool) {
+        self.handover.note_log(has_log);
+    }
+
+    fn write_handover(&mut self, own: Handover, now: Time) -> HandoverChange {
+        self.handover.write(own, Clock { now, ..self.clock }, &self.gates, &self.workers)
+    }
+
+    /// Returns the parts of the handover that its writer does not add.
+    fn own_handover(&self) -> Handover {
         let watched = self.tasks.all_open().filter(|task| task.is_watched && !self.is_told_to_stop(task));
         Handover {
             in_flight: self.crashes.save(watched),
             is_active: !self.is_deployment(),
             is_by_tenant: self.declared.is_by_tenant(),
             suspects: self.blame.save(),
-            ..self.handover.write(Clock { now, ..self.clock }, &self.gates, &self.workers)
+            ..Handover::default()
         }
     }
 
@@ -75,15 +85,16 @@ impl<M> Dispatch<M> {
     }
 
     /// Ends an owner that is drained. Returns its last handover, and the jobs about which it has to report.
-    pub(crate) fn leave(mut self, now: Time) -> (Handover, RunningJobs) {
-        let mut handover = self.write_handover(now);
+    pub(crate) fn leave(mut self, now: Time) -> (HandoverChange, RunningJobs) {
+        let mut handover = self.own_handover();
         let knows_all_calls = self.roll_call.end(now).is_none() && !self.workers.have_inherited_tasks();
         handover.is_drained = knows_all_calls && self.is_deployment() && handover.in_flight.is_empty();
         self.jobs.keep_audible();
         for (task, _, terms) in self.tasks.long_jobs(&self.workers, self.clock) {
             self.jobs.add(self.job_writer.ticket(task.number), terms, task.address.clone());
         }
-        (handover, self.jobs)
+        self.handover.mark_outdated();
+        (self.write_handover(handover, now), self.jobs)
     }
 
     /// Returns the changes for the table of jobs, if it is time for that. Answer with [`Dispatch::finish_job_sync`].

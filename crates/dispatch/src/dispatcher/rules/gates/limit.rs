@@ -18,7 +18,7 @@ pub(crate) const SETTLING: Duration = Duration::from_millis(1000 * HEARTBEAT + 2
 pub(crate) type LimitId = u64;
 
 /// Names those calls that share a counter: the hash of their tenant, or [`ALL_TENANTS`].
-pub(super) type CounterId = u64;
+pub(crate) type CounterId = u64;
 pub(super) const ALL_TENANTS: CounterId = 0;
 
 /// A counter, with the milliseconds until its rate allows a start without a burst, and until its pause ends.
@@ -155,11 +155,19 @@ impl Limit {
         self.quota.is_limited() || self.has_unknown_quota
     }
 
+    pub(super) fn counters(&self) -> usize {
+        self.counters.len()
+    }
+
     /// Returns the counters that wait for a time.
-    pub(super) fn waits(&self, now: Time) -> Vec<Wait> {
+    pub(super) fn waits(&self, now: Time) -> impl Iterator<Item = Wait> {
+        self.counters.keys().filter_map(move |id| self.wait(*id, now))
+    }
+
+    pub(super) fn wait(&self, id: CounterId, now: Time) -> Option<Wait> {
         let ms = |time: Time| time.saturating_sub(now).as_micros().div_ceil(1000) as u64;
-        let waiting = self.counters.iter().filter(|(_, counter)| counter.paused_until.max(counter.next_start) > now);
-        waiting.map(|(id, counter)| (*id, ms(counter.next_start), ms(counter.paused_until))).collect()
+        let Counter { next_start, paused_until, .. } = self.counter(id);
+        (next_start.max(paused_until) > now).then(|| (id, ms(next_start), ms(paused_until)))
     }
 
     /// Waits at least as long as another limit did so long ago.

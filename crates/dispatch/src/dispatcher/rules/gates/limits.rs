@@ -116,16 +116,15 @@ impl Limits {
         });
     }
 
-    /// Returns the limits that a successor has to know.
+    /// Returns the limits that a successor has to know, without their waits.
     pub(super) fn save(&self, now: Time) -> impl Iterator<Item = SavedGate> {
-        let saved = self.0.iter().map(move |(id, Known { limit, marks, .. })| SavedGate {
+        let is_needed = move |limit: &Limit| limit.is_limited() || limit.waits(now).next().is_some();
+        self.0.iter().filter(move |(_, known)| is_needed(&known.limit)).map(|(id, known)| SavedGate {
             id: *id,
-            is_limited: limit.is_limited(),
-            waits: limit.waits(now),
-            marks: Some(marks.clone()),
+            is_limited: known.limit.is_limited(),
+            marks: Some(known.marks.clone()),
             ..SavedGate::default()
-        });
-        saved.filter(|saved| saved.is_limited || !saved.waits.is_empty())
+        })
     }
 
     /// Continues with a limit that the last dispatcher has saved so long ago.
@@ -142,7 +141,6 @@ impl Limits {
         self.0.insert(saved.id, Known { limit, marks, last_served: now, ..Known::default() });
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn all(&self) -> impl Iterator<Item = (LimitId, &Limit)> {
         self.0.iter().map(|(id, known)| (*id, &known.limit))
     }

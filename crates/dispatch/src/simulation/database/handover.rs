@@ -1,0 +1,65 @@
+//! The column `handover`, and the log `waljet.consumer_wait`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use waljet_engine::database::HandoverChange;
+use waljet_engine::rules::Time;
+
+use crate::dispatcher::rules::Handover;
+
+#[derive(Debug, Default)]
+pub(in super::super) struct StoredHandover {
+    /// The JSON of the column and of each row, and when it was written.
+    column: Option<(String, Time)>,
+    log: BTreeMap<usize, (String, Time)>,
+    /// As with an older schema, or without the grant.
+    pub(in super::super) lacks_log: bool,
+    pub(in super::super) written_bytes: usize,
+}
+
+impl StoredHandover {
+    /// Returns whether the log can be used.
+    pub(super) fn write(&mut self, change: HandoverChange, now: Time) -> bool {
+        assert!(!self.lacks_log || !(change.clears_log || change.waits.is_some()));
+        if change.clears_log {
+            self.log.clear();
+        }
+        if let Some((number, waits)) = change.waits {
+            self.written_bytes += waits.len();
+            assert!(self.log.insert(number, (waits, now)).is_none());
+        }
+        if let Some(handover) = change.handover {
+            self.written_bytes += handover.len();
+            self.column = Some((handover, now));
+        }
+        !self.lacks_log
+    }
+
+    pub(super) fn read(&self, now: Time) -> Option<(Handover, Duration)> {
+        self.column.as_ref().map(|(json, at)| (serde_json::from_str(json).unwrap(), now - *at))
+    }
+
+    pub(in super::super) fn rows_in_log(&self) -> usize {
+        self.log.len()
+    }
+
+    /// Does what the trigger `pass_waits_on` does, but counts the times from the last write.
+    pub(super) fn pass_waits_on(&mut self) {
+        let (Some((column, at)), Some((_, last))) = (&mut self.column, self.log.values().last()) else { return };
+        *at = *last.max(&*at);
+        let mut limits = BTreeMap::<u64, Vec<[u64; 3]>>::new();
+        for (waits, written_at) in std::mem::take(&mut self.log).into_values() {
+            let left = |ms: u64| ms.saturating_sub((*at - written_at).as_millis() as u64);
+            for (limit, [counter, start, pause]) in serde_json::from_str::<Vec<(u64, [u64; 3])>>(&waits).unwrap() {
+                limits.entry(limit).or_default().push([counter, left(start), left(pause)]);
+            }
+        }
+        let mut handover: Value = serde_json::from_str(column).unwrap();
+        for gate in handover["gates"].as_array_mut().unwrap() {
+            gate["waits"] = json!(limits.remove(&gate["id"].as_u64().unwrap()).unwrap_or_default());
+        }
+        *column = handover.to_string();
+    }
+}

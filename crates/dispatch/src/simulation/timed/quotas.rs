@@ -1,0 +1,88 @@
+//! What many tenants have used of their quotas is cheap to store, and outlasts each takeover.
+
+use waljet_engine::rules::Failure;
+
+use super::{Call, Service, handler, limited, ms, options, seconds};
+use crate::dispatcher::rules::{Handler, Quota, Stop, WorkerOptions};
+use crate::simulation::{Named, seeds};
+
+fn daily(burst: u32) -> WorkerOptions {
+    let quota = Quota { rate: "10/d".parse().ok(), burst: Some(burst), is_per_tenant: true, ..Quota::default() };
+    options(&[Handler { quota, ..handler("mail") }])
+}
+
+/// Publishes an event of a new aggregate for each of these tenants.
+fn publish_for(service: &mut Service, tenants: impl IntoIterator<Item = usize>) {
+    for tenant in tenants {
+        service.publish("mail", Some(tenant), [service.stream.messages.len()]);
+    }
+}
+
+#[test]
+fn what_is_written_for_a_call_does_not_grow_with_the_tenants_and_the_log_stays_short() {
+    for tenants in [20, 200] {
+        let mut service = Service::new(&daily(100), |_| (ms(10), None));
+        publish_for(&mut service, 0..tenants);
+        service.pass(seconds(2));
+        let before = service.database.handover.written_bytes;
+        for call in 0..500 {
+            publish_for(&mut service, [call % tenants]);
+            service.pass(ms(50));
+            assert!(service.database.handover.rows_in_log() <= 2 * tenants);
+        }
+        service.finish();
+        let bytes = (service.database.handover.written_bytes - before) / 500;
+        assert!((40..150).contains(&bytes), "{bytes} bytes for a call with {tenants} tenants");
+    }
+}
+
+#[test]
+fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() {
+    for seed in seeds(10) {
+        let (_named, mut random) = (Named(seed), fastrand::Rng::with_seed(seed));
+        let mut service = Service::new(&daily(4), |_| (ms(10), None));
+        let mut published = vec![0; random.usize(5..60)];
+        for _ in 0..10 {
+            for _ in 0..random.usize(..60) {
+                let tenant = random.usize(..published.len());
+                published[tenant] += 1;
+                publish_for(&mut service, [tenant]);
+                service.pass(ms(random.u64(..100)));
+            }
+            service.pass(seconds(4));
+            match random.u8(..4) {
+                0 => service.stop_dispatcher(Stop::Alone),
+                1 => service.start_worker(1, &WorkerOptions { is_fair: random.bool(), ..daily(4) }),
+                _ => {
+                    service.kill_dispatcher();
+                    service.database.handover.lacks_log = random.u8(..4) == 0;
+                }
+            }
+        }
+        service.pass(seconds(5));
+        for (tenant, events) in published.into_iter().enumerate() {
+            let calls = service.calls.iter().filter(|call| call.message.tenant == Some(tenant)).count();
+            assert_eq!(calls, events.min(4), "tenant {tenant}");
+        }
+    }
+}
+
+#[test]
+fn the_pauses_of_many_tenants_outlast_a_crash_and_so_does_their_end() {
+    let pause = Some(Failure::RetryLater { after: seconds(600), pause: true });
+    let provider = move |call: &Call| (ms(10), pause.filter(|_| call.aggregates[0] < 40));
+    let mut service = Service::new(&options(&[limited("mail", None, None, true)]), provider);
+    publish_for(&mut service, 0..40);
+    service.pass(seconds(2));
+    service.kill_dispatcher();
+    publish_for(&mut service, 0..40);
+    service.pass(seconds(5));
+    assert_eq!(service.calls.len(), 40);
+
+    service.database.resume("mail");
+    service.pass(seconds(2));
+    service.kill_dispatcher();
+    publish_for(&mut service, 0..40);
+    service.pass(seconds(5));
+    assert_eq!(service.database.effects.len(), 80);
+}

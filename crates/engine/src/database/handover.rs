@@ -1,0 +1,64 @@
+//! What an owner leaves for its successor: the column `handover`, and the log `waljet.consumer_wait`.
+//!
+//! No owner reads the log. The trigger `pass_waits_on` moves it into the column at each takeover.
+
+use std::time::Duration;
+
+use super::Owned;
+use crate::sql::{Connection, SqlError};
+
+/// Whether the log exists, and the role may write it. Grants that were written for an older version lack it.
+const HAS_LOG: &str = "(SELECT bool_and(has_table_privilege(to_regclass('waljet.consumer_wait'), privilege)) IS TRUE
+    FROM unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)";
+
+/// What an owner writes for its successor, in one transaction.
+#[derive(Debug)]
+pub struct HandoverChange {
+    /// The JSON of the column, if that has changed.
+    pub handover: Option<String>,
+    /// Whether the rows that the log has so far are obsolete.
+    pub clears_log: bool,
+    /// The number and the JSON of a new row of the log.
+    pub waits: Option<(usize, String)>,
+}
+
+impl Owned {
+    /// Reads the JSON that the last owner has left for its successor, and how old it is.
+    pub(crate) async fn handover(self, db: &mut dyn Connection) -> Result<Option<(String, Duration)>, SqlError> {
+        if !self.has_limits {
+            return Ok(None);
+        }
+        let statement = format!(
+            "SELECT handover, extract(epoch FROM now() - handover_at) FROM waljet.consumer_dispatch
+            WHERE consumer = {} AND (handover, handover_at) IS NOT NULL",
+            self.consumer
+        );
+        let Some(row) = db.rows(&statement, &[]).await?.pop() else { return Ok(None) };
+        Ok(Some((row.get(0)?, Duration::try_from_secs_f64(row.get(1)?).unwrap_or_default())))
+    }
+
+    /// Writes a change. If that includes the column, it returns whether the next ones can use the log.
+    pub(crate) async fn hand_over(
+        self,
+        tx: &mut dyn Connection,
+        change: &HandoverChange,
+    ) -> Result<Option<bool>, SqlError> {
+        let consumer = self.consumer;
+        if change.clears_log {
+            tx.rows(&format!("DELETE FROM waljet.consumer_wait WHERE consumer = {consumer}"), &[]).await?;
+        }
+        if let Some((number, waits)) = &change.waits {
+            let statement = format!(
+                "INSERT INTO waljet.consumer_wait (consumer, number, waits) VALUES ({consumer}, {number}, $1::jsonb)"
+            );
+            tx.rows(&statement, std::slice::from_ref(waits)).await?;
+        }
+        let Some(handover) = change.handover.as_ref().filter(|_| self.has_limits) else { return Ok(None) };
+        let statement = format!(
+            "INSERT INTO waljet.consumer_dispatch (consumer, handover, handover_at) VALUES ({consumer}, $1::jsonb, now())
+            ON CONFLICT (consumer) DO UPDATE SET handover = excluded.handover, handover_at = excluded.handover_at
+            RETURNING {HAS_LOG}::text"
+        );
+        tx.rows(&statement, std::slice::from_ref(handover)).await?.pop().map(|row| row.get(0)).transpose()
+    }
+}
