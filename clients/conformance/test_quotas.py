@@ -73,5 +73,6 @@ def test_a_call_writes_only_the_quota_of_its_tenant_and_any_next_dispatcher_gets
         consumer.publish(*(mail(event.tenant_id) for event in consumer.published), allowed[-1])
         consumer.wait_for_effects(allowed[-1])
         wait_for("the handover to have all tenants", lambda: len(service.sql(WAITS)) == 4026)
-        wait_for("the quotas to hold events back", lambda: "limited" in str(consumer.report()))
+        is_limited = "SELECT 1 FROM waljet.consumer_dispatch WHERE report #>> '{handlers,0,hindrance}' = 'limited'"
+        wait_for("the quotas to hold events back", lambda: service.sql(is_limited))
         assert consumer.faults(allowed) == {}

@@ -69,7 +69,8 @@ fn quick_handlers_get_past_a_slow_or_limited_one_with_which_their_events_are_mix
 
 #[test]
 fn a_slow_handler_gets_past_another_one_if_its_events_are_rare_or_come_later() {
-    let (rare, later): (fn(usize) -> bool, fn(usize) -> bool) = (|number| number % 100 == 0, |number| number >= 5000);
+    let rare: fn(usize) -> bool = |number| number % 100 == 0;
+    let later = |number| number >= 5000;
     for is_paid in [rare, later] {
         let mut service = Service::new(&options(&KINDS.map(handler)), |_| (ms(200), None));
         (0..8000).for_each(|number| service.publish(KINDS[usize::from(is_paid(number))], None, [number]));
