@@ -257,6 +257,18 @@ CREATE TABLE waljet.consumer_alias (
 );
 COMMENT ON TABLE waljet.consumer_alias IS 'All names of the consumers that were renamed.';
 
+-- While a consumer has rows here, its waljet.consumer_dispatch.handover has no waits. Each row has a list of
+-- [limit, [counter, milliseconds until the rate allows a start, milliseconds until the pause ends]]. A counter is the
+-- hash of a tenant. Of several waits with one counter, the longest counts.
+CREATE TABLE waljet.consumer_wait (
+    consumer   integer     NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    number     bigint      NOT NULL,
+    written_at timestamptz NOT NULL DEFAULT now(),
+    waits      jsonb       NOT NULL,
+    PRIMARY KEY (consumer, number)
+);
+COMMENT ON TABLE waljet.consumer_wait IS 'A log of the quotas that tenants have used, and of their pauses, for the next dispatcher.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
@@ -269,6 +281,7 @@ ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_job DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_alias DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_wait DISABLE ROW LEVEL SECURITY;
 
 -- ==== Functions ====
 
@@ -1084,8 +1097,39 @@ BEGIN
 END
 $$;
 
+-- Moves that log into the handover at a takeover. So the next dispatcher has all waits, also if it is older than
+-- release 0.5.0, or may not read the table.
+CREATE OR REPLACE FUNCTION waljet.pass_waits_on() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+    SET jit = off
+AS $$
+BEGIN
+    IF NOT EXISTS (SELECT FROM waljet.consumer_wait WHERE consumer = NEW.id) THEN
+        RETURN NULL;
+    END IF;
+    WITH logged AS (
+        DELETE FROM waljet.consumer_wait WHERE consumer = NEW.id
+        RETURNING waits, greatest(floor(extract(epoch FROM now() - written_at) * 1000)::bigint, 0) AS age
+    ), counters AS (
+        SELECT (wait -> 0)::numeric AS id, (wait -> 1 -> 0)::numeric AS counter,
+            greatest(max((wait -> 1 -> 1)::numeric - age), 0) AS until_start,
+            greatest(max((wait -> 1 -> 2)::numeric - age), 0) AS until_resumption
+        FROM logged, jsonb_array_elements(waits) wait GROUP BY 1, 2
+    ), limits AS MATERIALIZED (
+        SELECT id, jsonb_agg(ARRAY[counter, until_start, until_resumption]) AS waits
+        FROM counters WHERE until_start > 0 OR until_resumption > 0 GROUP BY id
+    )
+    UPDATE waljet.consumer_dispatch SET handover_at = now(), handover = handover || jsonb_build_object('gates', ARRAY(
+        SELECT gate || jsonb_build_object('waits', coalesce(waits, '[]'))
+        FROM jsonb_array_elements(handover -> 'gates') gate LEFT JOIN limits ON id = (gate -> 'id')::numeric))
+    WHERE consumer = NEW.id;
+    RETURN NULL;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 15, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 16, '0.1.0' $$;
 
 -- ==== Triggers ====
 
@@ -1107,6 +1151,8 @@ CREATE TRIGGER note_new_type BEFORE INSERT ON waljet.consumer_type
     FOR EACH ROW WHEN (NEW.since IS NOT NULL AND NEW.backfill IS NULL) EXECUTE FUNCTION waljet.note_new_type();
 CREATE TRIGGER pass_jobs_on BEFORE UPDATE OF owner ON waljet.consumer
     FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_jobs_on();
+CREATE TRIGGER pass_waits_on AFTER UPDATE OF owner ON waljet.consumer
+    FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_waits_on();
 CREATE TRIGGER shorten_backfills AFTER UPDATE OF done_to ON waljet.consumer_position
     FOR EACH ROW WHEN (NEW.done_to < OLD.done_to) EXECUTE FUNCTION waljet.shorten_backfills();
 
@@ -1137,6 +1183,7 @@ REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, walje
     waljet.shorten_backfills FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.present_name, waljet.inbox_name TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION waljet.keep_aliases FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.pass_waits_on FROM PUBLIC;
 
 -- ==== Owners ====
 
@@ -1148,11 +1195,11 @@ DECLARE
         check_stream, claim, consumer, consumer_alias,
         consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
         consumer_event, consumer_job, consumer_position, consumer_type,
-        consumers_version, database_history, inbox_name, is_being_restored,
-        keep_aliases, keep_declared_stream, note_database_history, note_dropped_type,
-        note_new_consumer, note_new_type, oldest_transaction, pass_jobs_on,
-        present_name, refuse_commit, shorten_backfills, stream_marks,
-        work_subject}';
+        consumer_wait, consumers_version, database_history, inbox_name,
+        is_being_restored, keep_aliases, keep_declared_stream, note_database_history,
+        note_dropped_type, note_new_consumer, note_new_type, oldest_transaction,
+        pass_jobs_on, pass_waits_on, present_name, refuse_commit,
+        shorten_backfills, stream_marks, work_subject}';
     statement text;
 BEGIN
     FOR statement IN

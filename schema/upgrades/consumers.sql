@@ -367,3 +367,38 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 16 THEN EXECUTE $sql$
+-- While a consumer has rows here, its waljet.consumer_dispatch.handover has no waits. Each row has a list of
+-- [limit, [counter, milliseconds until the rate allows a start, milliseconds until the pause ends]]. A counter is the
+-- hash of a tenant. Of several waits with one counter, the longest counts.
+CREATE TABLE IF NOT EXISTS waljet.consumer_wait (
+    consumer   integer     NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    number     bigint      NOT NULL,
+    written_at timestamptz NOT NULL DEFAULT now(),
+    waits      jsonb       NOT NULL,
+    PRIMARY KEY (consumer, number)
+);
+COMMENT ON TABLE waljet.consumer_wait IS 'A log of the quotas that tenants have used, and of their pauses, for the next dispatcher.';
+ALTER TABLE waljet.consumer_wait DISABLE ROW LEVEL SECURITY;
+REVOKE EXECUTE ON FUNCTION waljet.pass_waits_on FROM PUBLIC;
+CREATE OR REPLACE TRIGGER pass_waits_on AFTER UPDATE OF owner ON waljet.consumer
+    FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_waits_on();
+-- The new objects get the owner of the others, and the roles of today's dispatchers may use the table.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_dispatch'::regclass);
+    grantee text;
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.consumer_wait OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.pass_waits_on OWNER TO %s', owner);
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.consumer_dispatch'::regclass AND a.privilege_type = 'UPDATE' AND a.grantee <> c.relowner
+    LOOP
+        EXECUTE format('GRANT SELECT, INSERT, DELETE ON waljet.consumer_wait TO %s', grantee);
+    END LOOP;
+END
+$$;
+$sql$; END IF;

@@ -1,0 +1,12 @@
+"""Adds the log of the quotas that tenants have used. The script changes only what is older."""
+
+from django.db import migrations
+
+import waljet
+
+
+class Migration(migrations.Migration):
+    dependencies = [("waljet", "0012_target_attempts")]
+
+    # In a list, so that Django does not split it.
+    operations = [migrations.RunSQL(sql=[waljet.schema()], reverse_sql=migrations.RunSQL.noop)]
