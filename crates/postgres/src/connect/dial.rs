@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use postgres_protocol::message::frontend::ssl_request;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, UnixStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs, UnixStream, lookup_host};
 use tokio::time::timeout;
 use waljet_fault::Fault;
 use waljet_tls::FailureExplainer;
@@ -26,6 +26,13 @@ use crate::error::{AUTHENTICATION, TLS, UNREACHABLE};
 
 /// How long TLS and the start-up of a session may take. A busy server needs time to start a process.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The largest TCP segment that the server may send. It is a jumbo frame, so only loopback would have larger ones.
+///
+/// The replication stream has a small receive buffer. If a segment does not fit into that buffer, the server's kernel
+/// sends a part of it only every 200 ms (silly window avoidance). The limit can be set only before the connection opens.
+#[cfg(target_os = "linux")]
+const LARGEST_SEGMENT: libc::c_int = 9000;
 
 /// The connection of a session.
 #[derive(Debug)]
@@ -175,11 +182,29 @@ async fn open(endpoint: &Endpoint) -> io::Result<Stream> {
         Endpoint::Unix { folder, port } => {
             UnixStream::connect(folder.join(format!(".s.PGSQL.{port}"))).await.map(Stream::Unix)
         }
-        Endpoint::Tcp { address: Some(address), port, .. } => {
-            TcpStream::connect((*address, *port)).await.map(Stream::Tcp)
-        }
-        Endpoint::Tcp { host, port, .. } => TcpStream::connect((host.as_str(), *port)).await.map(Stream::Tcp),
+        Endpoint::Tcp { address: Some(address), port, .. } => open_tcp((*address, *port)).await.map(Stream::Tcp),
+        Endpoint::Tcp { host, port, .. } => open_tcp((host.as_str(), *port)).await.map(Stream::Tcp),
     }
+}
+
+/// Connects to the first address of the server that accepts a connection.
+pub(crate) async fn open_tcp(server: impl ToSocketAddrs) -> io::Result<TcpStream> {
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
+    for address in lookup_host(server).await? {
+        match open_address(address).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+async fn open_address(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    // The connection also works if a sandbox refuses this option.
+    #[cfg(target_os = "linux")]
+    let _ = set_option(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MAXSEG, LARGEST_SEGMENT);
+    socket.connect(address).await
 }
 
 async fn start_tls(

@@ -50,20 +50,24 @@ impl ReceiveBuffer for Stream {
     }
 }
 
-/// See `TCP_INFO` in `tcp(7)`.
+/// See `TCP_INFO` in `tcp(7)`. A field is zero if the call has failed, or if the kernel does not have it.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "the standard library has no function for this option")]
-fn round_trip(stream: &TcpStream) -> Option<Duration> {
+fn tcp_info(stream: &TcpStream) -> libc::tcp_info {
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
     // SAFETY: the structure has only numbers, for which zero is valid, and the kernel writes at most `len` bytes into
     // it.
-    let info = unsafe {
+    unsafe {
         let mut info: libc::tcp_info = std::mem::zeroed();
         libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut len);
         info
-    };
-    // It is still zero if the call has failed, or if the kernel does not have this field.
-    (info.tcpi_min_rtt > 0).then(|| Duration::from_micros(info.tcpi_min_rtt.into()))
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn round_trip(stream: &TcpStream) -> Option<Duration> {
+    let micros = tcp_info(stream).tcpi_min_rtt;
+    (micros > 0).then(|| Duration::from_micros(micros.into()))
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -128,6 +132,19 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::connect::dial::open_tcp;
+    use crate::source::replication::pacing::SMALL_BUFFER;
+
+    /// On loopback, Linux would begin with segments of 32 KiB, and enlarge them during the TLS handshake.
+    #[tokio::test]
+    async fn several_segments_of_a_local_server_fit_into_the_small_buffer() -> std::io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let _client = open_tcp(listener.local_addr()?).await?;
+        let (server, _) = listener.accept().await?;
+        let segment = tcp_info(&server).tcpi_snd_mss as usize;
+        assert!((1..SMALL_BUFFER / 3).contains(&segment), "the server sends segments of {segment} bytes");
+        Ok(())
+    }
 
     #[tokio::test]
     async fn the_round_trip_is_known_and_a_size_beyond_the_kernels_limit_is_not_set() -> std::io::Result<()> {
