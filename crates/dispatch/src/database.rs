@@ -27,6 +27,9 @@ const NOTE_CONTESTED: Duration = Duration::from_secs(10);
 /// is not the known one. That changes with each row that the description comes from. Idle owners rely on the version,
 /// too. For them, it also changes if the tables are upgraded, or if the clock is set back to before a declaration.
 ///
+/// The workers of a standby keep declaring the same. While the owner has workers of its own, only the content of such a
+/// declaration counts.
+///
 /// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that older versions of
 /// the tables lack. Those versions also lack `waljet.is_being_restored`, which does the same as the test here.
 fn snapshot_query(known_version: &str) -> String {
@@ -34,13 +37,20 @@ fn snapshot_query(known_version: &str) -> String {
     let known_version = quote_literal(known_version);
     format!(
         "
-    SET LOCAL jit = off;
-    WITH state AS MATERIALIZED (
+    WITH owned AS MATERIALIZED (
+        SELECT c.name, coalesce(s.workers, 0) AS workers
+        FROM waljet.consumer_position p JOIN waljet.consumer c ON c.id = p.consumer
+            LEFT JOIN waljet.consumer_dispatch s USING (consumer)
+        WHERE p.backend IS NOT NULL AND p.seen_at > now() - interval '10 s'),
+    state AS MATERIALIZED (
         SELECT incarnation, concat_ws(' ', incarnation, to_regclass('waljet.consumer_type')::oid,
             to_regproc('waljet.check_stream')::oid, {COPIED_AT}, {ORIGINAL_STREAMS},
             (SELECT xmin FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')),
             (SELECT ROW({rows})::text FROM waljet.consumer),
-            (SELECT ROW({rows})::text FROM waljet.consumer_declaration),
+            (SELECT ROW(count(*), sum(CASE
+                WHEN declared_at > now() - interval '10 s' AND name IN (SELECT name FROM owned WHERE workers > 0)
+                THEN hashtextextended((to_jsonb(d) - 'declared_at')::text, 0) ELSE xmin::text::bigint END))::text
+                FROM waljet.consumer_declaration d),
             (SELECT ROW({rows}, count(*) FILTER (WHERE since > now()))::text FROM waljet.consumer_type)) AS version
         FROM concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
             (SELECT oid FROM pg_database WHERE datname = current_database()),
@@ -54,11 +64,7 @@ fn snapshot_query(known_version: &str) -> String {
                 'consumer_position', 'consumer_done', 'consumer_event', 'consumer_declaration', 'consumer_type',
                 'consumer_dispatch')),
         'has_streams', to_regproc('waljet.check_stream') IS NOT NULL,
-        'owned', (
-            SELECT coalesce(json_object_agg(c.name, coalesce(s.workers, 0)), '{{}}')
-            FROM waljet.consumer_position p JOIN waljet.consumer c ON c.id = p.consumer
-                LEFT JOIN waljet.consumer_dispatch s USING (consumer)
-            WHERE p.backend IS NOT NULL AND p.seen_at > now() - interval '10 s'),
+        'owned', (SELECT coalesce(json_object_agg(name, workers ORDER BY name), '{{}}') FROM owned),
         'consumers', CASE WHEN version <> {known_version} THEN ARRAY(
             SELECT json_build_object(
                 'name', name, 'identity', identity, 'subject', waljet.work_subject(identity),
@@ -208,7 +214,7 @@ impl<'a> Declarations<'a> {
     }
 
     async fn query(&self, session: &SqlSession) -> Result<Snapshot, Fault> {
-        let rows = session.first_column("read the declared consumers", &snapshot_query(&self.version)).await;
+        let rows = session.cached("read the declared consumers", &snapshot_query(&self.version)).await;
         let snapshot: Snapshot =
             serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat()).map_err(|cause| {
                 Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)

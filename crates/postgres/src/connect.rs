@@ -19,7 +19,11 @@ pub(crate) mod pinned;
 mod pooled;
 pub(crate) mod queries;
 pub(crate) mod reopening;
+pub(crate) mod repeated;
+#[cfg(test)]
+mod repeated_tests;
 pub(crate) mod server_error;
+mod session_cache;
 pub(crate) mod settings;
 mod tls;
 pub(crate) mod url_list;

@@ -6,6 +6,7 @@
 //! original. Both must work with the tables of every release, and with any subset of the parts. `waljet reset`
 //! [removes](Installation::reset) the events of `waljet dev`.
 
+mod catalog;
 mod contents;
 mod leader;
 mod places;
@@ -18,6 +19,7 @@ mod traces;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
+pub use self::catalog::catalog_version;
 pub use self::contents::{Contents, Unfinished};
 pub use self::leader::{BuiltIn, Leader};
 pub use self::places::Place;

@@ -3,6 +3,12 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use waljet_event::Timestamp;
 
+/// Comes before a query that the planner overestimates. Compiling it would take longer than running it.
+pub const NO_JIT: &str = "SET LOCAL jit = off;";
+
+/// Separates values in a text column. No name contains it.
+pub(crate) const SEPARATOR: char = '\u{1f}';
+
 /// Quotes an identifier: `My "Slot"` becomes `"My ""Slot"""`.
 #[must_use]
 pub fn quote_ident(name: &str) -> String {

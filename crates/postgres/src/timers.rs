@@ -7,6 +7,7 @@ mod pause;
 mod plan;
 mod statement;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::Columns;
 
-use self::floor::{Floor, Look};
+use self::floor::{FLOOR, Floor, Look, SLOW};
 use self::layout::{Layout, PAUSED};
 pub use self::list::{Filter, Timer};
 pub(crate) use self::pause::pause_all;
@@ -27,6 +28,9 @@ use crate::options::TableName;
 
 /// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
 pub const MOST_COUNTED: u64 = 10_000;
+
+/// A plan that was prepared for a small table must use the indexes, too.
+const BY_INDEX: &str = "SET LOCAL enable_sort = off;";
 
 /// Where the timers of a database go.
 #[derive(Clone, Debug)]
@@ -45,6 +49,8 @@ pub struct Timers {
     options: TimerOptions,
     connection: Reopening,
     floor: Mutex<Floor>,
+    /// Whether the last look has found no timer that is due soon.
+    is_idle: AtomicBool,
 }
 
 /// What one transaction has done.
@@ -93,7 +99,8 @@ impl Timers {
     /// Connects.
     pub async fn connect(options: &TimerOptions) -> Result<Self, Fault> {
         let connection = Reopening::common(&options.connect);
-        let timers = Self { connection, options: options.clone(), floor: Mutex::default() };
+        let timers =
+            Self { connection, options: options.clone(), floor: Mutex::default(), is_idle: AtomicBool::new(false) };
         timers.turn().await?.keep();
         Ok(timers)
     }
@@ -106,11 +113,10 @@ impl Timers {
 
     /// Returns the time until the next timer is due by the database's clock, or `limit` if that is shorter.
     pub async fn next_due(&self, statement: &MoveStatement, limit: Duration) -> Result<Duration, Fault> {
-        let layout = statement.layout;
-        let name = match layout {
-            Layout::Single => "next_single_timer",
-            Layout::Repeating => "next_timer",
-        };
+        let (layout, floor) = (statement.layout, self.floor().at(Instant::now()));
+        if floor.is_none() && self.is_idle.load(Ordering::Relaxed) && !self.needs_look(layout, limit).await? {
+            return Ok(limit);
+        }
         let query = format!(
             "SELECT next_try, date_part('epoch', clock_timestamp()) AS now,
                 date_part('epoch', clock_timestamp() - statement_timestamp()) AS took
@@ -118,22 +124,27 @@ impl Timers {
             layout.next_try()
         );
         let control = self.turn().await?;
-        // An idle relay repeats this, and planning is half of its cost. A plan that was made for a small table must use
-        // the indexes, too. A pooler would leave a prepared statement in a session of other clients.
-        let sql = if self.options.connect.pooled {
-            query
-        } else if control.is_first_use(name) {
-            format!("PREPARE {name} AS {query}; SET LOCAL enable_sort = off; EXECUTE {name}")
-        } else {
-            format!("SET LOCAL enable_sort = off; EXECUTE {name}")
-        };
-        let floor = self.floor().at(Instant::now());
-        let row = control.row("look for due timers", &format!("{} {sql}", floor::statement(floor))).await?;
+        let rows = control.repeated("look for due timers", &(floor::statement(floor) + BY_INDEX), &[&query]).await?;
         control.keep();
-        let (next_try, now): (f64, f64) = (parsed(&row, "next_try")?, parsed(&row, "now")?);
-        let took = Duration::try_from_secs_f64(parsed(&row, "took")?).unwrap_or_default();
+        let row = rows.first().ok_or_else(|| crate::error::protocol("it sent no time of the next timer"))?;
+        let (next_try, now): (f64, f64) = (parsed(row, "next_try")?, parsed(row, "now")?);
+        let took = Duration::try_from_secs_f64(parsed(row, "took")?).unwrap_or_default();
+        self.is_idle.store(next_try - now > 2.0 * limit.as_secs_f64(), Ordering::Relaxed);
         self.floor().follow(floor, Look { nothing_before: next_try.min(now), took }, Instant::now());
         Ok(Duration::from_secs_f64((next_try - now).clamp(0.0, limit.as_secs_f64())))
+    }
+
+    /// Returns whether a timer is due within `limit`, or the search has become slow. That takes few bytes.
+    async fn needs_look(&self, layout: Layout, limit: Duration) -> Result<bool, Fault> {
+        let condition = format!(
+            "CASE WHEN {} < clock_timestamp() + interval '{} ms' THEN true
+                ELSE clock_timestamp() - statement_timestamp() > interval '{} ms' END",
+            layout.next_try().replace(FLOOR, "'-infinity'"),
+            limit.as_millis(),
+            SLOW.as_millis()
+        );
+        let control = self.turn().await?;
+        control.holds("look for due timers", BY_INDEX, &condition).await.inspect(|_| control.keep())
     }
 
     /// Moves due timers into the outbox, in one short transaction.
@@ -206,6 +217,9 @@ pub(crate) fn table() -> TableName {
 /// Vacuum never shortens this table, so its size stays above 0. Reading the size needs a lock, for which a shared
 /// connection must not wait long.
 async fn are_used(control: &Control) -> Result<bool, Fault> {
-    let sql = format!("SET LOCAL lock_timeout = '100ms'; SELECT pg_relation_size({}) > 0 AS is_used", table().oid());
-    Ok(flag(&control.row("look for timers", &sql).await?, "is_used"))
+    let is_used = format!(
+        "CASE WHEN set_config('lock_timeout', '100ms', true) <> '' THEN pg_relation_size({}) > 0 END",
+        table().oid()
+    );
+    control.holds("look for timers", "", &is_used).await
 }

@@ -26,6 +26,8 @@ enum Statement {
     Save(Box<Save>),
     /// Asks for the changes, except those that are applied already.
     Poll(Vec<i64>),
+    /// Looks for changes in place of an empty save. No event relies on its answer.
+    Glance,
 }
 
 /// When a statement was sent, and its answer. That is `None` if the lease is lost.
@@ -119,7 +121,7 @@ impl Saver {
         let is_needed = !save.is_empty()
             || save.next == Next::Stop
             || self.renewed.is_none_or(|renewed| renewed.elapsed() >= RENEW);
-        self.send(if is_needed { Statement::Save(Box::new(save)) } else { Statement::Poll(Vec::new()) });
+        self.send(if is_needed { Statement::Save(Box::new(save)) } else { Statement::Glance });
     }
 
     fn send(&mut self, statement: Statement) {
@@ -135,6 +137,7 @@ impl Saver {
                     changes.map(|changes| Some(NewChanges { changes: changes?, ..NewChanges::default() }))
                 }
                 Statement::Poll(applied) => database.new_changes(applied).await.map(Some),
+                Statement::Glance => database.glance_at_changes().await.map(Some),
             };
             (sent, statement, answer)
         }));
@@ -161,7 +164,10 @@ impl Saver {
         self.is_urgent = changes.len() == PAGE;
         self.marks.changed(&changes);
         let Statement::Save(save) = statement else {
-            self.polled(sent, is_committing);
+            self.committing_since = is_committing.then(|| self.committing_since.unwrap_or(sent));
+            if matches!(statement, Statement::Poll(_)) {
+                self.polled(sent);
+            }
             return Reply::Done { changes, has_failures: false };
         };
         (self.saves, self.renewed, self.progress) = (save.number, Some(sent), save.advance(self.progress));
@@ -169,9 +175,8 @@ impl Saver {
         Reply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
     }
 
-    fn polled(&mut self, sent: Instant, is_committing: bool) {
+    fn polled(&mut self, sent: Instant) {
         self.poll_at = Instant::now() + BETWEEN_POLLS;
-        self.committing_since = is_committing.then(|| self.committing_since.unwrap_or(sent));
         if !self.is_urgent && self.committing_since.is_none_or(|since| sent >= since + COMMIT_WITHIN) {
             self.known_until = Some(sent);
         }

@@ -39,8 +39,31 @@ impl Database {
 
     /// Runs a statement whose rows have one column of JSON. `context` is a verb and its object.
     pub(super) async fn rows<T: DeserializeOwned>(&self, context: &str, sql: &str) -> Result<Vec<T>, Fault> {
-        let rows = self.0.first_column(context, sql).await.map_err(|fault| explained(fault, self.0.role()))?;
-        rows.iter().map(|row| parsed(context, row)).collect()
+        self.parse(context, self.0.first_column(context, sql).await)
+    }
+
+    /// Like [`rows`](Self::rows), for a [repeated](SqlSession::repeated) statement.
+    pub(super) async fn repeated<T: DeserializeOwned>(
+        &self,
+        context: &str,
+        settings: &str,
+        statement: &str,
+    ) -> Result<Vec<T>, Fault> {
+        self.parse(context, self.0.repeated(context, settings, statement).await)
+    }
+
+    /// Like [`rows`](Self::rows), for a [cached](SqlSession::cached) query.
+    pub(super) async fn cached<T: DeserializeOwned>(&self, context: &str, query: &str) -> Result<Vec<T>, Fault> {
+        self.parse(context, self.0.cached(context, query).await)
+    }
+
+    /// Like [`select`](Self::select), for a cached query.
+    pub(super) async fn select_cached<T: DeserializeOwned>(&self, context: &str, query: &str) -> Result<Vec<T>, Fault> {
+        self.cached(context, &format!("SELECT to_json(found) FROM ({query}) found")).await
+    }
+
+    pub(super) async fn holds(&self, context: &str, condition: &str) -> Result<bool, Fault> {
+        self.0.holds(context, condition).await.map_err(|fault| explained(fault, self.0.role()))
     }
 
     /// Runs one statement on `waljet.target` as the table's owner, if the role may act as that, and returns its first
@@ -59,6 +82,10 @@ impl Database {
     /// Runs a statement, and returns whether it has returned a row.
     pub(super) async fn run(&self, context: &str, sql: &str) -> Result<bool, Fault> {
         Ok(!self.rows::<IgnoredAny>(context, sql).await?.is_empty())
+    }
+
+    fn parse<T: DeserializeOwned>(&self, context: &str, rows: Result<Vec<String>, Fault>) -> Result<Vec<T>, Fault> {
+        rows.map_err(|fault| explained(fault, self.0.role()))?.iter().map(|row| parsed(context, row)).collect()
     }
 }
 

@@ -66,7 +66,7 @@ impl Targets {
         let query = "SELECT coalesce(sum(delivered), 0) AS delivered, coalesce(sum(waiting), 0) AS waiting,
                 min(waiting_since) AS waiting_since
             FROM waljet.target_status";
-        Ok(self.0.select("read the targets", query).await?.pop().unwrap_or_default())
+        Ok(self.0.select_cached("read the targets", query).await?.pop().unwrap_or_default())
     }
 
     /// Reads at most `count` targets whose name, tenant or host contains a text. Those that fail come first.
@@ -82,7 +82,7 @@ impl Targets {
             quote_literal(text)
         );
         let names: Vec<String> =
-            self.0.rows("search the targets", &format!("SELECT to_json({first})")).await?.pop().unwrap_or_default();
+            self.0.cached("search the targets", &format!("SELECT to_json({first})")).await?.pop().unwrap_or_default();
         let list = names.iter().map(|name| quote_literal(name)).collect::<Vec<_>>().join(", ");
         let mut found = self.read(&format!("name = ANY (ARRAY[{list}]::text[])")).await?;
         found.sort_by_key(|(row, _)| names.iter().position(|name| *name == row.name));

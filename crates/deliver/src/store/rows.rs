@@ -170,6 +170,17 @@ impl Database {
         self.select("read the waiting events", &query).await
     }
 
+    /// Like [`new_changes`](Self::new_changes), in fewer bytes. It may miss a change that is committed just now.
+    pub(crate) async fn glance_at_changes(&self) -> Result<NewChanges, Fault> {
+        let has_news =
+            format!("NOT pg_try_advisory_xact_lock({COMMIT_LOCK}) OR EXISTS (SELECT FROM waljet.target_change)");
+        if self.holds("look for changes of targets", &has_news).await? {
+            self.new_changes(&[]).await
+        } else {
+            Ok(NewChanges::default())
+        }
+    }
+
     /// Reads the changes that were committed up to now, except those with these numbers.
     pub(crate) async fn new_changes(&self, applied: &[i64]) -> Result<NewChanges, Fault> {
         // Two statements, so that the second one sees the commits that have released the lock.

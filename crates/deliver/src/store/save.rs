@@ -113,15 +113,26 @@ impl Save {
     /// Returns `None` if another process has taken over, or if the database has lost an earlier save, as in a failover.
     /// A save contains only differences, so the owner then has to begin again from what the database has.
     pub(crate) async fn run(&self, database: &Database, lease: &Lease) -> Result<Option<Vec<Change>>, Fault> {
-        match database.rows("save the state of the deliveries", &self.statement(lease)).await?.pop() {
+        const CONTEXT: &str = "save the state of the deliveries";
+        let mut answer = if self.is_empty() {
+            // Without its number, the statement of an idle owner stays the same.
+            let number = format!("SET LOCAL waljet.save = {};", self.number);
+            database
+                .repeated(CONTEXT, &number, &self.statement(lease, "current_setting('waljet.save')::bigint"))
+                .await?
+        } else {
+            database.rows(CONTEXT, &self.statement(lease, &self.number.to_string())).await?
+        };
+        match answer.pop() {
             None => Ok(None),
             Some(false) => Ok(Some(Vec::new())),
             Some(true) => database.changes(&[]).await.map(Some),
         }
     }
 
-    fn statement(&self, lease: &Lease) -> String {
-        let Self { number, head, journaled, .. } = self;
+    /// `number` is the number of this save, as SQL.
+    fn statement(&self, lease: &Lease, number: &str) -> String {
+        let Self { head, journaled, .. } = self;
         let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
         let applied = applied.map(|last| format!("applied = greatest(applied, {last}),")).unwrap_or_default();
         let mut sql = format!(

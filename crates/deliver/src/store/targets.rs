@@ -76,7 +76,7 @@ impl Targets {
                 (SELECT installation FROM waljet.delivery),
                 (SELECT head FROM waljet.delivery WHERE stream_created IS NOT NULL),
                 (SELECT count(*) FROM waljet.target) AS target_count";
-            match self.0.select("read the state of the deliverer", query).await {
+            match self.0.select_cached("read the state of the deliverer", query).await {
                 Err(fault) if fault.code == PRIVILEGE && !self.has_had_targets().await? => Ok(Overview::default()),
                 found => Ok(found?.pop().unwrap_or_default()),
             }
@@ -114,7 +114,7 @@ impl Targets {
             let query = format!(
                 "SELECT * FROM waljet.target_status ORDER BY state = 'healthy', dead_letters DESC, name LIMIT {count}"
             );
-            self.0.select("read the targets", &query).await
+            self.0.select_cached("read the targets", &query).await
         })
     }
 
@@ -123,7 +123,7 @@ impl Targets {
         // The database only leaves out the patterns that are certainly good, which are nearly all.
         let sql = r#"SELECT to_json(pattern) FROM (SELECT DISTINCT unnest(events) FROM waljet.target) used (pattern)
             WHERE pattern COLLATE "C" !~ '^[[:alnum:]_*:-]+([.][[:alnum:]_*:-]+)*$'"#;
-        let unusual: Vec<String> = self.0.rows("read the types of the targets", sql).await?;
+        let unusual: Vec<String> = self.0.cached("read the types of the targets", sql).await?;
         let suspect = unusual.iter().filter(|pattern| check_pattern(pattern).is_err()).take(count);
         let list = suspect.map(|pattern| quote_literal(pattern)).collect::<Vec<_>>().join(", ");
         if list.is_empty() {
@@ -157,11 +157,10 @@ impl Targets {
 
     pub(super) async fn read(&self, condition: &str) -> Result<Vec<(TargetRow, TargetStatus)>, Fault> {
         let sql = format!(
-            "SET LOCAL jit = off; \
-             SELECT json_build_array(t, (SELECT s FROM waljet.target_status s WHERE s.name = t.name)) \
+            "SELECT json_build_array(t, (SELECT s FROM waljet.target_status s WHERE s.name = t.name)) \
              FROM ({TARGETS} WHERE {condition}) t"
         );
-        self.0.rows("read the targets", &sql).await
+        self.0.cached("read the targets", &sql).await
     }
 
     /// Lets the events of a target wait.

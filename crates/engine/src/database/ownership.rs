@@ -343,18 +343,23 @@ impl Owned {
         let Position { sequence, stored_at, fingerprint } = to;
         let fingerprint = if self.has_fingerprints { format!("fingerprint = {fingerprint},") } else { String::new() };
         // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
+        let passed = (sequence > from).then(|| {
+            format!(
+                "DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from} \
+                 AND sequence <= {sequence} AND sequence <> ALL ('{{{keep}}}');"
+            )
+        });
         let statements = format!(
-            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at}, {fingerprint}
-                seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = {consumer};
-            DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from}
-                AND sequence <= {sequence} AND sequence <> ALL ('{{{keep}}}');
-            DO $$ BEGIN
-                IF has_table_privilege('waljet.consumer_discarded', 'DELETE')
-                    AND has_column_privilege('waljet.consumer_discarded', 'due', 'SELECT')
-                THEN
-                    DELETE FROM waljet.consumer_discarded WHERE consumer = {consumer} AND due < now();
-                END IF;
-            END $$"
+            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at}, {fingerprint} \
+                seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = {consumer}; {}\
+            DO $$ BEGIN \
+                IF has_table_privilege('waljet.consumer_discarded', 'DELETE') \
+                    AND has_column_privilege('waljet.consumer_discarded', 'due', 'SELECT') \
+                THEN \
+                    DELETE FROM waljet.consumer_discarded WHERE consumer = {consumer} AND due < now(); \
+                END IF; \
+            END $$",
+            passed.unwrap_or_default()
         );
         tx.rows(&statements, &[]).await.map(drop)
     }

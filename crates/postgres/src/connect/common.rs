@@ -52,6 +52,7 @@ impl<C> Common<C> {
             let mut current = self.current();
             // Another waiting request may have replaced it already.
             if Arc::ptr_eq(&current, &place) {
+                tracing::debug!("a request is slow, so the others get a new connection");
                 *current = Place::default();
             }
         }

@@ -20,6 +20,7 @@ use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
 use crate::connect::server_error::{ServerError, from_client};
+use crate::connect::session_cache::SessionCache;
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
 use crate::connect::wal_functions::{PROBE, WalFunctions};
 use crate::error;
@@ -62,6 +63,8 @@ pub(crate) struct Control {
     pub(crate) wal: WalFunctions,
     /// The settings of each transaction, if the session cannot keep them.
     local: Option<Box<Mutex<LocalSettings>>>,
+    /// `None` if the session cannot keep prepared statements.
+    cache: Mutex<Option<Box<SessionCache>>>,
     /// The names that [`is_first_use`](Self::is_first_use) has seen.
     uses: Mutex<Vec<&'static str>>,
     _connection: JoinSet<()>,
@@ -171,7 +174,7 @@ impl Control {
         let login = Login::at(endpoint, options)?;
         let mut config = options.config();
         config.user(&login.user);
-        if !options.pooled {
+        if !options.pooled || options.is_known_direct {
             config.options(session_options(options.session_options()));
         } else if let Some(own) = options.session_options() {
             config.options(own);
@@ -210,6 +213,7 @@ impl Control {
             encoding: "UTF8",
             wal: WalFunctions::Allowed,
             local: None,
+            cache: Mutex::default(),
             uses: Mutex::default(),
             _connection: task,
         };
@@ -237,14 +241,20 @@ impl Control {
         if flag(&row, "is_ascii") {
             self.encoding = "SQL_ASCII";
         }
-        if options.pooled {
+        // A polling relay would lose the rows that a changed policy hides, so each of its transactions checks that.
+        if options.pooled && (!options.is_known_direct || flag(&row, "policies")) {
             let mut local = LocalSettings::new(self.version, optional(&row, "path"));
             (local.writes, local.policies) = (!self.standby, flag(&row, "policies"));
             self.local = Some(Box::new(Mutex::new(local)));
-            if !self.standby {
-                let probed = self.alone("try the functions of the WAL", PROBE, ANSWER_TIMEOUT).await;
-                self.wal = WalFunctions::from_probe(probed.map(drop))?;
+        } else {
+            if options.pooled {
+                self.row("change the settings of the session", &first_query()).await?;
             }
+            *self.cache() = Some(Box::new(SessionCache::new()));
+        }
+        if options.pooled && !self.standby {
+            let probed = self.alone("try the functions of the WAL", PROBE, ANSWER_TIMEOUT).await;
+            self.wal = WalFunctions::from_probe(probed.map(drop))?;
         }
         if flag(&row, "policies") { self.check_policies().await } else { Ok(()) }
     }
@@ -257,6 +267,10 @@ impl Control {
         }
         let sql = format!("SET row_security = off; {ALLOW_POLICIES}");
         self.rows("check row-level security", &sql).await.map(drop)
+    }
+
+    pub(super) fn cache(&self) -> MutexGuard<'_, Option<Box<SessionCache>>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn local(&self) -> Option<MutexGuard<'_, LocalSettings>> {

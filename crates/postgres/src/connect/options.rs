@@ -64,6 +64,9 @@ pub struct ConnectOptions {
     /// Whether a pooler may give each transaction another session. Then nothing is left in a session, and only SQL is
     /// used.
     pub(crate) pooled: bool,
+    /// Whether the address is known to lead to the server itself. Then the sessions of a polling relay keep their
+    /// settings and prepared statements, too.
+    pub is_known_direct: bool,
     /// What each new session for SQL has to pass.
     pub fence: Option<Fence>,
     /// The connection that all clones of these options use for short requests; `None` if each part has its own.
@@ -207,6 +210,7 @@ impl ConnectOptions {
             ssl_negotiation: SslNegotiation::Postgres,
             channel_binding: ChannelBinding::Prefer,
             pooled: false,
+            is_known_direct: false,
             fence: None,
             common: None,
             // The purpose of a list of hosts is to find the primary. A standby has no slot and accepts no writes.

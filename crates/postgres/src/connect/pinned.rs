@@ -1,6 +1,8 @@
-//! A session that stays with one connection.
+//! A session that stays with one server.
 
-use tokio::sync::Mutex;
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
@@ -9,23 +11,55 @@ use waljet_schema::Part;
 
 use crate::connect::control::{ANSWER_TIMEOUT, Control};
 use crate::connect::options::ConnectOptions;
-use crate::error::timed_out;
-use crate::setup::install::usable;
+use crate::connect::reopening::{Reopening, Turn};
+use crate::connect::repeated::{HASH_COLUMN, with_hashes};
+use crate::error::{CONNECTION_LOST, timed_out};
+use crate::setup::install::cached_state;
+use crate::sql::NO_JIT;
 
 /// A session for a command that reads, decides, and then writes. Closed when dropped.
 ///
-/// It never connects again. After a failover or a restore, the ids and positions that it has read may mean something else.
+/// It never changes to another server. After a failover or a restore, the ids and positions that it has read may mean something else.
 #[derive(Debug)]
 pub struct PinnedSession {
-    control: Mutex<Control>,
+    connection: Connection,
     role: String,
+}
+
+#[derive(Debug)]
+enum Connection {
+    Own(Box<Mutex<Control>>),
+    /// The common connection, for as long as its server is the one that was `started` then.
+    Common {
+        common: Reopening,
+        options: Box<ConnectOptions>,
+        started: String,
+    },
+}
+
+/// The connection during one request.
+enum Locked<'a> {
+    Own(MutexGuard<'a, Control>),
+    Common(Box<Turn<'a>>),
 }
 
 impl PinnedSession {
     /// Connects.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
         let control = Control::connect(options).await?;
-        Ok(Self { role: control.role.clone(), control: Mutex::new(control) })
+        Ok(Self { role: control.role.clone(), connection: Connection::Own(Box::new(Mutex::new(control))) })
+    }
+
+    /// Uses the [common connection](ConnectOptions::use_common_connection), and connects only if there is none.
+    pub async fn sharing(options: &ConnectOptions) -> Result<Self, Fault> {
+        if !options.has_common_connection() {
+            return Self::connect(options).await;
+        }
+        let common = Reopening::common(options);
+        let control = common.turn(Control::connect(options)).await?;
+        let (role, started) = (control.role.clone(), control.started.clone());
+        control.keep();
+        Ok(Self { role, connection: Connection::Common { common, options: Box::new(options.clone()), started } })
     }
 
     /// Returns the role.
@@ -42,26 +76,50 @@ impl PinnedSession {
         parameters: &[&(dyn ToSql + Sync)],
         read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Fault> {
-        let mut control = self.control.lock().await;
+        let mut locked = self.lock().await?;
+        let control = locked.control();
         let query = async {
             let transaction = control.transaction().await?;
-            // With many rows, the server would compile a query, which takes longer than running it.
-            transaction.batch_execute("SET LOCAL jit = off").await?;
+            transaction.batch_execute(NO_JIT).await?;
             let found = transaction.query(sql, parameters).await?.iter().map(read).collect();
             transaction.commit().await.and(found)
         };
         let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
-        found.map_err(|error| control.failed(context, error))
+        found.map_err(|error| control.failed(context, error)).inspect(|_| locked.keep())
+    }
+
+    /// Like [`query`](Self::query), for a query without side effects. The server does not send a result that stays the
+    /// same, so `read` must depend on nothing but the query and the row.
+    pub async fn cached<T: Clone + Send + Sync + 'static>(
+        &self,
+        context: &str,
+        query: &str,
+        read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
+    ) -> Result<Vec<T>, Fault> {
+        let mut locked = self.lock().await?;
+        let known = locked.control().unchanged(context, NO_JIT, query).await?;
+        locked.keep();
+        if let Some(known) = known {
+            return Ok(Arc::unwrap_or_clone(known));
+        }
+        let with_hash = move |row: &Row| Ok((row.try_get::<_, i64>(HASH_COLUMN)?, read(row)?));
+        let (hashes, rows) = self.query(context, &with_hashes(query), &[], with_hash).await?.into_iter().unzip();
+        let mut locked = self.lock().await?;
+        let rows = locked.control().remember(query, hashes, rows);
+        locked.keep();
+        Ok(Arc::unwrap_or_clone(rows))
     }
 
     /// Runs statements whose results are not needed.
     pub async fn execute(&self, context: &str, statements: &str) -> Result<(), Fault> {
-        self.control.lock().await.rows(context, statements).await.map(drop)
+        let mut locked = self.lock().await?;
+        locked.control().rows(context, statements).await.map(|_| locked.keep())
     }
 
     /// Returns whether a table of schema `waljet` exists and takes up space. That needs no privilege.
     pub async fn has_had_rows(&self, table: &str) -> Result<bool, Fault> {
-        self.control.lock().await.has_had_rows(table).await
+        let mut locked = self.lock().await?;
+        locked.control().has_had_rows(table).await.inspect(|_| locked.keep())
     }
 
     /// Returns the version of a part of schema `waljet`, or 0 if it is not installed.
@@ -70,6 +128,39 @@ impl PinnedSession {
     ///
     /// The part needs a newer program, or any fault of the connection.
     pub async fn version_of(&self, part: Part) -> Result<usize, Fault> {
-        Ok(usable(&*self.control.lock().await, part).await?.version)
+        let mut locked = self.lock().await?;
+        let state = cached_state(locked.control(), part).await?;
+        locked.keep();
+        state.refusal().map_or(Ok(state.version), Err)
+    }
+
+    async fn lock(&self) -> Result<Locked<'_>, Fault> {
+        match &self.connection {
+            Connection::Own(control) => Ok(Locked::Own(control.lock().await)),
+            Connection::Common { common, options, started } => {
+                let control = Box::pin(common.turn(Control::connect(options))).await?;
+                if control.started == *started {
+                    return Ok(Locked::Common(Box::new(control)));
+                }
+                control.keep();
+                Err(Fault::new(CONNECTION_LOST, "the server was restarted or replaced since the last query"))
+            }
+        }
+    }
+}
+
+impl Locked<'_> {
+    fn control(&mut self) -> &mut Control {
+        match self {
+            Self::Own(control) => control,
+            Self::Common(control) => control,
+        }
+    }
+
+    /// Ends a request that has succeeded.
+    fn keep(self) {
+        if let Self::Common(control) = self {
+            control.keep();
+        }
     }
 }

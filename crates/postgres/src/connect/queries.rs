@@ -3,6 +3,7 @@
 use std::sync::Once;
 
 use futures_util::future::BoxFuture;
+use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Fault, command};
 use waljet_schema::{CONSUMERS, WEBHOOKS};
 
@@ -10,6 +11,7 @@ use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::{Reopening, Turn};
 use crate::setup::install::usable;
+use crate::sql::NO_JIT;
 
 /// A session for one request at a time. It connects again after a fault, and is closed when dropped.
 #[derive(Debug)]
@@ -70,7 +72,31 @@ impl SqlSession {
         let control = self.turn().await?;
         let rows = control.rows(context, query).await?;
         control.keep();
-        Ok(rows.iter().filter_map(|row| row.try_get(0).ok().flatten().map(str::to_owned)).collect())
+        Ok(first_column(&rows))
+    }
+
+    /// Like [`first_column`](Self::first_column), for one statement that is prepared if it comes again. `settings` are
+    /// statements of `SET LOCAL`.
+    pub async fn repeated(&self, context: &str, settings: &str, statement: &str) -> Result<Vec<String>, Fault> {
+        let control = self.turn().await?;
+        let rows = control.repeated(context, settings, &[statement]).await?;
+        control.keep();
+        Ok(first_column(&rows))
+    }
+
+    /// Like [`first_column`](Self::first_column), for one query without side effects. The server does not send a result
+    /// that stays the same.
+    pub async fn cached(&self, context: &str, query: &str) -> Result<Vec<String>, Fault> {
+        let control = self.turn().await?;
+        let rows = control.cached(context, NO_JIT, query).await?;
+        control.keep();
+        Ok(first_column(&rows))
+    }
+
+    /// Returns whether a condition is true. It is prepared if it comes again.
+    pub async fn holds(&self, context: &str, condition: &str) -> Result<bool, Fault> {
+        let control = self.turn().await?;
+        control.holds(context, "", condition).await.inspect(|_| control.keep())
     }
 
     /// Runs one statement on a table of schema `waljet`, and returns the first column of its first row. Whatever the
@@ -118,4 +144,8 @@ impl SqlSession {
         }
         Ok(control)
     }
+}
+
+fn first_column(rows: &[SimpleQueryRow]) -> Vec<String> {
+    rows.iter().filter_map(|row| row.try_get(0).ok().flatten().map(str::to_owned)).collect()
 }

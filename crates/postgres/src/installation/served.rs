@@ -19,6 +19,7 @@ use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
 use crate::options::SourceOptions;
+use crate::setup::check::pooler::shares_sessions;
 use crate::setup::check::{check, why_no_slot};
 use crate::sql::quote_literal;
 
@@ -82,6 +83,12 @@ impl Served {
     /// Closes the connection, and returns a session of the same process that uses the common connection of its parts.
     pub async fn beside_parts(&self, parts: &ConnectOptions) -> Self {
         self.session.close().await;
+        self.sharing(parts)
+    }
+
+    /// Like [`beside_parts`](Self::beside_parts), and leaves the connection open.
+    #[must_use]
+    pub fn sharing(&self, parts: &ConnectOptions) -> Self {
         let (slot, process) = (self.slot.clone(), self.process.clone());
         Self { connect: parts.clone(), slot, process, session: Reopening::common(parts) }
     }
@@ -259,6 +266,31 @@ impl Served {
         Ok(Fence::new(rows.first().map_or("", |row| text(row, "incarnation"))))
     }
 
+    /// Returns whether the address leads to the server itself. It is `false` if that cannot be found out.
+    pub async fn is_direct(&self) -> bool {
+        let direct = self.connect.direct();
+        let Ok(control) = Control::connect(&direct).await else { return false };
+        Box::pin(shares_sessions(&control, &direct)).await.is_ok_and(|shares| !shares)
+    }
+
+    /// Returns a text that changes with the journal and its privileges, while another store is in use at this place.
+    pub async fn leader_progress(&self, store: &str, place: &str) -> Result<Option<String>, Fault> {
+        let query = format!(
+            "SELECT concat_ws(' ', pg_postmaster_start_time(), (SELECT xmin FROM waljet.journal WHERE slot = {slot}),
+                (SELECT max(last_sequence) FROM waljet.journal_page WHERE slot = {slot}),
+                ARRAY(SELECT xmin FROM pg_class
+                    WHERE oid IN ('waljet.journal'::regclass, 'waljet.journal_page'::regclass))) AS progress
+            WHERE {} AND EXISTS (SELECT FROM waljet.store_lease WHERE {})",
+            self.is_at(place),
+            self.is_lease_of_another(store),
+            slot = self.slot,
+        );
+        let control = self.session.turn(Control::connect(&self.connect)).await?;
+        let rows = control.cached("read the leases of the stores", "", &query).await?;
+        control.keep();
+        Ok(rows.first().and_then(|row| optional(row, "progress")))
+    }
+
     /// Returns whether a process has a lease for another store.
     pub async fn is_used_by_another(&self, store: &str) -> Result<bool, Fault> {
         let sql = format!("SELECT 1 FROM waljet.store_lease WHERE {}", self.is_lease_of_another(store));
@@ -301,12 +333,13 @@ impl Served {
     pub async fn renew_lease(&self, place: &str, state: Option<&Value>) -> Result<bool, Fault> {
         let state = state.map(|state| format!(", state = {}, state_at = clock_timestamp()", ascii_literal(state)));
         let sql = format!(
-            "UPDATE waljet.store_lease SET renewed_at = clock_timestamp(){} WHERE process = {} AND {} RETURNING 1",
+            "WITH renewed AS (UPDATE waljet.store_lease SET renewed_at = clock_timestamp(){} \
+             WHERE process = {} AND {} RETURNING 1) SELECT FROM renewed",
             state.unwrap_or_default(),
             self.process,
             self.is_at(place)
         );
-        Ok(!self.rows("renew the lease of the store", &sql).await?.is_empty())
+        Ok(!self.repeated("renew the lease of the store", &sql).await?.is_empty())
     }
 
     /// Ends the lease, so that another process can take over at once.
@@ -324,7 +357,7 @@ impl Served {
             RETURNING CASE WHEN before.timeline IS NOT NULL THEN c.timeline END AS timeline",
             self.slot
         );
-        Ok(self.rows("compare the timelines", &sql).await?.first().and_then(|row| parsed(row, "timeline").ok()))
+        Ok(self.repeated("compare the timelines", &sql).await?.first().and_then(|row| parsed(row, "timeline").ok()))
     }
 
     /// Returns whether the database has the installation of this place.
@@ -348,6 +381,11 @@ impl Served {
         let sql =
             format!("SELECT 1 FROM pg_class WHERE relnamespace = to_regnamespace('waljet') AND relname = '{table}'");
         Ok(!self.rows("look for the tables of waljet", &sql).await?.is_empty())
+    }
+
+    async fn repeated(&self, context: &str, statement: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+        let control = self.session.turn(Control::connect(&self.connect)).await?;
+        control.repeated(context, "", &[statement]).await.inspect(|_| control.keep())
     }
 
     async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {

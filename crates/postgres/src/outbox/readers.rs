@@ -59,8 +59,9 @@ pub(super) async fn positions_in(
         has("consumer"),
         has("target")
     );
-    let tables = control.row(CONTEXT, &sql).await?;
-    let done_to = if flag(&tables, "has_backfills") { WITH_BACKFILLS } else { "done_to" };
+    let tables = control.cached(CONTEXT, "", &sql).await?;
+    let tables = tables.first().ok_or_else(|| crate::error::protocol("it sent no row about the tables of readers"))?;
+    let done_to = if flag(tables, "has_backfills") { WITH_BACKFILLS } else { "done_to" };
     let of_consumers = format!(
         "SELECT 'consumer' AS kind, name, {done_to} FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
         WHERE stream = {}",
@@ -79,15 +80,15 @@ pub(super) async fn positions_in(
     );
     let without_declarations = format!("SELECT *, false AS is_declared, '' AS replays FROM ({of_consumers}) r");
     let mut all = Vec::new();
-    if flag(&tables, "has_consumers") {
-        let query = if flag(&tables, "has_declarations") { with_declarations } else { without_declarations };
-        for row in control.rows(CONTEXT, &query).await? {
-            let replays = text(&row, "replays").split_whitespace().map(str::to_owned).collect();
-            all.push(ReaderPosition { reads_only_stream: !flag(&row, "is_declared"), ..position(&row, replays)? });
+    if flag(tables, "has_consumers") {
+        let query = if flag(tables, "has_declarations") { with_declarations } else { without_declarations };
+        for row in control.cached(CONTEXT, "", &query).await?.iter() {
+            let replays = text(row, "replays").split_whitespace().map(str::to_owned).collect();
+            all.push(ReaderPosition { reads_only_stream: !flag(row, "is_declared"), ..position(row, replays)? });
         }
     }
-    if let Some(replays) = target_replays.filter(|_| flag(&tables, "has_targets"))
-        && let Some(row) = control.rows(CONTEXT, &format!("{OF_TARGETS} ORDER BY done_to LIMIT 1")).await?.first()
+    if let Some(replays) = target_replays.filter(|_| flag(tables, "has_targets"))
+        && let Some(row) = control.cached(CONTEXT, "", &format!("{OF_TARGETS} ORDER BY done_to LIMIT 1")).await?.first()
     {
         all.push(position(row, replays.to_vec())?);
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
+use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, LOCK_NOT_AVAILABLE};
 use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
@@ -14,6 +15,8 @@ use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, protocol};
 use crate::options::TableName;
 use crate::sql::{quote_ident, quote_literal};
+
+const READ_VERSION: &str = "read the version of schema waljet";
 
 /// While a migration waits for a lock, all later statements on that table wait behind it. So it gives up soon, and
 /// before the server looks for a deadlock, which could end a transaction of the service.
@@ -48,9 +51,21 @@ pub enum Outcome {
 
 /// Reads what the database has of a part.
 pub(crate) async fn state(control: &Control, part: Part) -> Result<State, Fault> {
-    let sql = format!("SELECT ({}) AS state", part.query());
-    let row = control.row("read the version of schema waljet", &sql).await?;
-    State::read(part, text(&row, "state")).ok_or_else(|| protocol("it sent no version of schema waljet"))
+    read_state(part, &control.rows(READ_VERSION, &state_query(part)).await?)
+}
+
+/// Like [`state`], for a caller that keeps asking.
+pub(crate) async fn cached_state(control: &Control, part: Part) -> Result<State, Fault> {
+    read_state(part, &control.cached(READ_VERSION, "", &state_query(part)).await?)
+}
+
+fn state_query(part: Part) -> String {
+    format!("SELECT ({}) AS state", part.query())
+}
+
+fn read_state(part: Part, rows: &[SimpleQueryRow]) -> Result<State, Fault> {
+    let state = rows.first().and_then(|row| State::read(part, text(row, "state")));
+    state.ok_or_else(|| protocol("it sent no version of schema waljet"))
 }
 
 /// Like [`state`], and fails if the part needs a newer program.

@@ -13,7 +13,7 @@ use crate::error::{
     TABLE_MISSING,
 };
 use crate::options::{SourceOptions, SourceTable, TableName};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::{NO_JIT, SEPARATOR, quote_ident, quote_literal};
 
 /// The state of one publication and one table in the catalogue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,9 +50,6 @@ pub(crate) struct Membership {
     /// Whether a change of it may be committed in the WAL but not visible yet.
     pub(crate) is_uncertain: bool,
 }
-
-/// Separates values in a text column. No name contains it.
-const SEPARATOR: char = '\u{1f}';
 
 /// Returns the query for [`Membership::from_row`]. Its result has one row.
 pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> String {
@@ -155,10 +152,12 @@ impl Published {
         if names.is_empty() {
             names.push(TableName::new("", ""));
         }
-        let queries: Vec<String> =
-            names.iter().map(|table| select(control.version, &options.publication, table)).collect();
+        let numbered = |(place, table)| {
+            format!("SELECT {place} AS place, * FROM ({}) one", select(control.version, &options.publication, table))
+        };
+        let queries: Vec<String> = names.iter().enumerate().map(numbered).collect();
         let context = format!("read publication {:?}", options.publication);
-        let rows = control.rows(&context, &queries.join("; ")).await?;
+        let rows = control.cached(&context, NO_JIT, &(queries.join(" UNION ALL ") + " ORDER BY place")).await?;
         if rows.len() != names.len() {
             return Err(crate::error::protocol("it sent too few rows of its catalogue"));
         }

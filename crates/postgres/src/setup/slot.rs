@@ -22,10 +22,31 @@ use crate::error::{
 };
 use crate::setup::held_back;
 use crate::setup::held_back::WalHolder;
-use crate::sql::{quote_ident, quote_literal, suffixed};
+use crate::sql::{SEPARATOR, quote_ident, quote_literal, suffixed};
 
 /// The default time to wait for older transactions when a slot is created.
 pub const DEFAULT_CREATE_WAIT: Duration = Duration::from_secs(10);
+
+/// The columns of [`select`].
+const COLUMNS: [&str; 17] = [
+    "slot_name",
+    "plugin",
+    "database",
+    "temporary",
+    "two_phase",
+    "active_pid",
+    "confirmed_flush_lsn",
+    "restart_lsn",
+    "wal_status",
+    "retained_bytes",
+    "catalog_age",
+    "safe_wal_size",
+    "invalidation_reason",
+    "failover",
+    "synced",
+    "inactive_since",
+    "waits_for",
+];
 
 /// A row of `pg_replication_slots`, and the WAL that the slot keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -100,26 +121,38 @@ impl SlotState {
 
     /// Reads a row of [`select`].
     pub(crate) fn from_row(row: &SimpleQueryRow) -> Self {
-        let parsed = |column| optional(row, column).and_then(|text| text.parse().ok());
-        let yes = |column| optional(row, column).map(|text| matches!(text.as_str(), "true" | "t"));
+        Self::from_columns(|column| optional(row, column))
+    }
+
+    /// Reads the value of [`packed`].
+    pub(crate) fn unpack(packed: &str) -> Self {
+        Self::from_columns(|column| {
+            let (_, value) = COLUMNS.into_iter().zip(packed.split(SEPARATOR)).find(|(name, _)| *name == column)?;
+            (!value.is_empty()).then(|| value.to_owned())
+        })
+    }
+
+    fn from_columns(value: impl Fn(&'static str) -> Option<String>) -> Self {
+        let parsed = |column| value(column).and_then(|text| text.parse().ok());
+        let yes = |column| value(column).map(|text| matches!(text.as_str(), "true" | "t"));
         Self {
-            name: text(row, "slot_name").to_owned(),
-            plugin: optional(row, "plugin"),
-            database: optional(row, "database"),
-            temporary: flag(row, "temporary"),
-            two_phase: flag(row, "two_phase"),
-            active_pid: optional(row, "active_pid").and_then(|text| text.parse().ok()),
+            name: value("slot_name").unwrap_or_default(),
+            plugin: value("plugin"),
+            database: value("database"),
+            temporary: yes("temporary") == Some(true),
+            two_phase: yes("two_phase") == Some(true),
+            active_pid: value("active_pid").and_then(|text| text.parse().ok()),
             confirmed_flush: parsed("confirmed_flush_lsn"),
             restart_lsn: parsed("restart_lsn"),
-            wal_status: optional(row, "wal_status"),
-            retained_bytes: optional(row, "retained_bytes").and_then(|text| text.parse().ok()),
-            catalog_age: optional(row, "catalog_age").and_then(|text| text.parse().ok()),
-            safe_wal_size: optional(row, "safe_wal_size").and_then(|text| text.parse().ok()),
-            invalidation_reason: optional(row, "invalidation_reason"),
+            wal_status: value("wal_status"),
+            retained_bytes: value("retained_bytes").and_then(|text| text.parse().ok()),
+            catalog_age: value("catalog_age").and_then(|text| text.parse().ok()),
+            safe_wal_size: value("safe_wal_size").and_then(|text| text.parse().ok()),
+            invalidation_reason: value("invalidation_reason"),
             failover: yes("failover"),
             synced: yes("synced"),
-            inactive_since: optional(row, "inactive_since"),
-            waits_for: optional(row, "waits_for"),
+            inactive_since: value("inactive_since"),
+            waits_for: value("waits_for"),
         }
     }
 
@@ -222,6 +255,11 @@ pub(crate) fn select(condition: &str) -> String {
            WHERE w.name <> '' AND NOT coalesce(p.active, false)) END AS waits_for \
          FROM pg_replication_slots s WHERE {condition} ORDER BY 1"
     )
+}
+
+/// Returns a query for one slot as one text. The description of its columns would be five times as long as their values.
+pub(crate) fn packed(name: &str) -> String {
+    format!("SELECT concat({}) FROM ({}) slot", COLUMNS.join(&format!(", '{SEPARATOR}', ")), select(&named(name)))
 }
 
 /// Returns the condition for one slot.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 pub(super) const FLOOR: &str = "to_timestamp(current_setting('waljet.timer_floor')::float8)";
 
 /// A complete look that takes longer than this is slow.
-const SLOW: Duration = Duration::from_millis(3);
+pub(super) const SLOW: Duration = Duration::from_millis(3);
 /// The pause after a slow one is so many times as long as it has taken, up to the longest.
 const PAUSE_FACTOR: u32 = 100;
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);

@@ -81,7 +81,9 @@ impl SetUp<'_> {
         let created_at = database.record().await?.and_then(|record| record.created_at);
         let has_own_outbox = has_own_outbox(&config.relay.fitted().await?);
         let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
-        base.complete(Installed { polls, created_at, has_own_outbox, fence })
+        // The relay can rely on a direct connection if the dispatcher needs one at the same address.
+        let is_direct = config.relay.polls() && with.dispatch && Box::pin(database.is_direct()).await;
+        base.complete(Installed { polls, is_direct, created_at, has_own_outbox, fence })
     }
 }
 

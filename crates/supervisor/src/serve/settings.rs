@@ -54,6 +54,8 @@ pub(super) struct Base {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Installed {
     pub(super) polls: bool,
+    /// Whether the address is known to lead to no pooler.
+    pub(super) is_direct: bool,
     /// When `waljet serve` has created the installation, if it has.
     pub(super) created_at: Option<Timestamp>,
     /// Whether the outbox is waljet's own table.
@@ -184,6 +186,7 @@ impl Base {
             database.fence = installed.fence.as_ref().map(Fence::for_another_address);
         }
         config.relay.source.connect.fence = installed.fence;
+        config.relay.source.connect.is_known_direct = installed.is_direct;
         config.relay.source.connect.use_common_connection();
         config.dispatch.options.archive = waljet_relay::journal::archive(&config.relay);
         if !config.dispatch.names_databases {

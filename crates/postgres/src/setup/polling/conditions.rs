@@ -52,7 +52,8 @@ impl<'a> Conditions<'a> {
         table: &'a PolledTable,
         role: Option<&str>,
     ) -> Result<Option<Self>, Fault> {
-        let rows = control.rows(&format!("check that {} can be polled", table.name), &select(table, role)).await?;
+        let rows =
+            control.repeated(&format!("check that {} can be polled", table.name), "", &[&select(table, role)]).await?;
         Ok(rows.into_iter().next().map(|row| Self { table, row }))
     }
 

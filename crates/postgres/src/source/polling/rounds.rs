@@ -67,23 +67,24 @@ impl PolledDatabase {
         self.cover_tables(&mut checkpoint).await
     }
 
-    /// Returns the statements of a round. The second one sees exactly what its snapshot shows. It takes its own
+    /// Returns the statements of a round. The last one sees exactly what its snapshot shows. It takes its own
     /// transaction id and the end of the WAL after that snapshot, so its commit is after everything that the snapshot
-    /// knows.
-    fn record_sql(&self, history: History, after: &Round, when: Record, wal: WalFunctions) -> String {
+    /// knows. Those before it lock the tables, because a table that is rewritten after a snapshot seems empty in it.
+    fn record_sql(&self, history: History, after: &Round, when: Record, wal: WalFunctions) -> Vec<String> {
+        let mut statements = vec![format!("SELECT FROM {}", self.lock_rounds())];
         let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
         for table in &self.state().tables {
             let (oid, name) = (table.layout.table, table.table.name.quoted());
             let new = table.ended_between(&snapshot(&after.snapshot), "(SELECT pg_current_snapshot())");
+            statements.push(format!("SELECT FROM {name} LIMIT 0"));
             oids.push(oid.to_string());
             counts.push_str(&format!(", (SELECT '{oid}:' || nullif(count(*), 0) FROM {name} WHERE {new})"));
             same_tables.push_str(&format!(" AND {}::regclass::oid = '{oid}'", quote_literal(&name)));
             same_tables.push_str(&format!(" AND {}", table.tree.is_unchanged()));
         }
         same_tables.push_str(&format!(" AND tables::oid[] @> '{{{}}}'", oids.join(",")));
-        format!(
-            "SELECT {lock}; \
-             WITH found AS MATERIALIZED (SELECT concat_ws(' '{counts}) AS counts FROM waljet.checkpoint \
+        statements.push(format!(
+            "WITH found AS MATERIALIZED (SELECT concat_ws(' '{counts}) AS counts FROM waljet.checkpoint \
                WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline}{same_tables} \
                AND '{last}' = greatest(confirmed_lsn, \
                  (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= '{last}'))), \
@@ -91,7 +92,6 @@ impl PolledDatabase {
                SELECT {name}, {position} - 1, clock_timestamp(), pg_current_snapshot(), counts FROM found \
                WHERE counts <> '' OR {always} RETURNING {ROUND}) \
              SELECT recorded.*, lsn > '{last}' AS is_later FROM found LEFT JOIN recorded ON true",
-            lock = self.lock_rounds(),
             mine = self.is_mine(),
             name = self.name,
             timeline = history.timeline,
@@ -99,7 +99,8 @@ impl PolledDatabase {
             position = wal.position(),
             last = after.end,
             always = when == Record::Always,
-        )
+        ));
+        statements
     }
 }
 
@@ -125,8 +126,9 @@ impl Tables for PolledDatabase {
         loop {
             self.check_detached(after).await?;
             let request = self.request().await?;
-            let sql = self.record_sql(history, after, when, request.control.wal);
-            let rows = request.control.rows_within("look for new rows", &sql, request.limit).await;
+            let statements = self.record_sql(history, after, when, request.control.wal);
+            let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
+            let rows = request.control.repeated_within("look for new rows", ("", &statements), request.limit).await;
             match self.finish(request, rows)?.get(1) {
                 Some(row) if text(row, "lsn").is_empty() => return Ok(None),
                 Some(row) if flag(row, "is_later") => return round(row).map(Some),

@@ -24,7 +24,7 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
 use waljet_pipeline::{FailureLog, Horizon, Visible, as_text, next_beat};
 
-use crate::connect::control::{Control, SharedControl, flag, text};
+use crate::connect::control::{Control, SharedControl, text};
 use crate::error::UNAVAILABLE;
 use crate::options::SourceOptions;
 use crate::setup::held_back::WalHolder;
@@ -32,7 +32,7 @@ use crate::setup::publication::Published;
 use crate::setup::slot::SlotState;
 use crate::setup::{held_back, slot};
 use crate::source::replication::slot_monitor::{HEARTBEAT, SlotMonitor};
-use crate::sql::quote_literal;
+use crate::sql::{SEPARATOR, quote_literal};
 
 /// How soon a first or a changed fingerprint is read again. Short, so that a start does not wait for its proof.
 const CONFIRM_AFTER: Duration = Duration::from_millis(200);
@@ -361,12 +361,12 @@ const KEEPALIVES_WHILE_DECODING: u32 = 160_000;
 
 /// Returns whether the walsender of the slot is decoding. Otherwise it waits for WAL or for the client.
 async fn is_decoding(control: &Control, slot: &str) -> Result<bool, Fault> {
-    let sql = format!(
-        "SELECT EXISTS (SELECT FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid \
-         WHERE s.slot_name = {} AND coalesce(a.wait_event_type, '') NOT IN ('Activity', 'Client')) AS found",
+    let condition = format!(
+        "EXISTS (SELECT FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid \
+         WHERE s.slot_name = {} AND coalesce(a.wait_event_type, '') NOT IN ('Activity', 'Client'))",
         quote_literal(slot)
     );
-    Ok(flag(&control.row("check whether the server decodes", &sql).await?, "found"))
+    control.holds("check whether the server decodes", "", &condition).await
 }
 
 /// The current position of the server.
@@ -380,7 +380,7 @@ pub(crate) struct ServerPosition {
 }
 
 impl ServerPosition {
-    /// Reads the snapshot, the WAL position and the slot, in this order.
+    /// Reads the snapshot, and then the WAL position and the slot.
     pub(crate) async fn read(
         control: &Control,
         options: &SourceOptions,
@@ -390,30 +390,30 @@ impl ServerPosition {
         let end = |at| {
             format!("CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_{at}_lsn() END")
         };
+        // The snapshot is that of the statement, so it is older than all other values.
         let sql = format!(
-            "SELECT pg_current_snapshot() AS snapshot; \
-             SELECT {} AS wal_end, {} AS flushed, pg_is_in_recovery() AS standby; \
-             {}",
+            "SELECT concat_ws('{SEPARATOR}', pg_current_snapshot(), concat({}), concat({}), pg_is_in_recovery(), ({})) AS state",
             end("insert"),
             end("flush"),
-            slot::select(&slot::named(&options.slot)),
+            slot::packed(&options.slot),
         );
-        let rows = control.rows("watch the server", &sql).await?;
-        let [visible, ends, slots @ ..] = rows.as_slice() else {
-            return Err(crate::error::protocol("it sent too few rows for the state of the server"));
+        let rows = control.repeated("watch the server", "", &[&sql]).await?;
+        let values: Vec<&str> = rows.iter().flat_map(|row| text(row, "state").splitn(5, SEPARATOR)).collect();
+        let &[snapshot, wal_end, flushed, standby, ref slots @ ..] = values.as_slice() else {
+            return Err(crate::error::protocol("it sent too few values for the state of the server"));
         };
-        let wal_end = text(ends, "wal_end").parse().map_err(crate::error::protocol)?;
-        let flushed = text(ends, "flushed").parse().map_err(crate::error::protocol)?;
+        let wal_end = wal_end.parse().map_err(crate::error::protocol)?;
+        let flushed = flushed.parse().map_err(crate::error::protocol)?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
         state.send_modify(|state| {
             state.server_version = Some(control.version_text.clone());
             state.wal_end = Some(flushed);
-            state.slot = slots.first().map(SlotState::from_row);
+            state.slot = slots.first().copied().map(SlotState::unpack);
             state.control_fault = None;
             state.refreshed_unix_seconds = Some(now);
             state.refreshed = Some(Instant::now());
         });
-        Ok(Self { wal_end, snapshot: text(visible, "snapshot").to_owned(), standby: flag(ends, "standby") })
+        Ok(Self { wal_end, snapshot: snapshot.to_owned(), standby: standby == "t" })
     }
 }
 

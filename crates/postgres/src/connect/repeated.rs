@@ -1,0 +1,122 @@
+//! Statements that an idle process repeats. Hosted databases charge for traffic, so neither their text nor an unchanged
+//! result is sent again.
+//!
+//! A statement is known by its text, so one whose values keep changing is planned for them each time. Nothing is
+//! prepared on a connection that may lead to a pooler.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio_postgres::SimpleQueryRow;
+use waljet_fault::Fault;
+
+use crate::connect::control::{ANSWER_TIMEOUT, Control, parsed};
+use crate::connect::server_error::ServerError;
+
+/// The SQLSTATE of a prepared statement that the session does not have.
+const UNKNOWN_STATEMENT: &str = "26000";
+
+/// The column that [`with_hashes`] adds, and its value.
+pub(super) const HASH_COLUMN: &str = "row_hash";
+const HASH: &str = "hashtextextended(cached::text, 0)";
+
+/// The rows of a cached query.
+pub(crate) type CachedRows = Arc<Vec<SimpleQueryRow>>;
+
+impl Control {
+    /// Runs statements in one transaction, and prepares those that come again. `settings` are statements of `SET LOCAL`.
+    ///
+    /// An upgrade of a table must not change the columns of their results. A prepared statement takes its snapshot before
+    /// it waits for its tables, so one that is rewritten meanwhile seems empty, unless an earlier statement has locked it.
+    pub(crate) async fn repeated(
+        &self,
+        context: &str,
+        settings: &str,
+        statements: &[&str],
+    ) -> Result<Vec<SimpleQueryRow>, Fault> {
+        self.repeated_within(context, (settings, statements), ANSWER_TIMEOUT).await
+    }
+
+    /// Like [`repeated`](Self::repeated), with another time limit.
+    pub(crate) fn repeated_within<'a>(
+        &'a self,
+        context: &'a str,
+        (settings, statements): (&'a str, &'a [&'a str]),
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<Vec<SimpleQueryRow>, Fault>> {
+        Box::pin(async move {
+            let request = self.cache().as_mut().map(|cache| cache.request(settings, statements));
+            if let Some(request) = request {
+                match self.alone(context, &request.sql, limit).await {
+                    Ok(rows) => {
+                        if let Some(cache) = self.cache().as_mut() {
+                            cache.note_success(request);
+                        }
+                        return Ok(rows);
+                    }
+                    // A pooler has accepted the login for a direct connection. The transaction is rolled back.
+                    Err(fault) if ServerError::is_behind(&fault, UNKNOWN_STATEMENT) => *self.cache() = None,
+                    Err(fault) => return Err(fault),
+                }
+            }
+            self.rows_within(context, &format!("{settings}{}", statements.join("; ")), limit).await
+        })
+    }
+
+    /// Returns whether a condition is true. A result without columns has the fewest bytes.
+    pub(crate) async fn holds(&self, context: &str, settings: &str, condition: &str) -> Result<bool, Fault> {
+        Ok(!self.repeated(context, settings, &[&format!("SELECT WHERE {condition}")]).await?.is_empty())
+    }
+
+    /// Runs a query without side effects whose result seldom changes. The server computes it each time, so it is never
+    /// out of date.
+    pub(crate) fn cached<'a>(
+        &'a self,
+        context: &'a str,
+        settings: &'a str,
+        query: &'a str,
+    ) -> BoxFuture<'a, Result<CachedRows, Fault>> {
+        Box::pin(async move {
+            if let Some(rows) = self.unchanged(context, settings, query).await? {
+                return Ok(rows);
+            }
+            let rows = self.rows(context, &format!("{settings}{}", with_hashes(query))).await?;
+            let hashes = rows.iter().map(|row| parsed(row, HASH_COLUMN)).collect::<Result<_, _>>()?;
+            Ok(self.remember(query, hashes, rows))
+        })
+    }
+
+    /// Returns the remembered result of a query, if the server confirms it.
+    pub(super) async fn unchanged<T: Any + Send + Sync>(
+        &self,
+        context: &str,
+        settings: &str,
+        query: &str,
+    ) -> Result<Option<Arc<T>>, Fault> {
+        let known = self.cache().as_mut().and_then(|cache| cache.stable_result(query));
+        let Some((result, hashes)) = known else { return Ok(None) };
+        let differs = format!("ARRAY({}) <> ARRAY{hashes:?}::bigint[]", select(HASH, query));
+        Ok((!self.holds(context, settings, &differs).await?).then_some(result))
+    }
+
+    /// Takes the result of a query that has run [with hashes](with_hashes).
+    pub(super) fn remember<T: Any + Send + Sync>(&self, query: &str, hashes: Vec<i64>, result: T) -> Arc<T> {
+        let result = Arc::new(result);
+        if let Some(cache) = self.cache().as_mut() {
+            cache.note_result(query, hashes, Arc::<T>::clone(&result));
+        }
+        result
+    }
+}
+
+/// Adds the hash of each row to a query, as its last column.
+pub(super) fn with_hashes(query: &str) -> String {
+    select(&format!("*, {HASH} AS {HASH_COLUMN}"), query)
+}
+
+/// `MATERIALIZED` keeps the order of the rows, and lets the server compute each value once.
+fn select(columns: &str, query: &str) -> String {
+    format!("WITH cached AS MATERIALIZED ({query}) SELECT {columns} FROM cached")
+}

@@ -1,0 +1,40 @@
+//! Finds out with one query whether the checks of a database could have another result than before.
+
+use waljet_fault::Fault;
+
+use crate::connect::control::{Control, text};
+use crate::options::SourceOptions;
+use crate::sql::quote_literal;
+
+/// Logs in, and returns a text that changes with the role, the server's settings, the slot, the publications, and the
+/// definitions and privileges of schema `waljet` and of the outbox tables.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn catalog_version(source: &SourceOptions) -> Result<String, Fault> {
+    let catalogs = [
+        "pg_auth_members",
+        "pg_db_role_setting",
+        "pg_policy",
+        "pg_publication",
+        "pg_publication_rel",
+        "pg_namespace",
+        "pg_proc WHERE pronamespace = to_regnamespace('waljet')",
+        "pg_class WHERE oid IN (TABLE ours)",
+        "pg_attribute WHERE attrelid IN (TABLE ours)",
+        "pg_trigger WHERE tgrelid IN (TABLE ours)",
+        "pg_sequence WHERE seqcache > 1",
+    ];
+    let rows = catalogs.map(|catalog| format!("SELECT xmin FROM {catalog}")).join(" UNION ALL ");
+    let outboxes: String = source.tables.iter().map(|table| format!(" UNION ALL {}", table.name.oid())).collect();
+    let sql = format!(
+        "WITH ours AS (SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace('waljet'){outboxes}) \
+         SELECT concat_ws(' ', count(*), sum(xmin::text::bigint), pg_conf_load_time(), pg_is_in_recovery(), \
+         (SELECT r FROM pg_roles r WHERE rolname = current_user), \
+         (SELECT wal_status FROM pg_replication_slots WHERE slot_name = {})) AS version FROM ({rows}) catalog",
+        quote_literal(&source.slot)
+    );
+    let row = Control::connect(&source.connect).await?.row("look for changes of the catalogue", &sql).await?;
+    Ok(text(&row, "version").to_owned())
+}
