@@ -94,12 +94,19 @@ def test_the_procfile_gives_an_invoice_a_timer_a_mail_and_a_signed_webhook(eithe
     assert not list(serve.temporary.glob("*/nats-*"))
 
 
+def still_open(client_ports: list[int], shop: Installation) -> int:
+    sockets, established = Path("/proc/net/tcp").read_text(), "01"
+    return sum(f":{port:04X} 0100007F:{shop.postgres.port:04X} {established} " in sockets for port in client_ports)
+
+
 def connections_during_work(shop: Installation, end_of_round: Callable[[], object]) -> list[int]:
     """Returns samples of how many connections waljet has, with two consumers, timers and webhooks."""
     samples: list[int] = []
 
     def sample(connection: psycopg.Connection, _: int) -> None:
-        samples.append(connection.execute("SELECT FROM pg_stat_activity WHERE application_name ^@ 'waljet'").rowcount)
+        ports = connection.execute("SELECT client_port FROM pg_stat_activity WHERE application_name ^@ 'waljet'")
+        # On a busy machine, a server process can outlast its connection until the next one is open.
+        samples.append(still_open([port for [port] in ports], shop) if ports.rowcount > 8 else ports.rowcount)
 
     def work() -> None:
         shop.sql("SELECT waljet.schedule('user.reminded', '1', now() + interval '1 second', '{}')")
@@ -127,12 +134,12 @@ def test_it_keeps_six_connections_for_two_consumers_with_timers_and_webhooks(eit
 
 @pytest.mark.slow
 def test_a_clean_up_takes_two_more_connections_and_gives_them_back(either: Installation) -> None:
-    either.lead(WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="1s")
+    level = "info,waljet_postgres::connect::common=debug"
+    serve = either.lead(WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="1s", RUST_LOG=level)
     samples = connections_during_work(either, lambda: wait_for("the clean-up", lambda: either.count("outbox") == 0))
     assert min(samples) <= 6, Counter(samples)
-    assert max(samples) <= 9, Counter(samples)
-    if max(samples) == 9:
-        pytest.xfail("the metrics of consumers log in by themselves, which is a ninth connection in a clean-up")
+    # The manual allows a connection for each slow query.
+    assert max(samples) <= 8 + serve.log.read_text().count("a request is slow"), Counter(samples)
 
 
 @pytest.mark.long

@@ -28,10 +28,6 @@ pub use self::progress::DeclaredType;
 pub use self::settings::{NewPosition, TypesAtRewind};
 pub use self::unfinished::Unfinished;
 
-/// A process is the owner while its connection exists and its lease ($1, in seconds) has not ended.
-const IS_OWNED: &str = "p.seen_at >= now() - $1::float8 * interval '1 s'
-    AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)";
-
 /// The version of the tables that has the columns for limits and pauses.
 const WITH_LIMITS: usize = 6;
 /// The version that has those for named streams, bound roles and restores.
@@ -86,6 +82,11 @@ impl ConsumerTables {
         Ok(Self { session: PinnedSession::connect(options).await?, options: Box::new(options.clone()), keep: None })
     }
 
+    /// Connects for reading, unless the process has a common connection.
+    pub async fn sharing(options: &ConnectOptions) -> Result<Self, Fault> {
+        Ok(Self { session: PinnedSession::sharing(options).await?, options: Box::new(options.clone()), keep: None })
+    }
+
     /// Sets how long the events stay that this session discards.
     #[must_use]
     pub fn keeping(self, keep: Duration) -> Self {
@@ -100,15 +101,16 @@ impl ConsumerTables {
         if version == 0 {
             return Ok(Vec::new());
         }
+        let is_owned = is_owned();
         let backlog = backlog::query(&self.readable_columns("consumer_event").await?);
         let sql = format!(
             "SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, backlog.*,
                 coalesce((to_jsonb(p) ->> 'fingerprint')::bigint, 0) AS fingerprint,
-                CASE WHEN {IS_OWNED} THEN c.owner END AS owner
+                CASE WHEN {is_owned} THEN c.owner END AS owner, {version} AS version
             FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id, LATERAL ({backlog}) backlog
             ORDER BY c.name"
         );
-        match self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| consumer(row, version)).await {
+        match self.cached(context, &sql, consumer).await {
             Err(fault) if fault.code == PRIVILEGE && !self.session.has_had_rows("consumer").await? => Ok(Vec::new()),
             found => found,
         }
@@ -188,12 +190,22 @@ impl ConsumerTables {
 
     /// Finds out what a table has in this version, and what of it the role may read. The manual of each release has
     /// named other grants for monitoring.
-    async fn readable_columns(&self, table: &str) -> Result<Columns, Fault> {
-        let sql = "
-            SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
-            WHERE relname = $1 AND relnamespace = to_regnamespace('waljet') AND attnum > 0
-                AND has_column_privilege(attrelid, attnum, 'SELECT')";
-        self.query("read the privileges for consumers", sql, &[&table], |row| row.try_get(0)).await.map(Columns)
+    async fn readable_columns(&self, table: &'static str) -> Result<Columns, Fault> {
+        let sql = format!(
+            "SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+            WHERE relname = '{table}' AND relnamespace = to_regnamespace('waljet') AND attnum > 0
+                AND has_column_privilege(attrelid, attnum, 'SELECT')"
+        );
+        self.cached("read the privileges for consumers", &sql, |row| row.try_get(0)).await.map(Columns)
+    }
+
+    async fn cached<T: Clone + Send + Sync + 'static>(
+        &self,
+        context: &str,
+        query: &str,
+        read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
+    ) -> Result<Vec<T>, Fault> {
+        Box::pin(self.session.cached(context, query, read)).await.map_err(|fault| with_hint(fault, self.session.role()))
     }
 
     async fn query<T>(
@@ -207,6 +219,14 @@ impl ConsumerTables {
     }
 }
 
+/// Returns the condition that a process is the owner: its connection exists, and its lease has not ended.
+fn is_owned() -> String {
+    format!(
+        "p.seen_at >= now() - interval '{} s' AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)",
+        CONSUMER_LEASE.as_secs()
+    )
+}
+
 /// The names of some columns of a table.
 struct Columns(Vec<String>);
 
@@ -216,10 +236,10 @@ impl Columns {
     }
 }
 
-fn consumer(row: &Row, version: usize) -> Result<ConsumerRow, tokio_postgres::Error> {
+fn consumer(row: &Row) -> Result<ConsumerRow, tokio_postgres::Error> {
     Ok(ConsumerRow {
         id: row.try_get("id")?,
-        version,
+        version: row.try_get::<_, i32>("version")?.cast_unsigned() as usize,
         name: row.try_get("name")?,
         stream: row.try_get("stream")?,
         stream_created: Timestamp(row.try_get("stream_created")?),

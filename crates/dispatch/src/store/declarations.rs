@@ -8,7 +8,7 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::COPIED_AT;
 use waljet_schema::CONSUMER_LEASE;
 
-use super::{Columns, ConsumerTables, IS_OWNED, with_grant};
+use super::{Columns, ConsumerTables, is_owned, with_grant};
 
 /// An owner that stops reports no workers. Within this time, a standby has taken over.
 const HANDOVER_SECONDS: u32 = 3;
@@ -117,12 +117,13 @@ impl ConsumerTables {
             declared.has(&["stream", "bound_role"]) && dispatched.has(&["rival_stream", "rival_seen_at"]);
         let settings = if has_settings { SETTINGS } else { "NULL" };
         let late_types = if types.has(&["since", "backfill", "skipped"]) { LATE_TYPES } else { "'[]'" };
+        let (is_owned, lease) = (is_owned(), CONSUMER_LEASE.as_secs());
         let sql = format!(
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
-                CASE WHEN {IS_OWNED} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
-                d.declared_at >= now() - $1::float8 * interval '1 s' AS is_just_declared,
-                (NOT ({IS_OWNED}) AND p.seen_at >= now() - interval '1 s'
-                    * CASE WHEN s.workers > 0 THEN $1::float8 ELSE {HANDOVER_SECONDS} END) IS TRUE AS is_between_owners,
+                CASE WHEN {is_owned} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
+                d.declared_at >= now() - {lease} * interval '1 s' AS is_just_declared,
+                (NOT ({is_owned}) AND p.seen_at >= now() - interval '1 s'
+                    * CASE WHEN s.workers > 0 THEN {lease} ELSE {HANDOVER_SECONDS} END) IS TRUE AS is_between_owners,
                 {COPIED_AT} IS NOT NULL AS is_in_copy, {late_types} AS late_types,
                 CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
@@ -130,7 +131,7 @@ impl ConsumerTables {
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
             ORDER BY d.name"
         );
-        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| declaration(row, has_settings)).await
+        self.cached(context, &sql, |row| declaration(row, has_settings)).await
     }
 
     /// Fails if workers have declared a consumer, and the role may not read that.

@@ -255,7 +255,7 @@ impl ConsumerState {
     }
 }
 
-/// Reads the consumers of one database, again and again if necessary. It usually keeps its connections until a fault.
+/// Reads the consumers of one database, again and again if necessary. It keeps its connections until a fault.
 pub(crate) struct Reader {
     pub(crate) database: ConnectOptions,
     streams: Streams,
@@ -284,8 +284,6 @@ impl Reader {
     async fn read_all(&mut self) -> (Vec<ConsumerState>, Option<Fault>) {
         let mut reports = Vec::new();
         let fault = Box::pin(self.read_into(&mut reports)).await.err();
-        // A reading has to stay with one connection, so it cannot use the common one. Readings are seconds apart.
-        self.tables.take_if(|_| self.database.has_common_connection());
         let fault =
             fault.map(|fault| if fault.code == PRIVILEGE { fault.hint(watch_hint(&self.database)) } else { fault });
         for report in &mut reports {
@@ -297,7 +295,7 @@ impl Reader {
     async fn read_into(&mut self, reports: &mut Vec<ConsumerState>) -> Result<(), Fault> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
-            None => connect(&self.database).await?,
+            None => ConsumerTables::sharing(&self.database).await.map_err(with_login_hint)?,
         };
         // In this order, the rows include the events of a backfill that has just ended.
         let (declarations, rows) = (tables.declarations().await?, tables.consumers().await?);
@@ -387,12 +385,14 @@ pub(crate) async fn stream_of(streams: &Streams, row: &ConsumerRow, after: u64) 
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
 }
 
-/// Connects. The usual hints would name the keys of the outbox's database.
 pub(crate) async fn connect(database: &ConnectOptions) -> Result<ConsumerTables, Fault> {
+    ConsumerTables::connect(database).await.map_err(with_login_hint)
+}
+
+/// The usual hints would name the keys of the outbox's database.
+fn with_login_hint(fault: Fault) -> Fault {
     let hint = "name the service's database with --database or consumers.databases, and connect without a pooler";
-    ConsumerTables::connect(database)
-        .await
-        .map_err(|fault| if fault.code == PRIVILEGE { fault } else { fault.hint(hint) })
+    if fault.code == PRIVILEGE { fault } else { fault.hint(hint) }
 }
 
 /// Says how the role of a database gets the privileges to watch its consumers.
