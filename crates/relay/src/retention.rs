@@ -1,6 +1,8 @@
 //! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint shows that it is in
 //! the stream, and the stream confirms that checkpoint.
 
+mod schedule;
+
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use waljet_pipeline::{Checkpoint, OutboxTable};
 use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, PartitionChanges, TableName};
 
+use self::schedule::Schedule;
 use crate::assemble::Views;
 use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
@@ -51,12 +54,16 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
     let (mut cleaner, mut deletes) = (None, Deletes::default());
     let (mut stored, mut passed) = (Snapshots::default(), Passed::default());
     let mut next_trim = Instant::now();
+    let mut schedule = Schedule::new(config);
     let mut logged: Option<Code> = None;
     loop {
         sleep(config.retention.interval).await;
         // A checkpoint in JetStream does not go back with the database. Only a relay that reads notices a restore.
         if (config.polls() || config.checkpoint.store == CheckpointStore::Nats) && !views.is_reading() {
             cleaner = None;
+            continue;
+        }
+        if !Box::pin(schedule.begins_round()).await {
             continue;
         }
         match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut next_trim, views).await {
@@ -66,6 +73,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
             }
             Err(fault) => {
                 cleaner = None;
+                schedule.repeat();
                 // The clean-up is retried at each interval, but the same fault is logged only once.
                 if logged.replace(fault.code) != Some(fault.code) {
                     let hint = fault.hint.as_deref().unwrap_or_default();

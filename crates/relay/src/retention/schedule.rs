@@ -1,0 +1,94 @@
+//! Leaves out the rounds of the clean-up in which nothing is old enough. With a common connection, each round has to log
+//! in several times.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::debug;
+use waljet_fault::Fault;
+use waljet_postgres::SqlSession;
+use waljet_postgres::sql::{quote_ident, quote_literal, timestamptz};
+
+use crate::{RelayOptions, RetentionMode};
+
+/// So many rows of each table are looked at. The journal has the ages of the others.
+const FIRST_ROWS: u32 = 10_000;
+/// A round runs at least this often, for the rows of a large table that the journal does not have.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1800);
+
+/// Decides which rounds run.
+pub(super) struct Schedule<'a> {
+    config: &'a RelayOptions,
+    /// The common connection, and the options that fit the columns of the tables.
+    database: Option<Box<(SqlSession, RelayOptions)>>,
+    /// When the last round began, if nothing was due then. Such a round vacuums, and ends the report of a hold.
+    idle_round: Option<Instant>,
+}
+
+impl<'a> Schedule<'a> {
+    pub(super) fn new(config: &'a RelayOptions) -> Self {
+        Self { config, database: None, idle_round: None }
+    }
+
+    /// Returns whether a round has to run now.
+    pub(super) async fn begins_round(&mut self) -> bool {
+        let RelayOptions { source, retention, .. } = self.config;
+        // Partitions also have to be created.
+        if !source.connect.has_common_connection()
+            || retention.mode == Some(RetentionMode::Partitions)
+            || self.config.against_journal().is_some()
+        {
+            return true;
+        }
+        let is_due = self.is_any_due().await.unwrap_or_else(|fault| {
+            debug!(code = %fault.code, error = fault.summary(), "could not look for old events");
+            true
+        });
+        if !is_due && self.idle_round.is_some_and(|began| began.elapsed() < LONGEST_PAUSE) {
+            return false;
+        }
+        self.idle_round = (!is_due).then(Instant::now);
+        true
+    }
+
+    /// Lets the next round run, because the last one has failed.
+    pub(super) fn repeat(&mut self) {
+        self.idle_round = None;
+    }
+
+    async fn is_any_due(&mut self) -> Result<bool, Fault> {
+        let database = match self.database.take() {
+            Some(database) => database,
+            None => Box::new((
+                SqlSession::connect(&self.config.source.connect).await?.sharing(),
+                self.config.fitted().await?,
+            )),
+        };
+        let (session, fitted) = &*database;
+        let is_due = session.holds("look for old events", &is_any_old(fitted)).await?;
+        self.database = Some(database);
+        Ok(is_due)
+    }
+}
+
+/// Returns the condition that an event or a row is older than `retention.keep`.
+fn is_any_old(config: &RelayOptions) -> String {
+    let limit = format!("now() - interval '1 second' * {}", config.retention.keep.as_secs_f64());
+    let mut conditions = vec![format!(
+        "(SELECT least(oldest_row_at, stored_at) FROM waljet.journal_page WHERE slot = {slot} \
+           AND last_sequence >= (SELECT floor FROM waljet.journal WHERE slot = {slot}) \
+         ORDER BY last_sequence LIMIT 1) < {limit}",
+        slot = quote_literal(&config.source.slot)
+    )];
+    let since = config.retention.rows_since.map_or_else(|| "'-infinity'".to_owned(), timestamptz);
+    for (table, name) in config.tables().filter(|_| config.retention.mode.is_some()) {
+        // Without the column, only the snapshots of all rounds show the age of a row.
+        let Some(created_at) = &table.columns.created_at else { return "true".to_owned() };
+        conditions.push(format!(
+            "EXISTS (SELECT FROM (SELECT {} AS at FROM {} LIMIT {FIRST_ROWS}) first WHERE at >= {since} AND at < {limit})",
+            quote_ident(created_at),
+            name.quoted()
+        ));
+    }
+    conditions.join(" OR ")
+}
