@@ -17,7 +17,7 @@ use waljet_postgres::error::COLUMN_MISSING;
 use waljet_postgres::{Duty, SharedControl, subscribers};
 use waljet_relay::preflight::Preflight;
 
-pub use self::standby::could_lead;
+pub use self::standby::StandbyChecks;
 use crate::init::Parts;
 use crate::overview::durable_consumers;
 use crate::{Operation, Outcome, admission, copy, durable, proposed_columns, running_relay, timers};

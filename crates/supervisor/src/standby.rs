@@ -11,7 +11,7 @@ use waljet_postgres::installation::served::STORE_LEASE;
 const GIVE_WAY: Duration = Duration::from_secs(2);
 /// The pause after checks that it has failed.
 const CHECK_AGAIN: Duration = Duration::from_secs(3);
-/// How long passed checks count. They need several logins, so they are rare.
+/// How long passed checks count. They need a login, so they are rare.
 const CHECKS_LAST: Duration = Duration::from_secs(60);
 /// A process that stands by for longer is no part of a deployment.
 const LONG: Duration = Duration::from_secs(300);

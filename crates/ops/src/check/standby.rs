@@ -1,21 +1,50 @@
 //! The checks with which a `waljet serve` that stands by finds out whether its parts would start.
 
+use std::time::{Duration, Instant};
+
 use waljet_config::Config;
 use waljet_deliver::Prepared;
 use waljet_fault::{Action, Check, Fault, Finding};
+use waljet_postgres::installation::catalog_version;
 use waljet_postgres::{Duty, SharedControl};
 use waljet_relay::Call;
 use waljet_relay::preflight::Preflight;
 
 use super::dispatcher;
 
-/// Returns the first fault that a person would have to fix. A gap is none: only the leader can try to close it. Neither
-/// is a temporary fault, such as that the leader has the slot.
-pub fn could_lead(config: &Config) -> Call<'_, Result<(), Fault>> {
+/// How long passed checks of the servers count while the catalogue stays the same. They need eight logins.
+const PASSED_FOR: Duration = Duration::from_secs(3600);
+
+/// The checks of one standby.
+#[derive(Debug, Default)]
+pub struct StandbyChecks {
+    /// The version of the catalogue before the servers have last passed them, and when that was.
+    passed: Option<(String, Instant)>,
+}
+
+impl StandbyChecks {
+    /// Returns the first fault that a person would have to fix. A gap is none: only the leader can try to close it.
+    /// Neither is a temporary fault, such as that the leader has the slot.
+    pub fn could_lead<'a>(&'a mut self, config: &'a Config) -> Call<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            if config.deliver.is_used() {
+                Prepared::new(config.deliver.options.clone())?;
+            }
+            // The version says nothing about other servers. If it cannot be read, the checks explain why.
+            let has_one_server = config.relay.has_own_broker && !config.dispatch.names_databases;
+            let version = if has_one_server { catalog_version(&config.relay.source).await.ok() } else { None };
+            self.passed.take_if(|(then, at)| version.as_ref() != Some(then) || at.elapsed() >= PASSED_FOR);
+            if self.passed.is_none() {
+                check_servers(config).await?;
+                self.passed = version.map(|version| (version, Instant::now()));
+            }
+            Ok(())
+        })
+    }
+}
+
+fn check_servers(config: &Config) -> Call<'_, Result<(), Fault>> {
     Box::pin(async move {
-        if config.deliver.is_used() {
-            Prepared::new(config.deliver.options.clone())?;
-        }
         let Preflight { postgres, nats, .. } = Preflight::make(&config.relay, &SharedControl::default()).await;
         if let Some(fault) = postgres.into_iter().chain(nats).find_map(lasting_fault) {
             return Err(fault);

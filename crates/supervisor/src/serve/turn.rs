@@ -10,7 +10,7 @@ use tracing::{debug, error, info, warn};
 use waljet_config::Settings;
 use waljet_fault::{Action, Fault, command};
 use waljet_job::Job;
-use waljet_ops::check::could_lead;
+use waljet_ops::check::StandbyChecks;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::create_stream;
 use waljet_ops::served::APPLICATION_NAME;
@@ -52,6 +52,10 @@ struct Waiting<'a> {
     spare: Option<Spare<'a>>,
     since: Instant,
     rules: Standby,
+    checks: StandbyChecks,
+    /// Set if the last look has found another store in use, and has filled the own one. It has the progress of the
+    /// leader before that look, or is empty.
+    followed: Option<String>,
     /// The result of its last checks.
     checked: Option<Result<(), Fault>>,
 }
@@ -124,7 +128,15 @@ impl<'a> ServeTurn<'a> {
             let hint = "give serve.max_store 32MiB or more, and the temporary folder twice as much free space";
             warn!(code = %SERVE, max_store, hint, "the built-in store is so small that events are published slowly");
         }
-        let mut waiting = Waiting { views, spare, since: Instant::now(), rules: Standby::default(), checked: None };
+        let mut waiting = Waiting {
+            views,
+            spare,
+            since: Instant::now(),
+            rules: Standby::default(),
+            checks: StandbyChecks::default(),
+            followed: None,
+            checked: None,
+        };
         let mut logged = None;
         views.show_idle(Idle::Filling(Progress::default()));
         loop {
@@ -153,12 +165,22 @@ impl<'a> ServeTurn<'a> {
     /// Returns `None` if the process goes on standing by.
     async fn look(&self, waiting: &mut Waiting<'_>) -> Result<Option<Waited>, Fault> {
         let Context { base, database, .. } = self.context;
-        if !database.is_installed_at(&self.place).await? || self.fill(waiting).await? == Filled::Outdated {
+        let (relay, followed) = (&self.prepared.config.relay, waiting.followed.take());
+        let progress = match followed {
+            Some(_) => database.sharing(&relay.source.connect).leader_progress(base.store(), &self.place).await?,
+            None => None,
+        };
+        // While the leader is idle, that one query is the whole look.
+        let is_unchanged = progress.is_some() && progress == followed;
+        if !is_unchanged
+            && (!database.is_installed_at(&self.place).await? || self.fill(waiting).await? == Filled::Outdated)
+        {
             return Ok(Some(Waited::Outdated));
         }
+        let has_leader = is_unchanged || database.is_used_by_another(base.store()).await?;
+        waiting.followed = (has_leader && waiting.spare.is_some()).then(|| progress.unwrap_or_default());
         // `waljet run` takes no such lease, and its NATS server is another one.
-        let is_taken = database.is_used_by_another(base.store()).await?
-            || base.own_nats.is_some() && is_read(&self.prepared.config.relay).await?;
+        let is_taken = has_leader || base.own_nats.is_some() && is_read(relay).await?;
         let now = waiting.since.elapsed();
         match if is_taken { waiting.rules.lease_is_taken(now) } else { waiting.rules.lease_is_free(now) } {
             Next::Wait => {}
@@ -189,7 +211,7 @@ impl<'a> ServeTurn<'a> {
     }
 
     async fn check(&self, waiting: &mut Waiting<'_>) {
-        let result = could_lead(&self.prepared.config).await;
+        let result = waiting.checks.could_lead(&self.prepared.config).await;
         let code = |result: &Result<(), Fault>| result.as_ref().err().map(|fault| fault.code);
         match &result {
             _ if waiting.checked.as_ref().map(code) == Some(code(&result)) => {}
