@@ -19,6 +19,8 @@ class Proxy:
     def __init__(self, target: int) -> None:
         self.target, self.mode = target, Mode.FORWARD
         self.accepted = self.bytes_to_target = self.bytes_from_target = 0
+        # Nearly each request of a client arrives in one piece.
+        self.reads_from_clients = 0
         self._counting = threading.Lock()
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=256)
         self.port: int = self._listener.getsockname()[1]
@@ -86,5 +88,6 @@ class Proxy:
         with self._counting:
             if is_to_target:
                 self.bytes_to_target += size
+                self.reads_from_clients += 1
             else:
                 self.bytes_from_target += size

@@ -1,6 +1,7 @@
-"""The command of `waljet serve` in the tests: two consumers, each of which notes its effects."""
+"""The command of `waljet serve` in the tests: two consumers, or the named ones. Each notes its effects."""
 
 import os
+import sys
 
 import psycopg
 
@@ -21,4 +22,4 @@ def worker_of(consumer: str) -> waljet.Worker:
     return worker
 
 
-waljet.run(worker_of("billing"), worker_of("shipping"))
+waljet.run(*map(worker_of, sys.argv[1:] or ["billing", "shipping"]))
