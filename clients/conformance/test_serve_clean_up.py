@@ -51,11 +51,8 @@ def wait_for_expiry(shop: Installation) -> None:
     shop.sql("DELETE FROM placed")
 
 
-@pytest.mark.parametrize(
-    ("shop", "mode"),
-    [("polling", "delete"), pytest.param("slot", "partitions", marks=pytest.mark.long)],
-    indirect=["shop"],
-)
+@pytest.mark.parametrize("shop", ["polling"], indirect=True)
+@pytest.mark.parametrize("mode", ["delete", pytest.param("partitions", marks=pytest.mark.long)])
 def test_a_consumer_that_is_declared_during_a_round_finds_no_gap(shop: Installation, mode: str) -> None:
     if mode == "partitions":
         shop.sql((CLIENTS.parent / "migrations/alternatives/0001_outbox_partitioned.up.sql").read_text())

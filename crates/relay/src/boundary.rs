@@ -9,13 +9,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 use waljet_fault::Fault;
 use waljet_pipeline::error::JOURNAL;
-use waljet_pipeline::journal::{Boundary, Survey, Surveyor};
+use waljet_pipeline::journal::{Boundary, Journal, Survey, Surveyor};
 use waljet_pipeline::{Checkpoint, next_beat};
-use waljet_postgres::{SharedConnection, survey_tables};
+use waljet_postgres::{JournalTable, SharedConnection, survey_tables};
 
 use crate::assemble::Views;
 use crate::retention::{check_broker, dead_letter_ids};
-use crate::{DeadLetterStore, RelayOptions, checkpoint, journal};
+use crate::{DeadLetterStore, RelayOptions, RetentionMode, checkpoint, journal};
 
 /// How often the relay's own count of its checkpoints is read.
 const LOOK: Duration = Duration::from_secs(1);
@@ -29,6 +29,9 @@ const LONGEST_REST: Duration = Duration::from_secs(3600);
 /// The most intervals between two questions whether a boundary is due.
 const MOST_QUIET: u64 = 64;
 
+/// How long a round of the clean-up may take before it counts as stuck.
+const ROUND: Duration = Duration::from_secs(30);
+
 /// Looks after the boundary while the relay runs.
 ///
 /// A boundary usually becomes due soon after the stream has changed. So the pauses double while the stream stays as it is.
@@ -36,6 +39,7 @@ pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views:
     let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
     let servers = Servers { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
     let (mut logged, mut seen, mut quiet) = (None, None, 0_u64);
+    let mut settled = None;
     servers.checkpoint_changed().await;
     loop {
         let messages = views.sink.borrow().messages;
@@ -44,7 +48,10 @@ pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views:
         let asks = quiet.is_power_of_two() || quiet.is_multiple_of(MOST_QUIET);
         let draw = async {
             let is_due = asks && views.is_reading() && Boundary::is_due(&journal).await?;
-            if is_due { Boundary::draw(&journal, &servers).await.map(|()| true) } else { Ok(false) }
+            if is_due && !is_left_to_clean_up(config, &journal, &mut settled).await? {
+                Boundary::draw(&journal, &servers).await?;
+            }
+            Ok::<_, Fault>(is_due)
         };
         let was_due = draw.await;
         if !matches!(was_due, Ok(false)) {
@@ -63,6 +70,24 @@ pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views:
         let rest = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * REST;
         sleep(rest.min(LONGEST_REST).max(config.retention.interval)).await;
     }
+}
+
+/// Returns whether the clean-up is about to delete the rows of the expired events, which makes a new boundary needless.
+/// `settled` remembers up to which sequence it has come, and since when.
+async fn is_left_to_clean_up(
+    config: &RelayOptions,
+    journal: &JournalTable,
+    settled: &mut Option<(u64, Instant)>,
+) -> Result<bool, Fault> {
+    if !config.retention.stream || config.retention.mode != Some(RetentionMode::Delete) {
+        return Ok(false);
+    }
+    let Some((Boundary { limits: Some(_), settled_to, .. }, floor)) = journal.boundary().await? else {
+        return Ok(false);
+    };
+    settled.take_if(|(known, _)| *known != settled_to);
+    let patience = journal::row_margin(config) + config.retention.interval + ROUND;
+    Ok(floor <= settled_to + 1 || settled.get_or_insert((settled_to, Instant::now())).1.elapsed() < patience)
 }
 
 struct Servers<'a> {

@@ -147,8 +147,13 @@ pub(crate) async fn before_kept_rows(config: &RelayOptions, last: u64) -> Result
     let Some(journal) = table(config, None).filter(|_| config.retention.stream) else { return Ok(None) };
     let Some(head) = usable_head(&journal).await?.filter(|head| head.floor <= last) else { return Ok(None) };
     let first = journal.pages(head.floor, 0).await?.first().and_then(|page| page.oldest_row_at.or(page.stored_at));
-    let margin = LONGEST_TRANSACTION.min(config.retention.keep).as_micros() as i64;
+    let margin = row_margin(config).as_micros() as i64;
     Ok(first.map(|committed| Timestamp(committed.0.saturating_sub(margin))))
+}
+
+/// Returns how much longer than its event a row may stay for that reason.
+pub(crate) fn row_margin(config: &RelayOptions) -> Duration {
+    LONGEST_TRANSACTION.min(config.retention.keep)
 }
 
 /// Adds the last events of a stream that is about to be discarded, as far as the database has them.
