@@ -402,3 +402,27 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
+IF installed < 17 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer ADD COLUMN IF NOT EXISTS bound_role text;
+COMMENT ON COLUMN waljet.consumer.bound_role IS 'A copy from waljet.consumer_declaration, so that a claim reads only one table.';
+REVOKE EXECUTE ON FUNCTION waljet.copy_bound_role FROM PUBLIC;
+CREATE OR REPLACE TRIGGER copy_bound_role AFTER INSERT ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.copy_bound_role();
+CREATE OR REPLACE TRIGGER copy_declared_role AFTER INSERT OR UPDATE OF bound_role, consumer ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.copy_bound_role();
+GRANT EXECUTE ON FUNCTION waljet.claim_events, waljet.limit_transaction TO PUBLIC;
+-- The new objects get the owner of the others, and today's bindings are copied.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass);
+BEGIN
+    EXECUTE format('ALTER VIEW waljet.single_ticket OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.copy_bound_role OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.limit_transaction OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.claim_events OWNER TO %s', owner);
+    UPDATE waljet.consumer c SET bound_role = d.bound_role FROM waljet.consumer_declaration d
+    WHERE c.name = d.name AND c.bound_role IS DISTINCT FROM d.bound_role;
+END
+$$;
+$sql$; END IF;

@@ -53,6 +53,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0044_backfills",
     "0045_consumer_names",
     "0047_wait_log",
+    "0048_short_claim",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -89,6 +90,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0045_consumer_names.up.sql"),
     "\n",
     include_str!("../migrations/0047_wait_log.up.sql"),
+    "\n",
+    include_str!("../migrations/0048_short_claim.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

@@ -44,7 +44,7 @@ impl Claimer {
     /// Returns whether the event may take effect.
     async fn claim(&self, sequence: u32) -> Result<bool> {
         let statement = match self.role {
-            "worker" => format!("SELECT waljet.claim('1,1,77,1,60000,1,{sequence},0')"),
+            "worker" => format!("SELECT waljet.claim('1,1,77,1,60000,-1,{sequence},0,5,-5')"),
             _ => format!("SELECT waljet.begin_event(1, 1, {sequence}, 0, NULL) = 1"),
         };
         match self.client.query_one(&statement, &[]).await {

@@ -1,4 +1,4 @@
-"""Adds the log of the quotas that tenants have used. The script changes only what is older."""
+"""Adds the log of used quotas, and the short path of the claim. The script changes only what is older."""
 
 from django.db import migrations
 
