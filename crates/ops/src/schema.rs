@@ -205,6 +205,9 @@ fn migrations_after(files: PartFiles, known: usize) -> String {
 /// `is_owner` says whether the role can act as the part's owner.
 fn block(part: Part, early_return: &str, body: &str) -> String {
     let (name, query, body) = (part.name, part.version_query(), private_block(OWN_RELATIONS, body));
+    let locks = part.upgrade_locks().map_or_else(String::new, |(versions, statements)| {
+        only_if(&format!("installed BETWEEN {} AND {}", versions.start(), versions.end()), &statements)
+    });
     // The tool goes on in the same transaction, so it gets its search path back.
     format!(
         "\nDO ${name}$\n#variable_conflict use_column\nDECLARE part_state text; installed integer; is_owner boolean;\n\
@@ -215,7 +218,7 @@ fn block(part: Part, early_return: &str, body: &str) -> String {
          is_owner := split_part(part_state, ' ', 3) = 'true';\n\
          {early_return}\n\
          PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);\n\
-         {body}\
+         {locks}{body}\
          PERFORM set_config('search_path', path, true);\n\
          END ${name}$;\n"
     )

@@ -11,6 +11,7 @@
 
 mod confined;
 pub mod journal;
+mod locks;
 mod part;
 mod private;
 mod state;

@@ -177,7 +177,13 @@ impl State {
     /// Returns the script that leads to the latest version. `None` if only the owner may run it.
     #[must_use]
     pub fn upgrade(&self) -> Option<String> {
-        self.migration_script(&self.part.since(self.version))
+        self.migration_script(&(self.locks().unwrap_or_default() + &self.part.since(self.version)))
+    }
+
+    /// Returns the script that has to run before the first [`next_migration`](Self::next_migration), if there is one.
+    #[must_use]
+    pub fn before_migrations(&self) -> Option<String> {
+        self.migration_script(&self.locks()?)
     }
 
     /// Like [`upgrade`](Self::upgrade), but only up to the next version. A migration may give the objects to another
@@ -185,6 +191,11 @@ impl State {
     #[must_use]
     pub fn next_migration(&self) -> Option<String> {
         self.migration_script(self.part.migration_after(self.version)?)
+    }
+
+    fn locks(&self) -> Option<String> {
+        let (versions, statements) = self.part.upgrade_locks()?;
+        versions.contains(&self.version).then_some(statements)
     }
 
     fn migration_script(&self, sql: &str) -> Option<String> {

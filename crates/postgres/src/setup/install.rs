@@ -135,6 +135,9 @@ async fn migrate(control: &Control, part: Part, what: &str) -> Result<Done, Faul
 /// Applies each migration after `from`, as the owner that the part has at that time.
 async fn apply(control: &Control, from: &State, what: &str) -> Result<(), Fault> {
     let context = format!("{} {what}", if from.version == 0 { "create" } else { "upgrade" });
+    if let Some(script) = from.before_migrations() {
+        control.rows(&context, &format!("{script}\n;SET LOCAL role TO DEFAULT")).await?;
+    }
     for _ in from.version..from.part.latest() {
         let now = state(control, from.part).await?;
         let script = now.next_migration().ok_or_else(|| not_the_owner(what, now.owner().unwrap_or_default()))?;
