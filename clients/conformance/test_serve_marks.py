@@ -73,6 +73,24 @@ def test_finished_dead_and_discarded_events_are_known_again(loses_slot: bool) ->
         assert len(shop.target.requests) == 31 + repeated
 
 
+def test_the_marks_of_release_0_4_0_count_in_the_next_store() -> None:
+    """That release notes only the sequence and the time of an event that has waited in the database."""
+    with installed(has_slot=False) as shop:
+        shop.sql("CREATE UNIQUE INDEX ON effect (consumer, version) WHERE aggregate = 0")
+        old = shop.lead()
+        # The first event waits for this row, so the position stays before the marks of the others.
+        with psycopg.connect(shop.variables["DATABASE_URL"]) as obstacle, obstacle.transaction(force_rollback=True):
+            obstacle.execute("INSERT INTO effect (consumer, aggregate, version) VALUES ('billing', 0, 1)")
+            shop.place(3)
+            shop.wait_for_rows("effect", 5)
+            shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 3", 1)
+            old.kill()
+            shop.sql("UPDATE waljet.consumer_done SET fingerprint = NULL, id_hash = NULL")
+        shop.lead()
+        shop.wait_for_rows("waljet.consumer_position WHERE done_to = 3", 2)
+        shop.check_effects()
+
+
 def test_a_new_consumer_finds_no_gap_in_a_store_whose_events_have_all_expired() -> None:
     with installed(has_slot=False) as shop:
         shop.variables |= {"WALJET_RETENTION__KEEP": "0s", "WALJET_RETENTION__INTERVAL": "200ms"}

@@ -1,5 +1,6 @@
 //! Stands by until it is the owner, then connects stream, rules and handlers.
 
+use std::collections::HashSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,7 +18,7 @@ use crate::keeper::{Job, Keeper, Reply};
 use crate::outlet::{End, Outlet};
 use crate::ownership::Ownership;
 use crate::rules::gap::{Gap, Seen, can_begin};
-use crate::rules::{Flow, Opened, Origin, Position};
+use crate::rules::{Flow, Opened, Origin, Position, is_refill_of};
 use crate::service::{Service, Start};
 use crate::session::Session;
 
@@ -283,7 +284,7 @@ impl Service {
         Ok(Some((takeover, Flow::new(opened, self.limits))))
     }
 
-    /// Adds the fingerprints that an older program or a command has not stored. After a refill, it is too late for that.
+    /// Adds the fingerprints that an older program or a command has not stored.
     async fn identify(
         &self,
         takeover: Takeover,
@@ -294,9 +295,17 @@ impl Service {
         let position = seen.message.filter(|message| message.is_same_message(stored)).unwrap_or(stored);
         let mut done = Vec::new();
         let lacks_fingerprint = |mark: &&Position| mark.fingerprint == 0 && mark.sequence > position.sequence;
-        for mark in opened.done.iter().filter(lacks_fingerprint).filter(|_| owned.has_fingerprints) {
+        let mut bare: Vec<_> =
+            opened.done.iter().filter(lacks_fingerprint).filter(|_| owned.has_fingerprints).collect();
+        // Evicted messages are read in pages.
+        bare.sort_unstable_by_key(|mark| mark.sequence);
+        let known_by_id: HashSet<_> = opened.done_ids.values().collect();
+        for mark in bare {
             let message = self.until_answered(|| self.broker.message(mark.sequence, Part::Headers)).await?;
-            done.extend(message.map(|message| message.position).filter(|found| found.is_same_message(*mark)));
+            let Some(message) = message else { continue };
+            if message.position.is_same_message(*mark) || !known_by_id.contains(mark) && is_refill_of(*mark, &message) {
+                done.push(Position { fingerprint: message.position.fingerprint, ..*mark });
+            }
         }
         let created = seen.created;
         let marks = opened.done.into_iter().chain(done.iter().copied()).collect();

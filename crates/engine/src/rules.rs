@@ -37,7 +37,7 @@ pub use flow::{Command, EarlyRetry, Flow, Limits, Opened, Read, Schedule, Work};
 pub use lane::{Arrived, EventLocation, Item, Loaded, StoredEvent, Waiting};
 pub use last_tries::{AttemptCounts, KEPT_TRIES, LONGEST_REASON, LONGEST_STACK, LastTries};
 pub(crate) use lease::{LEASE, Lease};
-pub(crate) use marks::ASIDE;
+pub(crate) use marks::{ASIDE, is_refill_of};
 pub use marks::{IdHash, MovedMark};
 pub use origin::Origin;
 pub use queues::{Queue, QueuePosition, Tenant};

@@ -6,10 +6,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use waljet_event::headers::FIRST_STORED;
+use waljet_stream::Message;
+
 use super::Position;
 
 /// **Stored data**: a mark that is set aside has this added to its sequence, so that no position reaches it.
 pub(crate) const ASIDE: u64 = 1 << 62;
+
+/// By how many microseconds the journal's time of a message, which the relay takes, may differ from that of NATS.
+const JOURNAL_TIME_ERROR: u64 = 5_000_000;
 
 /// Stands for the id of an event in a ticket, which has only numbers. It is negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,8 +76,19 @@ impl Marks {
     }
 }
 
+/// Returns whether the message at the sequence of a mark without a fingerprint is the refill of the marked one.
+///
+/// Release 0.4.0 leaves such a mark of each event that has waited in the database, and then only its time tells. An
+/// event that has got this sequence after a restore was first stored later.
+pub(crate) fn is_refill_of(mark: Position, message: &Message) -> bool {
+    message.headers.get(FIRST_STORED).is_some()
+        && message.position.stored_at.abs_diff(mark.stored_at) < JOURNAL_TIME_ERROR
+}
+
 #[cfg(test)]
 mod tests {
+    use waljet_stream::PackedHeaders;
+
     use super::*;
 
     #[test]
@@ -82,6 +99,17 @@ mod tests {
         assert!(!takes(marked, Position { sequence: 7, stored_at: 900, fingerprint: 43 }));
         assert!(takes(Position::new(7, 100), marked), "an older program has stored no fingerprint");
         assert!(!takes(Position::new(7, 100), Position::new(7, 900)));
+    }
+
+    #[test]
+    fn a_bare_mark_counts_only_for_a_refilled_message_of_its_time() {
+        let counts = |header: (&str, &str)| {
+            let message = Message::new(Position::new(7, 900), "a".into(), PackedHeaders::new(&[header]), "".into());
+            is_refill_of(Position::new(7, 100), &message)
+        };
+        assert!(counts((FIRST_STORED, "2000-01-01T00:00:00.020000Z")));
+        assert!(!counts((FIRST_STORED, "2000-01-01T00:00:06.000000Z")));
+        assert!(!counts(("Other", "header")));
     }
 
     #[test]
