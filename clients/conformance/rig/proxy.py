@@ -5,6 +5,7 @@ import enum
 import selectors
 import socket
 import threading
+import time
 
 
 class Mode(enum.Enum):
@@ -21,6 +22,8 @@ class Proxy:
         self.accepted = self.bytes_to_target = self.bytes_from_target = 0
         # Nearly each request of a client arrives in one piece.
         self.reads_from_clients = 0
+        # Seconds for which each request is held back.
+        self.delay = 0.0
         self._counting = threading.Lock()
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=256)
         self.port: int = self._listener.getsockname()[1]
@@ -82,6 +85,8 @@ class Proxy:
                         return
                     if client not in self._hanging:
                         self._count(len(data), is_to_target=source is client)
+                        if self.delay and source is client:
+                            time.sleep(self.delay)
                         destination.sendall(data)
 
     def _count(self, size: int, *, is_to_target: bool) -> None:

@@ -59,6 +59,8 @@ pub(super) struct RemoteWorkers {
     being_written: Vec<Assignment<Event>>,
     /// Whether its last job was a handover.
     has_handed_over: bool,
+    /// Whose turn it is among the other kinds of jobs.
+    next_kind: usize,
     stop_reason: watch::Receiver<Stop>,
 }
 
@@ -104,6 +106,7 @@ impl RemoteWorkers {
             unwritten: Vec::new(),
             being_written: Vec::new(),
             has_handed_over: false,
+            next_kind: 0,
             stop_reason,
         }
     }
@@ -222,19 +225,27 @@ impl RemoteWorkers {
     }
 
     fn other_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
-        let issuer = self.post.issuer;
         // Before the check, so that a job is revoked when its failure is stored. A successor would count it again.
         if let Some(changes) = self.rules.begin_job_sync() {
-            return Some(Job::SyncJobs(issuer.owned, changes));
+            return Some(Job::SyncJobs(self.post.issuer.owned, changes));
         }
-        if let Some(status) = self.to_report.take() {
-            return Some(Job::Report { owned: issuer.owned, status, gap: None });
-        }
-        if std::mem::take(&mut self.is_sweep_due)
-            && let Some(open) = self.rules.open_tasks(flow)
-        {
-            return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
-        }
+        // By turns: with a slow database, the jobs of each beat would keep the later ones waiting for ever.
+        let kinds = [Self::report_job, Self::sweep_job, Self::declaration_job, Self::check_job];
+        let mut turns = kinds.iter().enumerate().cycle().skip(std::mem::take(&mut self.next_kind)).take(kinds.len());
+        turns.find_map(|(index, job)| job(self, flow).inspect(|_| self.next_kind = index + 1))
+    }
+
+    fn report_job(&mut self, _: &Flow<Event>) -> Option<Job> {
+        self.to_report.take().map(|status| Job::Report { owned: self.post.issuer.owned, status, gap: None })
+    }
+
+    fn sweep_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
+        let open = std::mem::take(&mut self.is_sweep_due).then(|| self.rules.open_tasks(flow)).flatten()?;
+        Some(Job::EndOthers { issuer: self.post.issuer, open, last: self.rules.last_task() })
+    }
+
+    fn declaration_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
+        let issuer = self.post.issuer;
         if let Some(change) = self.earlier.next_change(self.rules.next_coverage_change(flow)) {
             return Some(Job::ChangeCoverage(issuer.owned, change));
         }
@@ -246,7 +257,11 @@ impl RemoteWorkers {
             self.declaration_age = 0;
             return Some(Job::Declaration(issuer.owned));
         }
-        self.rules.begin_check(flow).map(|events| Job::Check(issuer.owned, events))
+        None
+    }
+
+    fn check_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
+        self.rules.begin_check(flow).map(|events| Job::Check(self.post.issuer.owned, events))
     }
 
     /// Returns why events do not get from the stream to the workers.
