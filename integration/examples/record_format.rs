@@ -1,10 +1,10 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format10`. Only commit 51b53cc3 may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format12`. Only commit 6cf8b71d may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format10 51b53cc3
-//! (cd ../format10 && cargo build --package waljet --bin waljet)
+//! git worktree add ../format12 6cf8b71d
+//! (cd ../format12 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format10/target/debug/waljet) cargo run --package waljet-integration --example record_format relay shop
+//! WALJET_PROGRAM=$(realpath ../format12/target/debug/waljet) cargo run --package waljet-integration --example record_format relay shop
 //! ```
 //!
 //! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. A release gets all of them. The
@@ -29,7 +29,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::Ten;
+const FORMAT: Format = Format::Twelve;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -104,6 +104,7 @@ async fn stored_by_shop(mut rig: Rig) -> Result<()> {
     rig.set("checkpoint.interval", "1m")?;
     rig.start_relay()?;
     rig.ready().await?;
+    shop.use_quota_and_rename(&rig).await?;
     for _ in 0..3 {
         let before = rig.stored().await?;
         shop.commit("good").await?;

@@ -6,6 +6,7 @@
 mod answers;
 mod configuration;
 mod history;
+mod mailing;
 mod messages;
 mod servers;
 mod shop;
@@ -44,6 +45,10 @@ pub enum Format {
     Nine,
     /// Commit 51b53cc3: also the journal's holes and boundary, marks by id, and long jobs. Only stored data is recorded.
     Ten,
+    /// Commit 6cf8b71d, which stores the same as bf68b723: also backfills and aliases. Only stored data is recorded.
+    Eleven,
+    /// Also the log of used quotas. Only stored data is recorded.
+    Twelve,
 }
 
 impl Format {
@@ -61,6 +66,8 @@ impl Format {
             Self::Eight => "format8",
             Self::Nine => "format9",
             Self::Ten => "format10",
+            Self::Eleven => "format11",
+            Self::Twelve => "format12",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -77,7 +84,7 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Four | Self::Six | Self::Nine | Self::Ten => &[],
+            Self::Four | Self::Six | Self::Nine | Self::Ten | Self::Eleven | Self::Twelve => &[],
         }
     }
 }

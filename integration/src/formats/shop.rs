@@ -125,13 +125,17 @@ impl Shop {
         rig.start_relay()?;
         self.deliverer = Some(rig.deliverer(&[], &[])?);
         if self.format >= Format::Four {
-            let mut dispatcher = rig.program_options(&["dispatch"]);
-            let listen = format!("127.0.0.1:{}", self.dispatcher_admin.port());
-            dispatcher.env.push(("WALJET_DISPATCH__LISTEN".into(), listen.into()));
-            dispatcher.log = rig.config().with_file_name("dispatcher.log");
-            self.dispatcher = Some(Program::start(dispatcher)?);
+            self.dispatcher = Some(self.start_dispatcher(rig)?);
         }
         Ok(())
+    }
+
+    pub(super) fn start_dispatcher(&self, rig: &Rig) -> Result<Program> {
+        let mut dispatcher = rig.program_options(&["dispatch"]);
+        let listen = format!("127.0.0.1:{}", self.dispatcher_admin.port());
+        dispatcher.env.push(("WALJET_DISPATCH__LISTEN".into(), listen.into()));
+        dispatcher.log = rig.config().with_file_name("dispatcher.log");
+        Program::start(dispatcher)
     }
 
     /// Stops deliverer, consumer and dispatcher.
@@ -299,6 +303,9 @@ impl Shop {
         self.client.batch_execute(ahead).await?;
         self.client.batch_execute("SELECT pg_switch_wal(); CHECKPOINT").await?;
         self.client.batch_execute(&changes.apply(&rows)).await.context("fill the tables")?;
+        if self.format >= Format::Eleven {
+            self.renew_time_of_quota(self.format).await?;
+        }
         Ok(serde_json::from_value(marks["accepted"].clone())?)
     }
 }

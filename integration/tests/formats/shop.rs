@@ -1,4 +1,4 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6, 8, 9 and 10 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 12 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -124,6 +124,10 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
     let signature = standardwebhooks::Webhook::new(secret.context("no secret")?)?.sign(id, time, &request.body)?;
     let signatures: Vec<&str> = request.header("webhook-signature").split(' ').collect();
     ensure!(signatures.len() == 2 && signatures.contains(&signature.as_str()), "{}", request.head);
+
+    if format >= Format::Eleven {
+        shop.check_quota_and_alias(&rig).await?;
+    }
     Ok(())
 }
 
@@ -190,4 +194,14 @@ async fn serve_refills_a_lost_stream_from_the_journal_of_format_9() -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn serve_refills_a_lost_stream_from_the_journal_of_format_10() -> Result<()> {
     Box::pin(continues(newest().await?, Format::Ten, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_11() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Eleven, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_parts_continue_from_format_12_without_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Twelve, Start::WithoutInit)).await
 }
