@@ -1,0 +1,1 @@
+"""A busy shop in which one release of waljet replaces another."""
