@@ -303,7 +303,8 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         let blocker = waljet_testbed::connect(&shop.rig.postgres.url()).await?;
         blocker.batch_execute("BEGIN; LOCK waljet.consumer_discarded").await?;
         browser.run(&look_up).await?;
-        shows(browser, "event", "not readable").await?;
+        // On a busy machine, the time of the whole request ends before that of the query.
+        shows(browser, "event", "answer within").await?;
         blocker.batch_execute("ROLLBACK").await?;
         shows(browser, "event", &format!("consumer <i>billingwaitingbehind event {AT_WORKER}")).await?;
         click(browser, "Show the events of consumer <i>billing").await?;
@@ -352,7 +353,9 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         sql_on(&shop.rig, event).await?;
         let stopped = ["no dispatcher serves it", "no deliverer runs", "durable consumer mail: no client asks"];
         names(browser, &stopped, stopped_at).await?;
-        let complaints = browser.complaints().await?;
+        let mut complaints = browser.complaints().await?;
+        // The browser logs it if the lock above has made that request fail.
+        complaints.retain(|complaint| !(complaint.contains("status of 503") && complaint.contains(BEHIND_IT)));
         ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
         Ok(())
     };

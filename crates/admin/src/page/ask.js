@@ -24,7 +24,7 @@ async function send({ path, body }, reason) {
   return fetch(path, { method: 'POST', headers, body: JSON.stringify(asked) });
 }
 
-/** Returns the answer, or throws what a person has to know. */
+/** Returns the answer, or throws what a person has to know. The cause of a refusal is its HTTP status. */
 async function answer(request, reason) {
   const response = await send(request, reason).catch(() => {
     throw new Error('waljet does not answer.');
@@ -37,7 +37,7 @@ async function answer(request, reason) {
     return reply;
   }
   const message = reply.error?.message ?? `waljet answered ${response.status}`;
-  throw new Error(`${message[0].toUpperCase()}${message.slice(1)}.`);
+  throw new Error(`${message[0].toUpperCase()}${message.slice(1)}.`, { cause: response.status });
 }
 
 /**

@@ -17,6 +17,7 @@ const SHOW = { title: 'Show an event', what: 'Events are shown only with the tok
 const AFTER_REPAIR = [500, 1000, 2000, 4000];
 /** Milliseconds until an event is read again if a server has not answered. The pause doubles each time. */
 const FIRST_BACKOFF = 2000;
+const SERVICE_UNAVAILABLE = 503;
 
 /**
  * @typedef {object} Sheet
@@ -59,17 +60,20 @@ export function connectEvent(refreshList) {
 /** @param {Sheet} sheet */
 async function read(sheet, backoff = FIRST_BACKOFF) {
   let content;
+  let isIncomplete;
   try {
     /** @type {Trace | undefined} */
     const trace = await ask({ ...SHOW, path: `event?${new URLSearchParams({ ...sheet.query, payload: 'true' })}` });
     if (!trace) return;
     content = parts(sheet, trace);
-    clearTimeout(sheet.retry);
-    if (trace.unread.length) sheet.retry = setTimeout(() => sheet === current && read(sheet, 2 * backoff), backoff);
+    isIncomplete = trace.unread.length > 0;
   } catch (error) {
     content = [wrong(messageOf(error))];
+    isIncomplete = error instanceof Error && error.cause === SERVICE_UNAVAILABLE;
   }
   if (sheet !== current) return;
+  clearTimeout(sheet.retry);
+  if (isIncomplete) sheet.retry = setTimeout(() => sheet === current && read(sheet, 2 * backoff), backoff);
   fill('event', ...content);
   byId('event').hidden = false;
 }
