@@ -117,8 +117,9 @@ def connections_during_work(shop: Installation, end_of_round: Callable[[], objec
         end_of_round()
 
     shop.add_target()
-    # The checks at the start have connections of their own.
+    # The checks at the start, and the first boundary, have connections of their own.
     work()
+    shop.wait_for_rows("waljet.journal WHERE boundary ->> 'limits' IS NOT NULL", 1)
     with repeating(shop.variables["DATABASE_URL"], sample):
         for _ in range(3):
             work()
