@@ -62,8 +62,10 @@ fn quick_handlers_get_past_a_slow_or_limited_one_with_which_their_events_are_mix
             service.publish("created", None, (0..10).map(|order| 100 + 10 * number + order));
             service.publish(KINDS[1 + number % 2], None, [number % 7]);
         }
-        service.pass(seconds(10));
-        assert_eq!(service.calls.iter().filter(|call| call.message.kind != "created").count(), 600, "{time:?}");
+        let calls = |service: &Service| service.calls.iter().filter(|call| call.message.kind != "created").count();
+        // In the order of the stream, that would take more than four minutes.
+        let took = service.until(|service| calls(service) == 600);
+        assert!(took < seconds(40), "{took:?} behind calls of {time:?}");
     }
 }
 

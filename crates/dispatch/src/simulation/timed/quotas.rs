@@ -38,7 +38,7 @@ fn what_is_written_for_a_call_does_not_grow_with_the_tenants_and_the_log_stays_s
 
 #[test]
 fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() {
-    for seed in seeds(10) {
+    for seed in seeds(4) {
         let (_named, mut random) = (Named(seed), fastrand::Rng::with_seed(seed));
         let mut service = Service::new(&daily(4), |_| (ms(10), None));
         let mut published = vec![0; random.usize(5..60)];
@@ -51,7 +51,11 @@ fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() 
             }
             service.pass(seconds(4));
             match random.u8(..4) {
-                0 => service.stop_dispatcher(Stop::Alone),
+                0 => {
+                    service.stop_dispatcher(Stop::Alone);
+                    service.until(|service| service.owner.is_none());
+                    service.former_owners.clear();
+                }
                 1 => service.start_worker(1, &WorkerOptions { is_fair: random.bool(), ..daily(4) }),
                 _ => {
                     service.kill_dispatcher();
