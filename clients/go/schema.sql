@@ -467,9 +467,14 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 15 THEN RETURN; END IF;
+IF installed >= 17 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+IF installed BETWEEN 7 AND 16 THEN EXECUTE $sql$
+SELECT pg_advisory_xact_lock(1463897418, id) FROM waljet.consumer
+WHERE name NOT IN (SELECT name FROM waljet.consumer_declaration);
+LOCK TABLE waljet.consumer;
+$sql$; END IF;
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
 BEGIN
@@ -534,9 +539,12 @@ CREATE TABLE waljet.consumer (
     stream_created bigint           NOT NULL,
     epoch          bigint           NOT NULL DEFAULT 0,
     owner          text,
-    subjects       bytea            NOT NULL DEFAULT '>'  -- UTF-8, separated by blanks
+    subjects       bytea            NOT NULL DEFAULT '>',  -- UTF-8, separated by blanks
+
+    bound_role     text
 );
 COMMENT ON TABLE waljet.consumer IS 'The consumers of the crate waljet-consumer, with the process that owns each.';
+COMMENT ON COLUMN waljet.consumer.bound_role IS 'A copy from waljet.consumer_declaration, so that a claim reads only one table.';
 
 -- Written every few seconds, through a connection that its owner keeps. Another process can take over when that has ended.
 CREATE TABLE waljet.consumer_position (
@@ -733,6 +741,18 @@ CREATE TABLE waljet.consumer_alias (
 );
 COMMENT ON TABLE waljet.consumer_alias IS 'All names of the consumers that were renamed.';
 
+-- While a consumer has rows here, its waljet.consumer_dispatch.handover has no waits. Each row has a list of
+-- [limit, [counter, milliseconds until the rate allows a start, milliseconds until the pause ends]]. A counter is the
+-- hash of a tenant. Of several waits with one counter, the longest counts.
+CREATE TABLE waljet.consumer_wait (
+    consumer   integer     NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    number     bigint      NOT NULL,
+    written_at timestamptz NOT NULL DEFAULT now(),
+    waits      jsonb       NOT NULL,
+    PRIMARY KEY (consumer, number)
+);
+COMMENT ON TABLE waljet.consumer_wait IS 'A log of the quotas that tenants have used, and of their pauses, for the next dispatcher.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
@@ -745,6 +765,7 @@ ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_job DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_alias DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_wait DISABLE ROW LEVEL SECURITY;
 $sql$; END IF;
 
 EXECUTE $sql$
@@ -867,7 +888,7 @@ $$;
 -- gets the event only if the first was rolled back.
 --
 -- THE FENCE refuses the tickets of a former owner. That is needed because a new owner deletes old marks, and goes on to
--- later events of the same aggregate. The fence has three parts, which are numbered below.
+-- later events of the same aggregate. Its three parts are numbered in waljet.claim_events.
 --
 -- A LONG JOB is exempt from the fence while waljet.consumer_job has its ticket. It needs none: all its events are rows,
 -- which hold back their aggregates until they are deleted, whoever the owner is.
@@ -886,144 +907,45 @@ $$;
 -- With guard => true, COMMIT fails with WJ003 unless the worker has run CLOSE waljet_guard. So a handler that commits
 -- by itself, in the middle of its work, gets an error, and its work so far is rolled back.
 --
--- The function runs for every task. Its settings make a session plan each statement once, and use the indexes even if
--- the tables were almost empty at that time.
+-- THE SHORT PATH below accepts the usual ticket: one event from the stream, at READ COMMITTED, with no takeover under
+-- way. Every other ticket goes to waljet.claim_events, which also finds the reason for a refusal. PL/pgSQL sets up
+-- each expression again in every transaction, so each operator here has a cost: test_cost.py in clients/conformance
+-- counts it.
 CREATE OR REPLACE FUNCTION waljet.claim(ticket text, guard boolean DEFAULT false) RETURNS boolean
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
-    SET plan_cache_mode = force_generic_plan
-    SET enable_seqscan = off
-    SET jit = off
 AS $$
 DECLARE
-    -- If the text has other characters, this and all values below are NULL.
-    numbers constant bigint[] :=
-        CASE WHEN translate(ticket, '0123456789,-', '') = '' THEN string_to_array(ticket, ',') END;
-    consumer_id   constant integer  := numbers[1];
-    owner_epoch   constant bigint   := numbers[2];
-    owner_lock    constant bigint   := numbers[3];
-    task          constant bigint   := numbers[4];
-    time_limit_ms constant bigint   := numbers[5];
-    stream_count  constant integer  := abs(numbers[6]);
-    stream_end    constant integer  :=
-        6 + stream_count * CASE WHEN numbers[6] >= 0 THEN 2 WHEN numbers[7 + 3 * stream_count] < 0 THEN 4 ELSE 3 END;
-    waiting_count constant integer  := cardinality(numbers) - stream_end;
-    sequences     constant bigint[] := numbers[7 : 6 + stream_count];
-    stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
-    fingerprints  constant bigint[] := numbers[7 + 2 * stream_count : least(6 + 3 * stream_count, stream_end)];
-    id_hashes     constant bigint[] := numbers[7 + 3 * stream_count : stream_end];
-    row_numbers bigint[];
-    inserted integer := 0;
-    deleted integer := 0;
-    setting text;
+    one record;
 BEGIN
-    IF (waiting_count >= 0 AND stream_count + waiting_count > 0) IS NOT TRUE THEN
-        RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
-    END IF;
-
-    -- Every role can read the numbers of a ticket in pg_locks, so a ticket does not prove who may use it.
-    PERFORM waljet.check_bound_role(d.name, d.bound_role)
-    FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
-    WHERE c.id = consumer_id AND d.bound_role IS NOT NULL;
-
-    -- The server ends a transaction that its worker has given up. If the session has a shorter limit, that one stays.
-    FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
-        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND time_limit_ms * interval '1 ms' THEN
-            -- An assignment costs less than PERFORM.
-            setting := set_config(setting, time_limit_ms::text, true);
-        END IF;
-    END LOOP;
-
-    IF stream_count = 0 THEN
-        row_numbers := numbers[7 :];
-        -- A long job does not take the lock of fence 1, since a takeover would end its transaction. A rewind or a
-        -- removal waits for the locks on its rows instead.
-        IF EXISTS (
-            SELECT FROM waljet.consumer_job j JOIN waljet.consumer c ON (c.id, c.epoch) = (j.consumer, j.epoch)
-            WHERE (j.consumer, j.owner_lock, j.task, j.events) = (consumer_id, numbers[3], numbers[4], row_numbers)
-                AND j.work_subject =
-                    (SELECT waljet.work_subject(d.identity) FROM waljet.consumer_declaration d WHERE d.name = c.name)
-        ) THEN
-            PERFORM pg_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer);
-            DELETE FROM waljet.consumer_event e WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id;
-            GET DIAGNOSTICS deleted = ROW_COUNT;
-            IF deleted < waiting_count THEN
-                RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
-            ELSIF guard THEN
-                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
-            END IF;
-            RETURN true;
-        END IF;
-    END IF;
-
-    -- Fence 1: the owner cannot change before this transaction ends. A new owner needs this lock exclusively to raise
-    -- the epoch. 1463897418 is WALJ in ASCII. The attempt without waiting comes first only because it costs less.
-    IF NOT pg_try_advisory_xact_lock_shared(1463897418, consumer_id) THEN
-        PERFORM pg_advisory_xact_lock_shared(1463897418, consumer_id);
-    END IF;
-
-    -- Fence 2: the ticket's owner is still connected to this database. Its connection holds owner_lock, so the attempt
-    -- to get that lock has to FAIL. The epoch alone would not prove this: epochs repeat after a restore and in a copy.
-    IF NOT pg_try_advisory_xact_lock_shared(owner_lock)
-        -- This lock is only a label in pg_locks. By it, the owner finds the transaction of a task that it has to end.
-        -- Nobody takes it exclusively, so this attempt succeeds.
-        AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
+    IF ticket COLLATE "C" LIKE '%,-1,%,%,%,-%' AND split_part(ticket COLLATE "C", ',', 11) = ''
+        AND current_setting('transaction_isolation') = 'read committed'
     THEN
-        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Fence 2 is
-        -- not enough, because the connection of a replaced owner may still be open.
-        --
-        -- Above READ COMMITTED, the snapshot may be older than the lock of fence 1, and show an old epoch. But a unique
-        -- index knows the newest version of a row. If the snapshot does not show the version with which an INSERT
-        -- conflicts, PostgreSQL reports a serialization failure. If it does show it, this statement writes and locks
-        -- nothing. FOR SHARE would notice the same, but would make a multixact for each claim.
-        IF current_setting('transaction_isolation') <> 'read committed' THEN
-            INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
-            SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = consumer_id
-            ON CONFLICT (id) DO NOTHING;
+        one := ('(' || ticket || ')')::waljet.single_ticket;
+        -- The time limits, fence 1, fence 2, and the label of the task. set_config returns the value that it has set.
+        IF (current_setting('statement_timeout') = '0' AND current_setting('idle_in_transaction_session_timeout') = '0'
+                AND set_config('statement_timeout',
+                    set_config('idle_in_transaction_session_timeout', one.time_limit_ms, true), true) IS NOT NULL
+                OR waljet.limit_transaction(one.time_limit_ms))
+            AND pg_try_advisory_xact_lock_shared(1463897418, one.consumer_id)
+            AND NOT pg_try_advisory_xact_lock_shared(one.owner_lock)
+            AND pg_try_advisory_xact_lock_shared((one.owner_lock >> 32)::integer, one.task)
+        THEN
+            -- Fence 3 needs a snapshot from after the lock of fence 1, so this has to be a separate statement.
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+            SELECT c.id, one.sequence, one.stored_at, one.fingerprint, one.id_hash FROM waljet.consumer c
+            WHERE c.id = one.consumer_id AND c.epoch = one.owner_epoch
+                AND (c.bound_role IS NULL OR pg_has_role(session_user, to_regrole(quote_ident(c.bound_role)), 'MEMBER'))
+            ON CONFLICT DO NOTHING;
             IF FOUND THEN
-                RAISE serialization_failure USING MESSAGE = 'waljet.claim: the consumer has just been removed';
+                IF guard THEN
+                    EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+                END IF;
+                RETURN FOUND;
             END IF;
-        END IF;
-
-        -- The two branches do the same. The first is faster, and most tickets have one event.
-        IF stream_count = 1 THEN
-            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
-            SELECT c.id, sequences[1], stored_at[1], fingerprints[1], id_hashes[1] FROM waljet.consumer c
-            WHERE c.id = consumer_id AND c.epoch = owner_epoch
-            ON CONFLICT DO NOTHING;
-            inserted := FOUND::integer;
-        ELSIF stream_count > 1 THEN
-            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
-            SELECT c.id, sequences[i], stored_at[i], fingerprints[i], id_hashes[i]
-            FROM waljet.consumer c, generate_series(1, stream_count) i
-            WHERE c.id = consumer_id AND c.epoch = owner_epoch
-            ON CONFLICT DO NOTHING;
-            GET DIAGNOSTICS inserted = ROW_COUNT;
-        END IF;
-        IF waiting_count > 0 THEN
-            row_numbers := numbers[stream_end + 1 :];
-            -- "+ 0" keeps the planner from using an index on the consumer, so it uses the primary key.
-            DELETE FROM waljet.consumer_event e
-            WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id
-                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch);
-            GET DIAGNOSTICS deleted = ROW_COUNT;
-        END IF;
-
-        IF inserted = stream_count AND deleted = waiting_count THEN
-            IF guard THEN
-                -- COMMIT reads a cursor WITH HOLD that is still open, and so calls the function that raises WJ003.
-                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
-            END IF;
-            RETURN true;
-        END IF;
-        -- An event was not marked. If the epoch is right, another transaction was first.
-        IF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch) THEN
-            RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
         END IF;
     END IF;
-    -- Fence 2 or fence 3 has refused the ticket.
-    RAISE SQLSTATE 'WJ002' USING
-        MESSAGE = 'waljet.claim: the ticket is from a former dispatcher, or for another database';
+    RETURN waljet.claim_events(ticket, guard);
 END
 $$;
 COMMENT ON FUNCTION waljet.claim(text, boolean) IS
@@ -1562,13 +1484,217 @@ BEGIN
 END
 $$;
 
+-- Moves that log into the handover at a takeover. So the next dispatcher has all waits, also if it is older than
+-- release 0.5.0, or may not read the table.
+CREATE OR REPLACE FUNCTION waljet.pass_waits_on() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+    SET jit = off
+AS $$
+BEGIN
+    IF NOT EXISTS (SELECT FROM waljet.consumer_wait WHERE consumer = NEW.id) THEN
+        RETURN NULL;
+    END IF;
+    WITH logged AS (
+        DELETE FROM waljet.consumer_wait WHERE consumer = NEW.id
+        RETURNING waits, greatest(floor(extract(epoch FROM now() - written_at) * 1000)::bigint, 0) AS age
+    ), counters AS (
+        SELECT (wait -> 0)::numeric AS id, (wait -> 1 -> 0)::numeric AS counter,
+            greatest(max((wait -> 1 -> 1)::numeric - age), 0) AS until_start,
+            greatest(max((wait -> 1 -> 2)::numeric - age), 0) AS until_resumption
+        FROM logged, jsonb_array_elements(waits) wait GROUP BY 1, 2
+    ), limits AS MATERIALIZED (
+        SELECT id, jsonb_agg(ARRAY[counter, until_start, until_resumption]) AS waits
+        FROM counters WHERE until_start > 0 OR until_resumption > 0 GROUP BY id
+    )
+    UPDATE waljet.consumer_dispatch SET handover_at = now(), handover = handover || jsonb_build_object('gates', ARRAY(
+        SELECT gate || jsonb_build_object('waits', coalesce(waits, '[]'))
+        FROM jsonb_array_elements(handover -> 'gates') gate LEFT JOIN limits ON id = (gate -> 'id')::numeric))
+    WHERE consumer = NEW.id;
+    RETURN NULL;
+END
+$$;
+
+-- Keeps that copy up to date, whichever program binds or adds a consumer. If both happen at once, neither sees the
+-- other's row. The copy is then made when the dispatcher writes the consumer's id into the declaration.
+CREATE OR REPLACE FUNCTION waljet.copy_bound_role() RETURNS trigger
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    UPDATE waljet.consumer c SET bound_role = d.bound_role FROM waljet.consumer_declaration d
+    WHERE c.name = NEW.name AND d.name = NEW.name AND c.bound_role IS DISTINCT FROM d.bound_role;
+    RETURN NULL;
+END
+$$;
+
+-- Lets the server end a transaction that its worker has given up. If the session has a shorter limit, that one stays.
+-- The result is always true.
+CREATE OR REPLACE FUNCTION waljet.limit_transaction(milliseconds text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    setting text;
+BEGIN
+    FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
+        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND milliseconds::float8 * interval '1 ms' THEN
+            setting := set_config(setting, milliseconds, true);
+        END IF;
+    END LOOP;
+    RETURN true;
+END
+$$;
+
+-- Does the work of waljet.claim for any ticket. It has only the caller's privileges, so a worker cannot use it directly.
+--
+-- Its settings make a session plan each statement once, and use the indexes even if the tables were almost empty at
+-- that time.
+CREATE OR REPLACE FUNCTION waljet.claim_events(ticket text, guard boolean) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+    SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off
+    SET jit = off
+AS $$
+DECLARE
+    -- If the text has other characters, this and all values below are NULL.
+    numbers constant bigint[] :=
+        CASE WHEN ticket COLLATE "C" !~ '[^0-9,-]' THEN string_to_array(ticket, ',') END;
+    consumer_id   constant integer  := numbers[1];
+    owner_epoch   constant bigint   := numbers[2];
+    owner_lock    constant bigint   := numbers[3];
+    task          constant bigint   := numbers[4];
+    time_limit_ms constant bigint   := numbers[5];
+    stream_count  constant integer  := abs(numbers[6]);
+    stream_end    constant integer  :=
+        6 + stream_count * CASE WHEN numbers[6] >= 0 THEN 2 WHEN numbers[7 + 3 * stream_count] < 0 THEN 4 ELSE 3 END;
+    waiting_count constant integer  := cardinality(numbers) - stream_end;
+    sequences     constant bigint[] := numbers[7 : 6 + stream_count];
+    stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
+    fingerprints  constant bigint[] := numbers[7 + 2 * stream_count : least(6 + 3 * stream_count, stream_end)];
+    id_hashes     constant bigint[] := numbers[7 + 3 * stream_count : stream_end];
+    row_numbers bigint[];
+    inserted integer := 0;
+    deleted integer := 0;
+    is_limited boolean;
+BEGIN
+    IF (waiting_count >= 0 AND stream_count + waiting_count > 0) IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
+    END IF;
+
+    -- Every role can read the numbers of a ticket in pg_locks, so a ticket does not prove who may use it.
+    PERFORM waljet.check_bound_role(d.name, d.bound_role)
+    FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
+    WHERE c.id = consumer_id AND d.bound_role IS NOT NULL;
+
+    -- An assignment costs less than PERFORM.
+    is_limited := waljet.limit_transaction(time_limit_ms::text);
+
+    IF stream_count = 0 THEN
+        row_numbers := numbers[7 :];
+        -- A long job does not take the lock of fence 1, since a takeover would end its transaction. A rewind or a
+        -- removal waits for the locks on its rows instead.
+        IF EXISTS (
+            SELECT FROM waljet.consumer_job j JOIN waljet.consumer c ON (c.id, c.epoch) = (j.consumer, j.epoch)
+            WHERE (j.consumer, j.owner_lock, j.task, j.events) = (consumer_id, numbers[3], numbers[4], row_numbers)
+                AND j.work_subject =
+                    (SELECT waljet.work_subject(d.identity) FROM waljet.consumer_declaration d WHERE d.name = c.name)
+        ) THEN
+            PERFORM pg_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer);
+            DELETE FROM waljet.consumer_event e WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id;
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+            IF deleted < waiting_count THEN
+                RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
+            ELSIF guard THEN
+                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+            END IF;
+            RETURN true;
+        END IF;
+    END IF;
+
+    -- Fence 1: the owner cannot change before this transaction ends. A new owner needs this lock exclusively to raise
+    -- the epoch. 1463897418 is WALJ in ASCII. The attempt without waiting comes first only because it costs less.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, consumer_id) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, consumer_id);
+    END IF;
+
+    -- Fence 2: the ticket's owner is still connected to this database. Its connection holds owner_lock, so the attempt
+    -- to get that lock has to FAIL. The epoch alone would not prove this: epochs repeat after a restore and in a copy.
+    IF NOT pg_try_advisory_xact_lock_shared(owner_lock)
+        -- This lock is only a label in pg_locks. By it, the owner finds the transaction of a task that it has to end.
+        -- Nobody takes it exclusively, so this attempt succeeds.
+        AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
+    THEN
+        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Fence 2 is
+        -- not enough, because the connection of a replaced owner may still be open.
+        --
+        -- Above READ COMMITTED, the snapshot may be older than the lock of fence 1, and show an old epoch. But a unique
+        -- index knows the newest version of a row. If the snapshot does not show the version with which an INSERT
+        -- conflicts, PostgreSQL reports a serialization failure. If it does show it, this statement writes and locks
+        -- nothing. FOR SHARE would notice the same, but would make a multixact for each claim.
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            INSERT INTO waljet.consumer (id, name, stream, stream_created) OVERRIDING SYSTEM VALUE
+            SELECT c.id, '', '', 0 FROM waljet.consumer c WHERE c.id = consumer_id
+            ON CONFLICT (id) DO NOTHING;
+            IF FOUND THEN
+                RAISE serialization_failure USING MESSAGE = 'waljet.claim: the consumer has just been removed';
+            END IF;
+        END IF;
+
+        -- The two branches do the same, and the first is faster.
+        IF stream_count = 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+            SELECT c.id, sequences[1], stored_at[1], fingerprints[1], id_hashes[1] FROM waljet.consumer c
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            inserted := FOUND::integer;
+        ELSIF stream_count > 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+            SELECT c.id, sequences[i], stored_at[i], fingerprints[i], id_hashes[i]
+            FROM waljet.consumer c, generate_series(1, stream_count) i
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
+        END IF;
+        IF waiting_count > 0 THEN
+            row_numbers := numbers[stream_end + 1 :];
+            -- "+ 0" keeps the planner from using an index on the consumer, so it uses the primary key.
+            DELETE FROM waljet.consumer_event e
+            WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id
+                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch);
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+        END IF;
+
+        IF inserted = stream_count AND deleted = waiting_count THEN
+            IF guard THEN
+                -- COMMIT reads a cursor WITH HOLD that is still open, and so calls the function that raises WJ003.
+                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+            END IF;
+            RETURN true;
+        END IF;
+        -- An event was not marked. If the epoch is right, another transaction was first.
+        IF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch) THEN
+            RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
+        END IF;
+    END IF;
+    -- Fence 2 or fence 3 has refused the ticket.
+    RAISE SQLSTATE 'WJ002' USING
+        MESSAGE = 'waljet.claim: the ticket is from a former dispatcher, or for another database';
+END
+$$;
+
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 15, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 17, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
 -- ==== Triggers ====
 
+CREATE TRIGGER copy_bound_role AFTER INSERT ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.copy_bound_role();
+CREATE TRIGGER copy_declared_role AFTER INSERT OR UPDATE OF bound_role, consumer ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.copy_bound_role();
 CREATE TRIGGER end_backfills AFTER DELETE OR UPDATE OF stream ON waljet.consumer
     FOR EACH ROW EXECUTE FUNCTION waljet.shorten_backfills();
 CREATE TRIGGER keep_aliases AFTER INSERT OR DELETE OR UPDATE OF name ON waljet.consumer
@@ -1587,9 +1713,22 @@ CREATE TRIGGER note_new_type BEFORE INSERT ON waljet.consumer_type
     FOR EACH ROW WHEN (NEW.since IS NOT NULL AND NEW.backfill IS NULL) EXECUTE FUNCTION waljet.note_new_type();
 CREATE TRIGGER pass_jobs_on BEFORE UPDATE OF owner ON waljet.consumer
     FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_jobs_on();
+CREATE TRIGGER pass_waits_on AFTER UPDATE OF owner ON waljet.consumer
+    FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_waits_on();
 CREATE TRIGGER shorten_backfills AFTER UPDATE OF done_to ON waljet.consumer_position
     FOR EACH ROW WHEN (NEW.done_to < OLD.done_to) EXECUTE FUNCTION waljet.shorten_backfills();
 $sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Views ====
+
+-- The fields of a ticket with one event from the stream. Only the row type of this view is used: a cast to it is the
+-- cheapest way to parse a ticket. Unlike a plain type, a view can be created again by a script that runs twice.
+CREATE OR REPLACE VIEW waljet.single_ticket AS
+SELECT 0 AS consumer_id, 0::bigint AS owner_epoch, 0::bigint AS owner_lock, 0 AS task, ''::text AS time_limit_ms,
+    0 AS stream_count, 0::bigint AS sequence, 0::bigint AS stored_at, 0::bigint AS fingerprint, 0::bigint AS id_hash
+WHERE false;
+$sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
 -- ==== Privileges ====
@@ -1619,6 +1758,9 @@ REVOKE EXECUTE ON FUNCTION waljet.note_new_consumer, waljet.note_new_type, walje
     waljet.shorten_backfills FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.present_name, waljet.inbox_name TO PUBLIC;
 REVOKE EXECUTE ON FUNCTION waljet.keep_aliases FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.pass_waits_on FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.copy_bound_role FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.claim_events, waljet.limit_transaction TO PUBLIC;
 $sql$; END IF;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -1629,14 +1771,15 @@ IF installed = 0 THEN EXECUTE $sql$
 DO $$
 DECLARE
     names constant name[] := '{add_consumer, add_types, begin_event, check_bound_role,
-        check_stream, claim, consumer, consumer_alias,
-        consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
-        consumer_event, consumer_job, consumer_position, consumer_type,
-        consumers_version, database_history, inbox_name, is_being_restored,
-        keep_aliases, keep_declared_stream, note_database_history, note_dropped_type,
+        check_stream, claim, claim_events, consumer,
+        consumer_alias, consumer_declaration, consumer_discarded, consumer_dispatch,
+        consumer_done, consumer_event, consumer_job, consumer_position,
+        consumer_type, consumer_wait, consumers_version, copy_bound_role,
+        database_history, inbox_name, is_being_restored, keep_aliases,
+        keep_declared_stream, limit_transaction, note_database_history, note_dropped_type,
         note_new_consumer, note_new_type, oldest_transaction, pass_jobs_on,
-        present_name, refuse_commit, shorten_backfills, stream_marks,
-        work_subject}';
+        pass_waits_on, present_name, refuse_commit, shorten_backfills,
+        single_ticket, stream_marks, work_subject}';
     statement text;
 BEGIN
     FOR statement IN
@@ -2023,6 +2166,65 @@ BEGIN
     EXECUTE format('ALTER FUNCTION waljet.present_name OWNER TO %s', owner);
     EXECUTE format('ALTER FUNCTION waljet.inbox_name OWNER TO %s', owner);
     EXECUTE format('ALTER FUNCTION waljet.keep_aliases OWNER TO %s', owner);
+END
+$$;
+$sql$; END IF;
+
+IF installed < 16 THEN EXECUTE $sql$
+-- While a consumer has rows here, its waljet.consumer_dispatch.handover has no waits. Each row has a list of
+-- [limit, [counter, milliseconds until the rate allows a start, milliseconds until the pause ends]]. A counter is the
+-- hash of a tenant. Of several waits with one counter, the longest counts.
+CREATE TABLE IF NOT EXISTS waljet.consumer_wait (
+    consumer   integer     NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    number     bigint      NOT NULL,
+    written_at timestamptz NOT NULL DEFAULT now(),
+    waits      jsonb       NOT NULL,
+    PRIMARY KEY (consumer, number)
+);
+COMMENT ON TABLE waljet.consumer_wait IS 'A log of the quotas that tenants have used, and of their pauses, for the next dispatcher.';
+ALTER TABLE waljet.consumer_wait DISABLE ROW LEVEL SECURITY;
+REVOKE EXECUTE ON FUNCTION waljet.pass_waits_on FROM PUBLIC;
+CREATE OR REPLACE TRIGGER pass_waits_on AFTER UPDATE OF owner ON waljet.consumer
+    FOR EACH ROW WHEN (NEW.epoch <> OLD.epoch) EXECUTE FUNCTION waljet.pass_waits_on();
+-- The new objects get the owner of the others, and the roles of today's dispatchers may use the table.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_dispatch'::regclass);
+    grantee text;
+BEGIN
+    EXECUTE format('ALTER TABLE waljet.consumer_wait OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.pass_waits_on OWNER TO %s', owner);
+    FOR grantee IN
+        SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.consumer_dispatch'::regclass AND a.privilege_type = 'UPDATE' AND a.grantee <> c.relowner
+    LOOP
+        EXECUTE format('GRANT SELECT, INSERT, DELETE ON waljet.consumer_wait TO %s', grantee);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 17 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer ADD COLUMN IF NOT EXISTS bound_role text;
+COMMENT ON COLUMN waljet.consumer.bound_role IS 'A copy from waljet.consumer_declaration, so that a claim reads only one table.';
+REVOKE EXECUTE ON FUNCTION waljet.copy_bound_role FROM PUBLIC;
+CREATE OR REPLACE TRIGGER copy_bound_role AFTER INSERT ON waljet.consumer
+    FOR EACH ROW EXECUTE FUNCTION waljet.copy_bound_role();
+CREATE OR REPLACE TRIGGER copy_declared_role AFTER INSERT OR UPDATE OF bound_role, consumer ON waljet.consumer_declaration
+    FOR EACH ROW EXECUTE FUNCTION waljet.copy_bound_role();
+GRANT EXECUTE ON FUNCTION waljet.claim_events, waljet.limit_transaction TO PUBLIC;
+-- The new objects get the owner of the others, and today's bindings are copied.
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass);
+BEGIN
+    EXECUTE format('ALTER VIEW waljet.single_ticket OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.copy_bound_role OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.limit_transaction OWNER TO %s', owner);
+    EXECUTE format('ALTER FUNCTION waljet.claim_events OWNER TO %s', owner);
+    UPDATE waljet.consumer c SET bound_role = d.bound_role FROM waljet.consumer_declaration d
+    WHERE c.name = d.name AND c.bound_role IS DISTINCT FROM d.bound_role;
 END
 $$;
 $sql$; END IF;
