@@ -4,15 +4,21 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// How long a request waits for other requests before it opens a new connection.
 const PATIENCE: Duration = Duration::from_millis(250);
+/// If logins are slow, it waits for the time of so many. Otherwise, the requests behind a login would give up its
+/// connection before it is open, again and again.
+const PATIENCE_IN_LOGINS: u32 = 4;
+/// With this wait, a lease is still renewed in time.
+const LONGEST_PATIENCE: Duration = Duration::from_millis(1500);
 
 /// Where a connection is kept between requests. It is empty until the first request, and after a fault.
 pub(crate) type Place<C> = Arc<Mutex<Option<C>>>;
@@ -22,23 +28,27 @@ pub(crate) type Place<C> = Arc<Mutex<Option<C>>>;
 pub(crate) struct Common<C> {
     current: std::sync::Mutex<Place<C>>,
     runtime: Handle,
+    /// How long the last login has taken, in milliseconds.
+    login_time: AtomicU64,
 }
 
 impl<C> Common<C> {
     /// The current runtime has to outlive all parts that use the connection.
     pub(crate) fn new() -> Self {
-        Self { current: std::sync::Mutex::default(), runtime: Handle::current() }
+        Self { current: std::sync::Mutex::default(), runtime: Handle::current(), login_time: AtomicU64::new(0) }
     }
 
     /// Opens a connection whose socket and task belong to the runtime of [`new`](Self::new). Each part has a runtime of
     /// its own, and the connection must not end with the part that has happened to open it.
     pub(crate) async fn open<T>(&self, open: impl Future<Output = T>) -> T {
-        let mut open = pin!(open);
-        poll_fn(|context| {
+        let (mut open, began) = (pin!(open), Instant::now());
+        let opened = poll_fn(|context| {
             let _entered = self.runtime.enter();
             open.as_mut().poll(context)
         })
-        .await
+        .await;
+        self.login_time.store(began.elapsed().as_millis() as u64, Ordering::Relaxed);
+        opened
     }
 
     /// Waits for the connection. A slow request, such as one that waits for a lock, holds up no other: it keeps the
@@ -46,7 +56,7 @@ impl<C> Common<C> {
     pub(crate) async fn lock(&self) -> OwnedMutexGuard<Option<C>> {
         loop {
             let place = Arc::clone(&self.current());
-            if let Ok(guard) = timeout(PATIENCE, Arc::clone(&place).lock_owned()).await {
+            if let Ok(guard) = timeout(self.patience(), Arc::clone(&place).lock_owned()).await {
                 return guard;
             }
             let mut current = self.current();
@@ -56,6 +66,11 @@ impl<C> Common<C> {
                 *current = Place::default();
             }
         }
+    }
+
+    fn patience(&self) -> Duration {
+        let login = Duration::from_millis(self.login_time.load(Ordering::Relaxed));
+        (login * PATIENCE_IN_LOGINS).clamp(PATIENCE, LONGEST_PATIENCE)
     }
 
     fn current(&self) -> std::sync::MutexGuard<'_, Place<C>> {
@@ -92,6 +107,24 @@ mod tests {
         let (common, short) = (Common::new(), PATIENCE / 4);
         let used = tokio::join!(biased; request(&common, "a", short), request(&common, "b", short));
         assert_eq!((&*used.0, &*used.1), ("a", "a"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_logins_do_not_keep_replacing_each_other() {
+        let (common, logins) = (Common::new(), AtomicU64::new(0));
+        let part = async || {
+            for _ in 0..100 {
+                let mut place = common.lock().await;
+                if place.is_none() {
+                    common.open(sleep(PATIENCE * 2)).await;
+                    *place = Some(logins.fetch_add(1, Ordering::Relaxed));
+                }
+                drop(place);
+                sleep(PATIENCE / 5).await;
+            }
+        };
+        tokio::join!(part(), part(), part());
+        assert!(logins.into_inner() <= 4);
     }
 
     #[tokio::test(start_paused = true)]
