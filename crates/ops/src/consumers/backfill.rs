@@ -184,13 +184,6 @@ fn about_doubt(coverage: &Coverage, in_doubt: u64, since: Option<i64>) -> Option
     ))
 }
 
-/// Returns a remark for a command that gives up the events of a pattern, if its count lacks those of a backfill.
-pub(super) fn about_unfinished(declaration: &DeclarationRow, pattern: &str) -> Option<String> {
-    let mut unfinished = declaration.late_types.iter().filter(|late| late.backfill.is_some());
-    let own = &unfinished.find(|late| patterns_overlap(&late.pattern, pattern))?.pattern;
-    Some(format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find"))
-}
-
 /// Fails if dropping a pattern would end a backfill whose events another type of the consumer wants.
 pub(super) fn check_drop(
     DeclarationRow { name, types, late_types, .. }: &DeclarationRow,

@@ -2,13 +2,12 @@
 
 use waljet_dispatch::backfill::count_remaining;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
-use waljet_event::matches_pattern;
+use waljet_event::{matches_pattern, patterns_overlap};
 use waljet_fault::Fault;
 use waljet_stream::Event;
 use waljet_stream::reader::Stream;
 
 use super::Consumers;
-use super::backfill::about_unfinished;
 use super::unread::{Unread, counts_for};
 use crate::Effect;
 use crate::loss::Loss;
@@ -90,4 +89,11 @@ impl<'a> DryRun<'a> {
             None => Ok(unread),
         }
     }
+}
+
+/// Returns a remark for a command that gives up the events of a pattern, if its count lacks those of a backfill.
+fn about_unfinished(declaration: &DeclarationRow, pattern: &str) -> Option<String> {
+    let mut unfinished = declaration.late_types.iter().filter(|late| late.backfill.is_some());
+    let own = &unfinished.find(|late| patterns_overlap(&late.pattern, pattern))?.pattern;
+    Some(format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find"))
 }
