@@ -39,7 +39,7 @@ public final class Debezium implements DebeziumEngine.ChangeConsumer<ChangeEvent
     private Debezium(URI nats) throws IOException, GeneralSecurityException {
         Socket socket = new Socket(nats.getHost(), nats.getPort());
         socket.setTcpNoDelay(true);
-        if (AUTHORITY != null) {
+        if (nats.getScheme().equals("tls")) {
             socket = secure(socket, nats);
         }
         in = new DataInputStream(new BufferedInputStream(socket.getInputStream(), 1 << 16));

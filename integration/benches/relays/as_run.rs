@@ -23,17 +23,29 @@ usage: ./bench --as-run [OPTION]...
   --rounds N         how often each is measured; 3
   --shrink N         divides the number of events
   --workload PART    only workloads with this in their names: 1,000-row, single-row, 2 KB, 20 KB, steady
-  --setting PART     only such settings: plain, TLS, 0.5 ms to both, 5 ms to PostgreSQL, 5 ms to NATS, three replicas
+  --setting PART     only the setting with this name, or else those with this in their names:
+
+                       without TLS                   with TLS to one server             with TLS to both
+                       plain                         TLS only to PostgreSQL             TLS
+                       1 ms to PostgreSQL, no TLS    1 ms and TLS only to PostgreSQL    1 ms to PostgreSQL
+                       5 ms to PostgreSQL, no TLS    5 ms and TLS only to PostgreSQL    5 ms to PostgreSQL
+                                                                                        5 ms to NATS
+                                                                                        0.5 ms to both
+                                                                                        three replicas
+
   --contestant PART  only such contestants: waljet, other build, WAL client, SQL polling, Debezium, PostgreSQL, JetStream
   --congestion NAME  TCP's congestion control; cubic
   --perf FOLDER      record each run with a backlog there, for `perf report`
 
---workload, --setting and --contestant may be given several times. All settings except `plain` use TLS to both servers.
+--workload, --setting and --contestant may be given several times. The delays are those of a round trip.
 It needs Linux, `unshare`, `ip`, `openssl`, and root or user namespaces. For WALJET_DEBEZIUM and WALJET_OTHER_BUILD, see ./bench --help";
 
 /// Each takes a few seconds.
 const BACKLOGS: [Backlog; 4] =
     [Backlog { events: 300_000, ..DRAINS[0] }, DRAINS[1], Backlog { events: 80_000, ..DRAINS[3] }, DRAINS[4]];
+
+/// What runs once in each round.
+type Turn = (Setting, Contestant);
 
 #[derive(Debug, Default)]
 struct Options {
@@ -70,9 +82,10 @@ impl Options {
         Ok(Some(options))
     }
 
-    /// Keeps the contestants that were asked for. Of waljet's modes, only the one that it chooses itself takes part.
+    /// Keeps the contestants that were asked for. waljet takes part only with its default settings.
     fn asked(&self, all: impl Iterator<Item = Contestant>) -> Vec<Contestant> {
         all.filter(|one| !matches!(one, Contestant::Waljet(mode) | Contestant::OtherWaljet(mode) if *mode != "fast"))
+            .filter(|one| !matches!(one, Contestant::WithoutJournal | Contestant::PollingWaljet))
             .filter(|one| is_asked(&self.contestants, one.name()))
             .collect()
     }
@@ -83,7 +96,8 @@ pub(crate) async fn run(args: impl Iterator<Item = String>) -> Result<()> {
         println!("{USAGE}");
         return Ok(());
     };
-    let settings: Vec<_> = SETTINGS.into_iter().filter(|one| is_asked(&options.settings, one.name)).collect();
+    let is_chosen = |one: &Setting| options.settings.iter().any(|part| one.is_chosen_by(part));
+    let settings: Vec<_> = SETTINGS.into_iter().filter(|one| options.settings.is_empty() || is_chosen(one)).collect();
     let backlogs: Vec<_> = BACKLOGS.into_iter().filter(|one| is_asked(&options.workloads, one.name)).collect();
     let with_steady = is_asked(&options.workloads, STEADY[0].name);
     ensure!(!settings.is_empty(), "no setting has such a name\n{USAGE}");
@@ -139,12 +153,17 @@ async fn steady(options: &Options, site: &Site, settings: &[Setting]) -> Result<
 }
 
 /// Returns the turns of a round, each without results.
-fn turns<T>(settings: &[Setting], contestants: &[Contestant]) -> Vec<((Setting, Contestant), Vec<T>)> {
-    settings.iter().flat_map(|setting| contestants.iter().map(|one| ((*setting, *one), Vec::new()))).collect()
+fn turns<T>(settings: &[Setting], contestants: &[Contestant]) -> Vec<(Turn, Vec<T>)> {
+    // Settings that differ only in the way to PostgreSQL have the same limit.
+    let is_first = |setting: &Setting| settings.iter().find(|one| one.has_same_broker(setting)) == Some(setting);
+    let all = settings.iter().flat_map(|setting| contestants.iter().map(|one| (*setting, *one)));
+    all.filter(|(setting, one)| *one != Contestant::JetStream || is_first(setting))
+        .map(|turn| (turn, Vec::new()))
+        .collect()
 }
 
 /// Shows the name of a run as progress, and returns it.
-fn announce(workload: &str, round: usize, (setting, contestant): (Setting, Contestant)) -> String {
+fn announce(workload: &str, round: usize, (setting, contestant): Turn) -> String {
     let name = format!("{workload}, round {round}: {}, {}", setting.name, contestant.name());
     eprintln!("{name}");
     name

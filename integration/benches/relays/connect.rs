@@ -14,7 +14,8 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-/// The variable that names the authority of both servers. A contestant uses TLS if it is set. libpq and waljet know it, too.
+/// The variable that names the authority of both servers. libpq and waljet know it, too. If it is set, a contestant uses TLS to
+/// PostgreSQL. For NATS, the URL decides.
 pub(crate) const AUTHORITY: &str = "PGSSLROOTCERT";
 
 /// A byte stream in both directions.
@@ -61,13 +62,14 @@ pub(crate) async fn nats(url: &str) -> Result<Box<dyn Duplex>> {
     tcp.set_nodelay(true)?;
     // Its first line is never encrypted.
     while tcp.read_u8().await? != b'\n' {}
-    secure(server.host(), tcp).await
+    if server.tls_required() { secure(server.host(), tcp).await } else { Ok(Box::new(tcp)) }
 }
 
 /// Connects the client library to nats-server.
 pub(crate) async fn nats_client(url: &str) -> Result<async_nats::Client> {
+    let server: ServerAddr = url.parse()?;
     let mut options = ConnectOptions::new();
-    if let Some(authority) = std::env::var_os(AUTHORITY) {
+    if let Some(authority) = std::env::var_os(AUTHORITY).filter(|_| server.tls_required()) {
         options = options.add_root_certificates(authority.into()).require_tls(true);
     }
     Ok(options.connect(url).await?)

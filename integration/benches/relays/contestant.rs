@@ -39,8 +39,10 @@ impl Access {
 
     fn variables(&self) -> impl Iterator<Item = (OsString, OsString)> {
         let urls = [("WALJET_POSTGRES__URL", &self.postgres), ("WALJET_NATS__URL", &self.nats)];
-        let trust = |path: &PathBuf| [AUTHORITY, "WALJET_NATS__TLS__CA"].map(|name| (name.into(), path.into()));
-        urls.into_iter().map(|(name, url)| (name.into(), url.into())).chain(self.authority.iter().flat_map(trust))
+        let for_nats = self.authority.as_ref().filter(|_| self.nats.starts_with("tls:"));
+        let trusted = [(AUTHORITY, self.authority.as_ref()), ("WALJET_NATS__TLS__CA", for_nats)];
+        let trusted = trusted.into_iter().filter_map(|(name, path)| Some((name.into(), path?.into())));
+        urls.into_iter().map(|(name, url)| (name.into(), url.into())).chain(trusted)
     }
 }
 
@@ -65,11 +67,14 @@ pub(crate) enum Contestant {
     Debezium,
     /// PostgreSQL's own client, which throws away what it gets: the database alone.
     Walsender,
-    /// Messages of the same size, from memory: the broker alone.
+    /// The relay's messages from memory: the broker alone, and so the limit of every relay.
     JetStream,
 }
 
 impl Contestant {
+    /// The relay with its default settings: it chooses this mode itself.
+    pub(crate) const DEFAULT: Self = Self::Waljet("fast");
+
     /// All of them, in their order.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         Self::relays().chain([Self::Walsender, Self::JetStream])
@@ -84,6 +89,10 @@ impl Contestant {
             .flatten()
             .chain([Self::WithoutJournal, Self::PollingWaljet, Self::Straightforward, Self::Polling])
             .chain(debezium::libraries().map(|_| Self::Debezium))
+    }
+
+    pub(crate) fn is_relay(self) -> bool {
+        !matches!(self, Self::Walsender | Self::JetStream)
     }
 
     pub(crate) fn name(self) -> &'static str {

@@ -4,14 +4,13 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
+use tokio_postgres::Client;
 use waljet_testbed::{STREAM, connect, wait_for};
 
 use crate::contestant::Contestant;
-use crate::meter::{Cpu, peak_memory};
+use crate::jetstream::ensure_same_messages;
+use crate::meter::{Cpu, cores, peak_memory};
 use crate::workload::Backlog;
-
-/// Sessions report their statistics about once a second.
-const STATISTICS: Duration = Duration::from_millis(1500);
 
 /// How often the broker is asked how much it has. Each answer costs it time that belongs to what it stores; when the last event came, it
 /// tells itself.
@@ -37,6 +36,18 @@ pub(crate) struct Drained {
     pub(crate) stored: u64,
     /// Rows that were changed or deleted, each of which leaves a dead one behind.
     pub(crate) dead: i64,
+}
+
+impl Drained {
+    /// Events per second.
+    pub(crate) fn rate(&self) -> f64 {
+        f64::from(self.events) / self.seconds
+    }
+
+    /// The rate as a share of what the cores allow for the CPU time of the three programs.
+    pub(crate) fn share_of_cores(&self) -> f64 {
+        (self.relay.total() + self.postgres.total() + self.nats.total()) / self.seconds / cores() as f64
+    }
 }
 
 pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result<Drained> {
@@ -65,21 +76,24 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
         began.elapsed()?
     } else {
         let mut stream = jetstream::new(async_nats::connect(rig.nats.url()).await?).get_stream(STREAM).await?;
-        let all = wait_for("the backlog to be stored", LIMIT, async || {
+        while stream.info().await?.state.messages < u64::from(backlog.events) {
+            let works = program.ended()?.is_none() && began.elapsed()? < LIMIT;
+            ensure!(works, "it did not store the backlog:\n{}", program.log());
             tokio::time::sleep(POLL).await;
-            let state = &stream.info().await?.state;
-            ensure!(state.messages >= u64::from(backlog.events), "{} of {} are", state.messages, backlog.events);
-            Ok::<_, anyhow::Error>(Some(SystemTime::from(state.last_timestamp)))
-        });
-        let last = all.await.with_context(|| program.log())?;
+        }
         (relay, memory) = (Cpu::of(program.pid())?, peak_memory(program.pid())?);
-        stored = stream.cached_info().state.bytes;
-        last.duration_since(began)?
+        if contestant == Contestant::DEFAULT {
+            ensure_same_messages(&stream, backlog).await?;
+        }
+        let state = &stream.cached_info().state;
+        stored = state.bytes;
+        // The limit does not include the time in which its messages are encoded.
+        let first = if contestant == Contestant::JetStream { state.first_timestamp.into() } else { began };
+        SystemTime::from(state.last_timestamp).duration_since(first)?
     };
     let after = (Cpu::of(postgres)?, Cpu::of(nats)?);
     let end: i64 = client.query_one(position, &[]).await?.get(0);
-    tokio::time::sleep(STATISTICS).await;
-    let changed = "SELECT n_tup_upd + n_tup_del FROM pg_stat_user_tables WHERE relname = 'outbox'";
+    program.kill()?;
     Ok(Drained {
         events: backlog.events,
         seconds: took.as_secs_f64(),
@@ -89,6 +103,15 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
         memory,
         stored,
         wal: end - wal,
-        dead: client.query_one(changed, &[]).await?.get(0),
+        dead: dead_rows(&client).await?,
     })
+}
+
+/// Counts the rows that were changed or deleted. A session has reported all of them only when it has ended.
+async fn dead_rows(client: &Client) -> Result<i64> {
+    let others = "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    let have_ended = async || Ok::<_, anyhow::Error>(client.query(others, &[]).await?.is_empty());
+    wait_for("the contestant's sessions to end", LIMIT, have_ended).await?;
+    let changed = "SELECT n_tup_upd + n_tup_del FROM pg_stat_user_tables WHERE relname = 'outbox'";
+    Ok(client.query_one(changed, &[]).await?.get(0))
 }

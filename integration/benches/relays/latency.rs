@@ -47,9 +47,9 @@ pub(crate) async fn measure(contestant: Contestant, steady: &Steady, shrink: u32
     let (program, first) = start(contestant, &rig, &Access::direct(&rig)?, &rig.nats.url()).await?;
 
     // What a start leaves to be done is none of it.
-    tokio::time::sleep(SETTLED).await;
-    let before = ran(program.pid())?;
-    tokio::time::sleep(IDLE).await;
+    tokio::time::sleep(SETTLED / shrink).await;
+    let (before, watched) = (ran(program.pid())?, IDLE / shrink);
+    tokio::time::sleep(watched).await;
     let idle = ran(program.pid())? - before;
     let idle_memory = present_memory(program.pid())?;
     let quiet = Cpu::of(program.pid())?;
@@ -61,7 +61,7 @@ pub(crate) async fn measure(contestant: Contestant, steady: &Steady, shrink: u32
         half: waits.at(0.5),
         most: waits.at(0.99),
         nearly_all: waits.at(0.999),
-        idle: idle / IDLE.as_secs_f64() * 100.0,
+        idle: idle / watched.as_secs_f64() * 100.0,
         busy: busy * 100.0,
         idle_memory,
         memory: peak_memory(program.pid())?,

@@ -57,7 +57,7 @@ usage: ./bench [OPTION]...
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
-  --shrink N         divides the number of events
+  --shrink N         divides the number of events, and the time for which an idle relay is watched
   --workload PART    only workloads with this in their names; may be given several times
   --contestant PART  only contestants with this in their names; may be given several times
   --json FILE        write each run's figures there

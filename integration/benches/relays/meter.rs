@@ -43,6 +43,11 @@ impl Cpu {
     }
 }
 
+/// Returns how many cores the programs may use.
+pub(crate) fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// A line of `/proc/PID/stat`.
 struct Stat {
     parent: u32,

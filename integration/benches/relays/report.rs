@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::contestant::Contestant;
 use crate::drain::Drained;
 use crate::latency::Seen;
+use crate::meter::cores;
 
 /// All runs.
 #[derive(Debug, Default)]
@@ -28,7 +29,13 @@ impl Spread {
         let mut values: Vec<f64> = values.collect();
         values.sort_unstable_by(f64::total_cmp);
         let at = |index: usize| values.get(index).copied().unwrap_or_default();
-        Self { median: at(values.len() / 2), least: at(0), most: at(values.len().saturating_sub(1)) }
+        let last = values.len().saturating_sub(1);
+        Self { median: (at(last / 2) + at(values.len() / 2)) / 2.0, least: at(0), most: at(last) }
+    }
+
+    /// Formats the ratios of the rounds.
+    pub(crate) fn to_ratio(self) -> String {
+        format!("{:.2} ({:.2} to {:.2})", self.median, self.least, self.most)
     }
 }
 
@@ -43,18 +50,21 @@ impl Report {
 
     /// Events per second of each contestant, by workload.
     pub(crate) fn rates(&self) -> Vec<(&'static str, Vec<(Contestant, Spread)>)> {
-        let rate = |run: &Drained| f64::from(run.events) / run.seconds;
         groups(&self.drained)
             .into_iter()
             .map(|(workload, runs)| {
-                (workload, runs.into_iter().map(|(who, runs)| (who, Spread::of(runs.into_iter().map(rate)))).collect())
+                (
+                    workload,
+                    runs.into_iter()
+                        .map(|(who, runs)| (who, Spread::of(runs.into_iter().map(Drained::rate))))
+                        .collect(),
+                )
             })
             .collect()
     }
 
     /// Every run, as it was measured.
     pub(crate) fn json(&self) -> Value {
-        let cores = std::thread::available_parallelism().map_or(0, usize::from);
         let drained = self.drained.iter().map(|(workload, contestant, run)| {
             let cpu = |cpu: crate::meter::Cpu| json!({ "user_seconds": cpu.user, "system_seconds": cpu.system });
             json!({
@@ -70,7 +80,7 @@ impl Report {
                 "idle_mib": seen.idle_memory, "cpu_percent": seen.busy, "peak_mib": seen.memory,
             })
         });
-        json!({ "cores": cores, "backlogs": drained.collect::<Vec<_>>(), "steady": steady.collect::<Vec<_>>() })
+        json!({ "cores": cores(), "backlogs": drained.collect::<Vec<_>>(), "steady": steady.collect::<Vec<_>>() })
     }
 }
 
@@ -84,10 +94,10 @@ impl fmt::Display for Report {
                 "events/s", "least to most"
             )?;
             writeln!(f, "{:28} {:>29}   relay (user)  PostgreSQL   NATS      MiB  B/event   rows", "", "")?;
-            for (contestant, runs) in runs {
+            for (contestant, runs) in &runs {
                 let of = |figure: &dyn Fn(&Drained) -> f64| Spread::of(runs.iter().map(|run| figure(run)));
                 let million = |run: &Drained| f64::from(run.events) / 1e6;
-                let rate = of(&|run| f64::from(run.events) / run.seconds);
+                let rate = of(&Drained::rate);
                 writeln!(
                     f,
                     "{:28} {:9.0} {:9.0} {:9.0}   {:5.1} {:>6} {:11.1} {:6.1} {:8.1} {:8.0} {:6.1}",
@@ -104,6 +114,7 @@ impl fmt::Display for Report {
                     of(&|run| run.dead as f64 / f64::from(run.events)).median,
                 )?;
             }
+            write_ratios(f, &runs)?;
         }
         for (workload, runs) in groups(&self.steady) {
             let title = format!("Commit to consumer: {workload}");
@@ -131,6 +142,23 @@ impl fmt::Display for Report {
         }
         Ok(())
     }
+}
+
+/// Takes each ratio within a round, since the machine's speed changes between rounds.
+fn write_ratios(f: &mut fmt::Formatter<'_>, all: &[(Contestant, Vec<&Drained>)]) -> fmt::Result {
+    let others = [Contestant::DEFAULT, Contestant::JetStream];
+    let [waljet, limit] = others.map(Contestant::name);
+    writeln!(f, "\n{:28} {waljet:22} {limit:22} what the cores allow", "The rate as a share of")?;
+    for (contestant, runs) in all.iter().filter(|(who, _)| who.is_relay()) {
+        let share_of = |other| {
+            let (_, others) = all.iter().find(|(who, _)| *who == other && who != contestant)?;
+            Some(Spread::of(runs.iter().zip(others).map(|(run, other)| run.rate() / other.rate())).to_ratio())
+        };
+        let [waljet, limit] = others.map(|other| share_of(other).unwrap_or_default());
+        let cores = Spread::of(runs.iter().map(|run| run.share_of_cores())).to_ratio();
+        writeln!(f, "{:28} {waljet:22} {limit:22} {cores}", contestant.name())?;
+    }
+    Ok(())
 }
 
 type Group<'a, T> = (&'static str, Vec<(Contestant, Vec<&'a T>)>);

@@ -7,12 +7,13 @@ use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
 use waljet_testbed::{Program, ProgramOptions, Rig, STREAM};
 
+use super::Turn;
 use super::network::packets;
 use super::servers::Servers;
-use super::setting::Setting;
 use crate::contestant::Contestant;
+use crate::jetstream::ensure_same_messages;
 use crate::latency::{self, Waits};
-use crate::meter::{Cpu, peak_memory, thread_ran};
+use crate::meter::{Cpu, cores, peak_memory, thread_ran};
 use crate::workload::{Backlog, STEADY};
 
 /// How often the broker is asked how much it has.
@@ -29,6 +30,8 @@ pub(super) struct Drained {
     pub(super) start: f64,
     /// Microseconds of CPU for an event: of the contestant, PostgreSQL, all nats-servers, and the network with delay.
     pub(super) cpu: [f64; 4],
+    /// The rate as a share of what the cores allow for the CPU time of the three programs. The contestant's start does not count.
+    pub(super) share_of_cores: f64,
     /// Packets for an event, on all connections. Unlike times, they hardly depend on the machine's speed.
     pub(super) packets: f64,
     /// The contestant's most memory, in MiB.
@@ -38,7 +41,7 @@ pub(super) struct Drained {
 /// Lets a contestant store the backlog. `profile` is the file for `perf record`.
 pub(super) async fn drain(
     servers: &Servers<'_>,
-    (setting, contestant): (Setting, Contestant),
+    (setting, contestant): Turn,
     backlog: &Backlog,
     profile: Option<&Path>,
 ) -> Result<Drained> {
@@ -53,18 +56,23 @@ pub(super) async fn drain(
     let (before, packets_before, began) = (used(Cpu::default())?, packets()?, SystemTime::now());
     let mut program = contestant.start_with(rig, &prepared.access, Some(backlog)).await?;
     let (mut relay, mut memory) = (Cpu::default(), 0.0);
-    let (first, rate) = if contestant == Contestant::Walsender {
+    // When events were first seen in the stream, and the CPU time until then.
+    let mut under_way = None;
+    let (first, last, rate) = if contestant == Contestant::Walsender {
         // It stores nothing, ends by itself, and takes with it what it has used.
         while program.ended()?.is_none() {
             (relay, memory) = (Cpu::of(program.pid())?, peak_memory(program.pid()).unwrap_or(memory));
             tokio::time::sleep(POLL / 5).await;
         }
         ensure!(program.wait(LIMIT)?.success(), "it failed:\n{}", program.log());
-        (began, f64::from(backlog.events) / began.elapsed()?.as_secs_f64())
+        (began, SystemTime::now(), f64::from(backlog.events) / began.elapsed()?.as_secs_f64())
     } else {
         while stream.info().await?.state.messages < u64::from(backlog.events) {
             let works = program.ended()?.is_none() && began.elapsed()? < LIMIT;
             ensure!(works, "it did not store the backlog:\n{}", program.log());
+            if under_way.is_none() && stream.cached_info().state.messages > 0 {
+                under_way = Some((SystemTime::now(), used(Cpu::of(program.pid())?)?));
+            }
             tokio::time::sleep(POLL).await;
         }
         (relay, memory) = (Cpu::of(program.pid())?, peak_memory(program.pid())?);
@@ -72,17 +80,25 @@ pub(super) async fn drain(
         ensure!(state.messages == u64::from(backlog.events), "it stored {} messages", state.messages);
         let tenth = backlog.events / 10;
         let took = state.last_timestamp - stream.get_raw_message(tenth.into()).await?.time;
-        (state.first_timestamp.into(), f64::from(backlog.events - tenth) / took.as_seconds_f64())
+        let rate = f64::from(backlog.events - tenth) / took.as_seconds_f64();
+        (state.first_timestamp.into(), state.last_timestamp.into(), rate)
     };
     let (after, packets) = (used(relay)?, packets()? - packets_before);
     perf.map(|mut perf| perf.terminate(LIMIT)).transpose()?;
     program.kill()?;
+    if contestant == Contestant::DEFAULT {
+        ensure_same_messages(&stream, backlog).await?;
+    }
     servers.reset(&prepared).await?;
     let events = f64::from(backlog.events);
+    let (since, until_then) = under_way.filter(|(since, _)| *since < last).unwrap_or((began, before));
+    let of_programs = |[relay, postgres, nats, _]: [f64; 4]| relay + postgres + nats;
+    let available = last.duration_since(since)?.as_secs_f64() * cores() as f64;
     Ok(Drained {
         rate,
         start: first.duration_since(began)?.as_secs_f64() * 1e3,
         cpu: std::array::from_fn(|index| (after[index] - before[index]) * 1e6 / events),
+        share_of_cores: (of_programs(after) - of_programs(until_then)) / available,
         packets: packets / events,
         memory,
     })
@@ -97,11 +113,7 @@ fn record(rig: &Rig, file: &Path) -> Result<Program> {
 }
 
 /// Commits 1,000 events per second on servers without a backlog. Producers and the consumer are next to their servers.
-pub(super) async fn steady(
-    servers: &Servers<'_>,
-    (setting, contestant): (Setting, Contestant),
-    shrink: u32,
-) -> Result<Waits> {
+pub(super) async fn steady(servers: &Servers<'_>, (setting, contestant): Turn, shrink: u32) -> Result<Waits> {
     let (rig, prepared) = (&servers.rig, servers.prepare(&setting).await?);
     let (mut program, _) = latency::start(contestant, rig, &prepared.access, &prepared.broker).await?;
     let waits = latency::load(rig, &prepared.broker, &STEADY[0], shrink).await.with_context(|| program.log())?;

@@ -99,7 +99,7 @@ fn forward(mut device: &File) -> io::Result<()> {
     // A network does not wait for a free core. Without the right to this priority, round trips are longer under load.
     // SAFETY: the call takes only numbers. On Linux, it changes only this thread.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, -20) };
-    let mut queues = [Distance::Near, Distance::Far].map(|distance| (distance, VecDeque::<(Instant, Vec<u8>)>::new()));
+    let mut queues = Distance::ALL.map(|distance| (distance, VecDeque::<(Instant, Vec<u8>)>::new()));
     let mut packet = vec![0; PACKET];
     loop {
         for (_, queue) in &mut queues {

@@ -5,13 +5,22 @@ use serde_json::Value;
 use waljet_integration::slot_free;
 use waljet_testbed::{Authority, Nats, NatsCluster, NatsOptions, Pair, Rig, SLOT, STREAM, Validity, connect};
 
-use super::setting::{Distance, SUBNET, Setting};
+use super::setting::{Distance, SUBNET, Setting, Tls};
 use crate::contestant::{Access, Contestant};
 use crate::debezium;
 use crate::workload::Backlog;
 
 /// The slot that stays before the backlog.
 const KEPT: &str = "kept";
+
+/// With the journal of the last run, a relay would refill the stream instead of reading the slot. An old build has no journal.
+const FORGET_RUN: &str = "
+    DELETE FROM waljet.checkpoint;
+    DO $$ BEGIN
+        DELETE FROM waljet.journal;
+        DELETE FROM waljet.journal_page;
+    EXCEPTION WHEN undefined_table THEN
+    END $$";
 
 /// Clients may choose whether they use TLS.
 const NATS_TLS: &str = "tls { cert_file: server.crt, key_file: server.key }\nallow_non_tls: true";
@@ -28,7 +37,7 @@ impl Site {
     pub(super) async fn start(settings: &[Setting]) -> Result<Self> {
         let pair = Pair { postgres: Pair::with_tls()?.postgres, ..Pair::newest()? };
         let authority = Authority::create()?;
-        let hosts = [Distance::Local, Distance::Near, Distance::Far].map(|one| format!("IP:{}", one.address()));
+        let hosts = Distance::ALL.map(|one| format!("IP:{}", one.address()));
         authority.issue("server", "server", &hosts.each_ref().map(String::as_str), Validity::InForce)?;
         let files = authority.files(&["server.key", "server.crt"])?;
         let nats = NatsOptions { extra: NATS_TLS.into(), files, ..NatsOptions::new(&pair) };
@@ -63,7 +72,7 @@ pub(super) struct Prepared {
 fn owner(contestant: Contestant) -> Contestant {
     match contestant {
         Contestant::Polling | Contestant::OtherWaljet(_) => contestant,
-        _ => Contestant::Waljet("fast"),
+        _ => Contestant::DEFAULT,
     }
 }
 
@@ -91,7 +100,7 @@ impl<'a> Servers<'a> {
         let mut options = owner.rig_options(&site.pair)?;
         options.nats = site.nats.clone();
         options.postgres.files.clone_from(&site.nats.files);
-        options.postgres.hba = vec![format!("hostssl all all {SUBNET} trust")];
+        options.postgres.hba = vec![format!("host all all {SUBNET} trust")];
         // Otherwise a vacuum of the backlog would slow down one of the runs.
         options.postgres.settings.extend([("ssl".into(), "on".into()), ("autovacuum".into(), "off".into())]);
         let rig = owner.rig_with(options).await?;
@@ -117,12 +126,16 @@ impl<'a> Servers<'a> {
         let created = request(&brokers[0].url(), "CREATE", stream.to_string()).await?;
         // Each contestant gets the address of the stream's leader, so that chance does not decide.
         let leader = brokers.iter().find(|broker| created["cluster"]["leader"] == broker.name()).unwrap_or(&brokers[0]);
-        let (scheme, mode) = if setting.tls { ("tls", "require") } else { ("nats", "disable") };
+        let (scheme, mode) = match setting.tls {
+            Tls::Neither => ("nats", "disable"),
+            Tls::Postgres => ("nats", "require"),
+            Tls::Both => ("tls", "require"),
+        };
         let (host, port) = (setting.postgres.address(), self.rig.postgres.port());
         let access = Access {
             postgres: format!("postgres://postgres@{host}:{port}/postgres?sslmode={mode}"),
             nats: format!("{scheme}://{}:{}", setting.nats.address(), leader.port()),
-            authority: setting.tls.then(|| self.site.authority.path("ca.crt")),
+            authority: (setting.tls != Tls::Neither).then(|| self.site.authority.path("ca.crt")),
             postgres_programs: self.site.pair.postgres.clone(),
         };
         Ok(Prepared { access, broker: leader.url(), broker_pids: brokers.iter().filter_map(Nats::pid).collect() })
@@ -139,7 +152,7 @@ impl<'a> Servers<'a> {
             [
                 format!("SELECT pg_drop_replication_slot('{SLOT}')"),
                 format!("SELECT pg_copy_logical_replication_slot('{KEPT}', '{SLOT}')"),
-                "DELETE FROM waljet.checkpoint".to_owned(),
+                FORGET_RUN.to_owned(),
             ]
         };
         for statement in statements {
