@@ -84,7 +84,7 @@ def pgqueuer() -> None:
         await pool.execute("CREATE SCHEMA pgqueuer")
         queries = Queries(AsyncpgDriver(await asyncpg.connect(URL)))
         await queries.install()
-        rows = await pool.fetch("SELECT payload::text FROM outbox ORDER BY payload -> 'number'")
+        rows = await pool.fetch("SELECT payload::text FROM outbox ORDER BY seq LIMIT $1", int(os.environ["JOBS"]))
         await queries.enqueue(["bill"] * len(rows), [row[0].encode() for row in rows], [0] * len(rows))
         await pool.execute("ANALYZE")
         manager = QueueManager(queries)

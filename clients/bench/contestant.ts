@@ -15,6 +15,7 @@ interface Order {
 const HANDLERS = 16;
 /** It is prime, so the failures do not always meet the same aggregates. */
 const FAILS_ONE_IN = 101;
+const BACKLOG = "SELECT payload FROM outbox ORDER BY seq LIMIT $1";
 const INSERT = "INSERT INTO effect (aggregate, number) VALUES ($1, $2)";
 const INSERT_MANY = "INSERT INTO effect (aggregate, number) SELECT * FROM unnest($1::text[], $2::integer[])";
 
@@ -42,9 +43,9 @@ function repeatInEachHandler(step: () => Promise<unknown>): Promise<unknown> {
   );
 }
 
-/** Gives the backlog to a queue, and lets the planner know of it. */
+/** Gives a queue as many events as `JOBS` says, and lets the planner know of them. */
 async function fill(add: (orders: Order[]) => Promise<unknown>): Promise<void> {
-  const { rows } = await pool.query<{ payload: Order }>("SELECT payload FROM outbox ORDER BY payload -> 'number'");
+  const { rows } = await pool.query<{ payload: Order }>(BACKLOG, [process.env.JOBS]);
   while (rows.length > 0) await add(rows.splice(0, 5000).map((row) => row.payload));
   await pool.query("ANALYZE");
 }
@@ -94,8 +95,7 @@ async function graphile(settings: GraphileConfig.WorkerOptions, isOrdered = fals
   await (await run({ preset: { worker }, taskList: { bill: task } })).promise;
 }
 
-/** Fetches many jobs at once, and completes each in the transaction of its effect. */
-async function boss(): Promise<unknown> {
+async function filledBoss(): Promise<PgBoss> {
   const boss = await new PgBoss({ connectionString, max: HANDLERS }).start();
   await boss.createQueue("bill");
   await fill((orders) =>
@@ -104,6 +104,19 @@ async function boss(): Promise<unknown> {
       orders.map((data) => ({ data })),
     ),
   );
+  return boss;
+}
+
+async function defaultBoss(): Promise<unknown> {
+  const boss = await filledBoss();
+  return boss.work<Order>("bill", async (jobs) => {
+    for (const job of jobs) await insert(pool, job.data);
+  });
+}
+
+/** Fetches many jobs at once, and completes each in the transaction of its effect. */
+async function boss(): Promise<unknown> {
+  const boss = await filledBoss();
   return repeatInEachHandler(async () => {
     for (const job of await boss.fetch<Order>("bill", { batchSize: 50 })) {
       await transaction(async (tx) => {
@@ -142,6 +155,10 @@ const contestants: Record<string, () => Promise<unknown>> = {
   // The fastest of the settings that we have tried. A crash can lose the completion of a job, but not its effect.
   "bullmq-tuned": () =>
     bull({ concurrency: 64, connection: { connectionString, max: 4, options: "-c synchronous_commit=off" } }),
+  // These run one job at a time, which is their default. More handlers could only add to their idle traffic.
+  "graphile-default": () => graphile({ concurrentJobs: 1 }),
+  "pg-boss-default": defaultBoss,
+  "bullmq-default": () => bull({ concurrency: 1 }),
 };
 const start = contestants[contestant];
 if (!start) throw new Error(`there is no contestant "${contestant}", expected one of ${Object.keys(contestants)}`);

@@ -13,6 +13,7 @@ import scaling
 import snapshot
 import steady
 import throughput
+import traffic
 
 PARTS = {
     "throughput": throughput.compare,
@@ -21,6 +22,7 @@ PARTS = {
     "company": company.compare,
     "limits": limits.compare,
     "idle": idle.measure,
+    "traffic": traffic.compare,
     "scaling": scaling.compare,
     "open-transaction": snapshot.measure,
     "growth": growth.check,
@@ -35,7 +37,7 @@ def main() -> None:
     parser.add_argument("--contestant", action="append", metavar="REGEX", help="only rows with such a name")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--backlog", type=int, default=50_000, metavar="EVENTS")
-    parser.add_argument("--shrink", type=int, default=1, metavar="N", help="divides the sizes of company, limits, idle")
+    parser.add_argument("--shrink", type=int, default=1, metavar="N", help="shrinks latency, company, limits and idle")
     parser.add_argument("--group", type=int, metavar="EVENTS", help="an option for the handlers of company and limits")
     parser.add_argument("--seconds", type=float, default=60, help="how long idle installations are watched")
     parser.add_argument("--rate", type=int, default=800, metavar="EVENTS", help="a second, beside the open transaction")

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psycopg
@@ -15,6 +15,8 @@ from rig.serve import Instance
 from rig.servers import program
 from rig.service import Service, Setup, running
 from rig.usage import cpu_seconds
+
+from report import progress
 
 HERE = Path(__file__).resolve().parent
 COMMANDS = {
@@ -27,6 +29,12 @@ COMMANDS = {
 WARM_UP = 1.5
 WINDOW = 3.0
 SETTLING = 0.3
+# On a fast machine, the warm-up and the window end earlier: at these shares of the backlog.
+WARM_SHARE, LAST_SHARE = 0.3, 0.85
+# Seconds between two counts of the effects.
+POLL = 0.05
+
+EFFECT = "CREATE TABLE effect (n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregate text, number integer)"
 
 # Payloads of 200 bytes. Event n belongs to aggregate n % aggregates.
 PUBLISH = """
@@ -48,6 +56,8 @@ class Sample:
 
     rate: float
     cpu: dict[str, float]
+    # Bytes of WAL for one effect. They are counted only where no events are published meanwhile.
+    wal: float | None = None
 
     @classmethod
     def of(cls, effects: int, seconds: float, cpu_before: dict[str, float], cpu_after: dict[str, float]) -> "Sample":
@@ -64,10 +74,7 @@ class Stage:
         self.proxy: Process | None = None
         self.published = 0
         service.dispatchers[1].kill()
-        service.sql(
-            "DROP TABLE effect;"
-            "CREATE TABLE effect (n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregate text, number integer)"
-        )
+        service.sql(f"DROP TABLE effect; {EFFECT}")
 
     def delay_database(self, cleanup: contextlib.ExitStack, round_trip: str) -> None:
         """Puts a proxy between the database and all processes but the benchmark's own."""
@@ -124,20 +131,28 @@ class Stage:
     def committed_effects(self, after: int, up_to: int) -> int:
         return int(self.service.sql("SELECT count(*) FROM effect WHERE n > %s AND n <= %s", [after, up_to])[0][0])
 
-    def start(self, language: str, contestant: str, consumer: str) -> Process:
-        return self.start_command(contestant, [*COMMANDS[language], contestant, consumer])
+    def wal_bytes(self) -> int:
+        return int(self.service.sql("SELECT pg_current_wal_insert_lsn() - '0/0'")[0][0])
 
-    def start_command(self, name: str, command: list[str]) -> Process:
-        variables = {"DATABASE_URL": self.database_url, "NATS_URL": self.nats_url}
+    def start(self, language: str, contestant: str, consumer: str, **variables: str) -> Process:
+        return self.start_command(contestant, [*COMMANDS[language], contestant, consumer], **variables)
+
+    def start_command(self, name: str, command: list[str], **variables: str) -> Process:
+        variables |= {"DATABASE_URL": self.database_url, "NATS_URL": self.nats_url}
         return Process(self.service.folder / f"{name}-{next(_runs)}", command, variables=variables, folder=HERE)
 
     @contextlib.contextmanager
-    def contest(self, language: str, contestant: str, processes: int = 1) -> Iterator[list[Process]]:
+    def contest(self, language: str, contestant: str, processes: int = 1, **variables: str) -> Iterator[list[Process]]:
         """Runs a contestant from the first event, and leaves nothing of it behind."""
         consumer = f"bench-{next(_runs)}"
-        workers = [self.start(language, contestant, consumer) for _ in range(processes)]
+        workers = [self.start(language, contestant, consumer, **variables) for _ in range(processes)]
         try:
             yield workers
+        except AssertionError as error:
+            # The logs are removed with the servers.
+            for process in workers[0], self.dispatcher:
+                error.add_note(f"{process.name}:\n{process.log.read_text()[-3000:]}")
+            raise
         finally:
             for worker in workers:
                 worker.kill()
@@ -146,18 +161,29 @@ class Stage:
             "DROP SCHEMA IF EXISTS graphile_worker, pgboss, pgqueuer, river, bullmq CASCADE"
         )
 
-    def measure(self, workers: list[Process], *, limit: int | None) -> Sample:
+    def measure(self, workers: list[Process], *, limit: float) -> Sample:
         """Measures a part of a backlog, which ends after `limit` effects."""
         before = self.effects()
         workers[0].wait_until("to have an effect", lambda: self.effects() > before)
-        time.sleep(WARM_UP * len(workers) ** 0.5)
-        began, first, used = time.monotonic(), self.effects(), self.cpu_seconds_of_parts(workers)
-        time.sleep(WINDOW)
-        ended, last, now_used = time.monotonic(), self.effects(), self.cpu_seconds_of_parts(workers)
-        assert limit is None or last < limit, f"the backlog of {limit} events is too small here: raise --backlog"
+        self.let_run(WARM_UP * len(workers) ** 0.5, up_to=before + (limit - before) * WARM_SHARE)
+        used = self.cpu_seconds_of_parts(workers)
+        began, first, wal = time.monotonic(), self.effects(), self.wal_bytes()
+        self.let_run(WINDOW, up_to=before + (limit - before) * LAST_SHARE)
+        now_used = self.cpu_seconds_of_parts(workers)
+        seconds, last, written = time.monotonic() - began, self.effects(), self.wal_bytes() - wal
+        assert last < limit, f"the backlog of {limit} events is too small here: raise --backlog"
+        if seconds < WINDOW:
+            progress(f"the backlog has lasted for only {seconds:.1f} of {WINDOW:g} s; --backlog raises it")
         # Some of the rows up to the last one are in transactions that are still open.
         time.sleep(SETTLING)
-        return Sample.of(self.committed_effects(first, last), ended - began, used, now_used)
+        effects = self.committed_effects(first, last)
+        return replace(Sample.of(effects, seconds, used, now_used), wal=written / max(effects, 1))
+
+    def let_run(self, seconds: float, *, up_to: float) -> None:
+        """Returns after that time, or as soon as there are so many effects."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end and self.effects() < up_to:
+            time.sleep(POLL)
 
     def check_order(self) -> None:
         [(wrong,)] = self.service.sql(OUT_OF_TURN, [self.aggregates])

@@ -40,15 +40,16 @@ def latency(options: argparse.Namespace) -> None:
         for number in range(1, options.rounds + 1):
             for (language, kind), percentiles in rounds.items():
                 progress(f"round {number}: latency in {language}{kinds[kind]}")
-                with quiet.contest(language, kind):
-                    # A new consumer begins with the events of earlier rounds.
-                    produce(quiet, 1)
-                    wait_for_effects(quiet)
-                    first = quiet.published
-                    produce(quiet, 5)
-                    wait_for_effects(quiet)
-                    percentiles.append(quiet.service.sql(LATENCIES, [first])[0][0])
-                    quiet.check_order()
+                # All turns have the same consumer. A new one would first process the events of the earlier turns.
+                worker = quiet.start(language, kind, "bench")
+                produce(quiet, 1)
+                wait_for_effects(quiet)
+                first = quiet.published
+                produce(quiet, 5 / options.shrink)
+                wait_for_effects(quiet)
+                worker.stop()
+                percentiles.append(quiet.service.sql(LATENCIES, [first])[0][0])
+        quiet.check_order()
     rows = (
         [language + kinds[kind], *(f"{statistics.median(of):.1f}" for of in zip(*ms, strict=True))]
         for (language, kind), ms in rounds.items()

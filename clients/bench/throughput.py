@@ -1,6 +1,8 @@
 """Effects a second from a backlog: beside job queues, and when the load grows."""
 
 import argparse
+import itertools
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -20,6 +22,8 @@ class Entry:
     backlog: int = 1
     aggregates: int = 1
     processes: int = 1
+    # The share of the backlog that a queue gets. It is filled for each turn, which can take longer than the turn.
+    share: float = 1
     # Whether `waljet serve` is there in the place of relay, dispatcher and NATS.
     has_serve: bool = False
 
@@ -36,37 +40,49 @@ class Entry:
     def kind(self) -> str:
         return "limit" if "alone" in self.contestant else "ours" if "waljet" in self.label else "other"
 
+    def is_compared_with(self, other: "Entry") -> bool:
+        """Compares waljet with each queue, with the effect alone, and with itself without failures or `serve`."""
+        if self.kind != "ours" or self.language != other.language or other.has_serve:
+            return False
+        if self.contestant == "group-failing":
+            return other.contestant == "group"
+        if other.kind == "limit":
+            return self.contestant.endswith("-async") == other.contestant.endswith("-async")
+        return other.kind == "other" or (self.has_serve and self.contestant == other.contestant)
+
 
 QUEUES = [
     Entry("Node", "alone", "the effect alone"),
     Entry("Node", "single", "waljet", is_ordered=True),
     # Groups and batches would reach the end of the usual backlog.
-    Entry("Node", "group", "waljet, groups of 20", is_ordered=True, backlog=10),
-    Entry("Node", "group-failing", "waljet, groups of 20, 1 % fail once", is_ordered=True, backlog=10),
+    Entry("Node", "group", "waljet, groups of 20", is_ordered=True, backlog=3),
+    Entry("Node", "group-failing", "waljet, groups of 20, 1 % fail once", is_ordered=True, backlog=3),
     Entry("Node", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
     Entry("Node", "single", "waljet serve", is_ordered=True, has_serve=True),
-    Entry("Node", "group", "waljet serve, groups of 20", is_ordered=True, backlog=10, has_serve=True),
-    Entry("Node", "graphile", "Graphile Worker"),
+    Entry("Node", "group", "waljet serve, groups of 20", is_ordered=True, backlog=3, has_serve=True),
+    Entry("Node", "graphile", "Graphile Worker", share=0.4),
     Entry("Node", "graphile-tuned", "Graphile Worker, with a local queue"),
-    Entry("Node", "graphile-ordered", "Graphile Worker, in order"),
-    Entry("Node", "pg-boss", "pg-boss, once"),
-    Entry("Node", "bullmq", "BullMQ"),
-    Entry("Node", "bullmq-tuned", "BullMQ, in its fastest setting"),
+    Entry("Node", "graphile-ordered", "Graphile Worker, in order", share=0.4),
+    Entry("Node", "pg-boss", "pg-boss, once", share=0.4),
+    Entry("Node", "bullmq", "BullMQ", share=0.4),
+    Entry("Node", "bullmq-tuned", "BullMQ, in its fastest setting", share=0.4),
     Entry("Python", "alone", "the effect alone, def"),
     Entry("Python", "single", "waljet, def", is_ordered=True),
-    Entry("Python", "group", "waljet, def, groups of 20", is_ordered=True, backlog=10),
-    Entry("Python", "group-failing", "waljet, def, groups of 20, 1 % fail once", is_ordered=True, backlog=10),
+    Entry("Python", "group", "waljet, def, groups of 20", is_ordered=True, backlog=3),
+    Entry("Python", "group-failing", "waljet, def, groups of 20, 1 % fail once", is_ordered=True, backlog=3),
     Entry("Python", "alone-async", "the effect alone, async def"),
     Entry("Python", "single-async", "waljet, async def", is_ordered=True),
-    Entry("Python", "group-async", "waljet, async def, groups of 20", is_ordered=True, backlog=10),
+    Entry("Python", "group-async", "waljet, async def, groups of 20", is_ordered=True, backlog=3),
     Entry("Python", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
+    Entry("Python", "single-async", "waljet serve, async def", is_ordered=True, has_serve=True),
     Entry("Python", "pgqueuer", "PgQueuer"),
     Entry("Go", "alone", "the effect alone"),
     Entry("Go", "single", "waljet", is_ordered=True),
-    Entry("Go", "group", "waljet, groups of 20", is_ordered=True, backlog=10),
-    Entry("Go", "group-failing", "waljet, groups of 20, 1 % fail once", is_ordered=True, backlog=10),
+    Entry("Go", "group", "waljet, groups of 20", is_ordered=True, backlog=3),
+    Entry("Go", "group-failing", "waljet, groups of 20, 1 % fail once", is_ordered=True, backlog=3),
     Entry("Go", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
-    Entry("Go", "river-once", "River, once"),
+    Entry("Go", "single", "waljet serve", is_ordered=True, has_serve=True),
+    Entry("Go", "river-once", "River, once", share=0.4),
     Entry("Go", "river", "River, at least once"),
 ]
 GROWTH = [
@@ -106,36 +122,18 @@ def compare(options: argparse.Namespace) -> None:
 def print_ratios(rates: Mapping[Entry, Sequence[float]]) -> None:
     """Takes each ratio within a round, because the machine's speed changes from one round to the next."""
     rows = []
-    for language in dict.fromkeys(entry.language for entry in rates):
-        own = {
-            entry.contestant + ("-serve" if entry.has_serve else ""): rounds
-            for entry, rounds in rates.items()
-            if entry.language == language
-        }
-        queues = [entry.contestant for entry in QUEUES if entry.language == language and entry.kind == "other"]
-        for what, ours, others in [
-            ("groups against the effect alone", "group", ["alone"]),
-            ("the same with async def", "group-async", ["alone-async"]),
-            ("groups against the fastest queue", "group", queues),
-            ("groups with failures against those without", "group-failing", ["group"]),
-            ("single events against River, once", "single", ["river-once"]),
-            ("single events against pg-boss, once", "single", ["pg-boss"]),
-            ("single events against BullMQ", "single", ["bullmq"]),
-            ("single events with waljet serve against those without", "single-serve", ["single"]),
-            ("groups with waljet serve against those without", "group-serve", ["group"]),
-            ("batches against the fastest queue", "batch", queues),
-        ]:
-            fastest = max((own[other] for other in others if other in own), key=statistics.median, default=None)
-            if fastest and ours in own:
-                ratios = [rate / other for rate, other in zip(own[ours], fastest, strict=True)]
-                rows.append([f"{language}: {what}", *ratio_cells(ratios)])
+    for ours, other in itertools.product(rates, rates):
+        if ours.is_compared_with(other):
+            ratios = [rate / theirs for rate, theirs in zip(rates[ours], rates[other], strict=True)]
+            rows.append([ours.name, other.label, *ratio_cells(ratios)])
     if rows:
-        table(["", "ratio", "rounds"], rows)
+        table(["the rate of", "against", "ratio", "rounds"], rows)
 
 
 def run(stage: Stage, entry: Entry) -> Sample:
-    with stage.contest(entry.language, entry.contestant, entry.processes) as workers:
-        sample = stage.measure(workers, limit=None if entry.kind == "limit" else stage.published)
+    events = int(stage.published * entry.share)
+    with stage.contest(entry.language, entry.contestant, entry.processes, JOBS=str(events)) as workers:
+        sample = stage.measure(workers, limit=math.inf if entry.kind == "limit" else events)
         if entry.is_ordered:
             stage.check_order()
     return sample
@@ -149,9 +147,12 @@ def spread(rounds: Sequence[Sample]) -> tuple[float, float, float]:
 def print_samples(
     samples: Mapping[str, Sequence[Sample]], parts: Sequence[str] = ("worker", "PostgreSQL", "dispatcher", "NATS")
 ) -> None:
-    rows = []
+    head, rows = ["", "effects a second", "rounds", f"µs of CPU for one: {parts[0]}", *parts[1:]], []
+    has_wal = all(sample.wal is not None for rounds in samples.values() for sample in rounds)
     for name, rounds in samples.items():
         least, median, most = spread(rounds)
-        cpu = (f"{statistics.median(sample.cpu[part] for sample in rounds):.0f}" for part in parts)
-        rows.append([name, f"{median:,.0f}", f"{least:,.0f} to {most:,.0f}", *cpu])
-    table(["", "effects a second", "rounds", f"µs of CPU for one: {parts[0]}", *parts[1:]], rows)
+        costs = [statistics.median(sample.cpu[part] for sample in rounds) for part in parts]
+        if has_wal:
+            costs.append(statistics.median(sample.wal or 0 for sample in rounds))
+        rows.append([name, f"{median:,.0f}", f"{least:,.0f} to {most:,.0f}", *(f"{cost:,.0f}" for cost in costs)])
+    table([*head, "bytes of WAL for one"] if has_wal else head, rows)

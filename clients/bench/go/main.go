@@ -6,11 +6,14 @@ import (
 	"errors"
 	"log"
 	"os"
+	"os/signal"
 	"sync/atomic"
+	"syscall"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/riverqueue/river"
 
 	"example.com/waljet"
 	"example.com/waljet/waljetpgx"
@@ -35,7 +38,8 @@ var contestants = map[string]contestant{
 	"group-failing": oneByOne(billOrFail, waljet.Group(20)),
 	"batch":         batch,
 	"river-once":    riverOnce,
-	"river":         riverAtLeastOnce,
+	"river":         riverAtLeastOnce(tunedRiver),
+	"river-default": riverAtLeastOnce(river.Config{}),
 }
 
 func main() {
@@ -43,12 +47,16 @@ func main() {
 	if !isKnown {
 		log.Fatalf("there is no contestant %q", os.Args[1])
 	}
-	ctx := context.Background()
+	// If a worker only disappeared, its successor would have to wait until the dispatcher gives it up.
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
 	pool, err := openPool(ctx, handlers)
 	if err == nil {
 		err = run(ctx, pool)
 	}
-	log.Fatal(err)
+	if err != nil {
+		log.Fatal(err)
+	}
 }
 
 func openPool(ctx context.Context, size int32) (*pgxpool.Pool, error) {

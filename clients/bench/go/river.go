@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"os"
 	"slices"
 	"time"
 
@@ -15,12 +16,15 @@ import (
 
 const riverSchema = "river"
 
+// tunedRiver has the intervals of River's own benchmark.
+var tunedRiver = river.Config{FetchCooldown: 2 * time.Millisecond, FetchPollInterval: 20 * time.Millisecond}
+
 // Kind makes an order a job of River.
 func (order) Kind() string { return "bill" }
 
 // riverOnce completes each job in the transaction of its effect.
 func riverOnce(ctx context.Context, pool *pgxpool.Pool) error {
-	return runRiver(ctx, func(ctx context.Context, job *river.Job[order]) error {
+	return runRiver(ctx, tunedRiver, func(ctx context.Context, job *river.Job[order]) error {
 		return pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
 			if err := insert(ctx, tx, job.Args); err != nil {
 				return err
@@ -31,24 +35,24 @@ func riverOnce(ctx context.Context, pool *pgxpool.Pool) error {
 	})
 }
 
-// riverAtLeastOnce is River's fastest setting: it completes many jobs with one statement, after their effects.
-func riverAtLeastOnce(ctx context.Context, pool *pgxpool.Pool) error {
-	return runRiver(ctx, func(ctx context.Context, job *river.Job[order]) error { return insert(ctx, pool, job.Args) })
+// riverAtLeastOnce is River's fastest way: it completes many jobs with one statement, after their effects.
+func riverAtLeastOnce(config river.Config) contestant {
+	return func(ctx context.Context, pool *pgxpool.Pool) error {
+		return runRiver(ctx, config, func(ctx context.Context, job *river.Job[order]) error { return insert(ctx, pool, job.Args) })
+	}
 }
 
-// runRiver has the settings of River's own benchmark. Its many goroutines share the same number of connections as the
+// runRiver has as many goroutines as River's own benchmark. They share the same number of connections as the
 // handlers of the other contestants. River gets further connections for itself, so that it never waits behind them.
-func runRiver(ctx context.Context, work func(context.Context, *river.Job[order]) error) error {
+func runRiver(ctx context.Context, config river.Config, work func(context.Context, *river.Job[order]) error) error {
 	pool, err := openPool(ctx, 4)
 	if err != nil {
 		return err
 	}
-	workers := river.NewWorkers()
-	river.AddWorker(workers, river.WorkFunc(work))
-	client, err := river.NewClient(riverpgxv5.New(pool), &river.Config{
-		Schema: riverSchema, Workers: workers, FetchCooldown: 2 * time.Millisecond, FetchPollInterval: 20 * time.Millisecond,
-		Queues: map[string]river.QueueConfig{river.QueueDefault: {MaxWorkers: 2000}},
-	})
+	config.Schema, config.Workers = riverSchema, river.NewWorkers()
+	config.Queues = map[string]river.QueueConfig{river.QueueDefault: {MaxWorkers: 2000}}
+	river.AddWorker(config.Workers, river.WorkFunc(work))
+	client, err := river.NewClient(riverpgxv5.New(pool), &config)
 	if err != nil {
 		return err
 	}
@@ -76,9 +80,9 @@ func migrate(ctx context.Context, pool *pgxpool.Pool) error {
 	return err
 }
 
-// fill gives the backlog to the queue, and lets the planner know of it.
+// fill gives the queue as many events as JOBS says, and lets the planner know of them.
 func fill(ctx context.Context, pool *pgxpool.Pool, client *river.Client[pgx.Tx]) error {
-	rows, _ := pool.Query(ctx, "SELECT payload FROM outbox ORDER BY payload -> 'number'")
+	rows, _ := pool.Query(ctx, "SELECT payload FROM outbox ORDER BY seq LIMIT $1", os.Getenv("JOBS"))
 	jobs, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (river.InsertManyParams, error) {
 		var order order
 		err := row.Scan(&order)
