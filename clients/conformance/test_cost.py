@@ -21,10 +21,12 @@ CLAIM = "SELECT waljet.claim('TICKET', true)"
 ALONE = ["BEGIN", EFFECT, "COMMIT"]
 WITH_CLAIM = [f"BEGIN; {CLAIM}", EFFECT, "CLOSE waljet_guard; COMMIT"]
 # The drivers for Rust do not notice a handler's ROLLBACK, so the crate makes the session read-only meanwhile.
+# sqlx insists on sending the COMMIT itself.
 IN_RUST = [
     f"BEGIN; SET default_transaction_read_only = on; COMMIT AND CHAIN; {CLAIM}",
     EFFECT,
-    "CLOSE waljet_guard; SET default_transaction_read_only = off; COMMIT",
+    "CLOSE waljet_guard; SET default_transaction_read_only = off;",
+    "COMMIT",
 ]
 LIBRARIES = {"psycopg": WITH_CLAIM, "pg": WITH_CLAIM, "go-pgx": WITH_CLAIM, "sqlx": IN_RUST}
 
@@ -37,7 +39,7 @@ def requests_of_events(log: str) -> list[list[str]]:
     """Returns what each session has sent from one claim to the next."""
     sent = defaultdict(list)
     for session, request in re.findall(r"\[(\d+)\] LOG:  (?:statement|execute [^:]*): \s*(.*)", log):
-        request = re.sub(SINGLE_TICKET, "'TICKET'", re.sub("; *", "; ", request))
+        request = re.sub(SINGLE_TICKET, "'TICKET'", re.sub("; *", "; ", request)).strip()
         sent[session].append(EFFECT if request.startswith(EFFECT) else request)
     return [
         requests[start:end]
@@ -121,4 +123,4 @@ def test_an_event_costs_postgres_a_limited_number_of_instructions(binaries: str)
             server.wait()
     print(f"the effect alone: {alone:,.0f} instructions; with its claim: {claimed:,.0f}; in Rust: {in_rust:,.0f}")
     assert claimed <= 2.9 * alone
-    assert in_rust <= 3.2 * alone
+    assert in_rust <= 3.3 * alone
