@@ -127,7 +127,8 @@ class Installation:
     def __init__(self, folder: Path, cleanup: contextlib.ExitStack, *, has_slot: bool, durable: bool) -> None:
         self.folder, self._cleanup, self._started = folder, cleanup, 0
         level = "logical" if has_slot else "replica"
-        self.postgres = Postgres(folder, program("WALJET_PG_BIN"), f"wal_level={level}", durable=durable)
+        binaries = program("WALJET_PG_BIN")
+        self.postgres = Postgres(folder, binaries, f"wal_level={level}", durable=durable, from_template=True)
         cleanup.callback(lambda: self.postgres.crash())
         with psycopg.connect(self.postgres.url(), autocommit=True) as connection:
             connection.execute(f"CREATE ROLE shop LOGIN {'REPLICATION' if has_slot else ''}")

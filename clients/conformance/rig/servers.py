@@ -1,9 +1,12 @@
 """PostgreSQL, nats-server and PgBouncer. `./tools.sh --pairs` prints the variables that name their programs."""
 
+import atexit
 import contextlib
+import functools
 import os
 import shutil
 import signal
+import subprocess
 import tempfile
 import urllib.request
 from collections.abc import Iterator
@@ -39,22 +42,28 @@ class Postgres:
     """A cluster that trusts every local role. Without `durable` it survives a crash of its processes only."""
 
     def __init__(
-        self, folder: Path, binaries: Path, *more_settings: str, durable: bool = False, primary: str | None = None
+        self,
+        folder: Path,
+        binaries: Path,
+        *more_settings: str,
+        durable: bool = False,
+        primary: str | None = None,
+        from_template: bool = False,
     ) -> None:
-        """With the URL of a `primary`, it is a standby of that server."""
+        """With the URL of a `primary`, it is a standby of that server.
+
+        A copy of the template is much cheaper than initdb, but all copies have the same system identifier.
+        """
         self.port, self.binaries = free_port(), binaries
-        data, user = folder / ("standby" if primary else "postgres"), server_user()
-        data.mkdir(0o700)
-        if user:
-            os.chown(data, user.pw_uid, user.pw_gid)
+        data = folder / ("standby" if primary else "postgres")
         if primary:
-            tool, options = "pg_basebackup", [f"--dbname={primary}", "--checkpoint=fast", "--write-recovery-conf"]
+            if not (tool := binaries / "pg_basebackup").exists():
+                pytest.skip(f"this PostgreSQL has no {tool.name}")
+            _create_cluster(data, tool, f"--dbname={primary}", "--checkpoint=fast", "--write-recovery-conf")
+        elif from_template:
+            subprocess.run(["cp", "-Rp", _template(binaries), data], check=True)
         else:
-            tool, options = "initdb", ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale"]
-        if primary and not (binaries / tool).exists():
-            pytest.skip(f"this PostgreSQL has no {tool}")
-        creation = Process(folder / tool, [binaries / tool, *options, "--no-sync", f"--pgdata={data}"], user=user)
-        assert creation.wait() == 0, creation.log.read_text()
+            _initdb(data, binaries)
         settings = [
             f"--port={self.port}",
             "--listen_addresses=127.0.0.1",
@@ -64,7 +73,7 @@ class Postgres:
             f"--fsync={durable}",
             *(f"--{setting}" for setting in more_settings),
         ]
-        self._process = Process(data, [binaries / "postgres", "-D", data, *settings], user=user)
+        self._process = Process(data, [binaries / "postgres", "-D", data, *settings], user=server_user())
         self._process.wait_until("to accept connections", self._accepts)
 
     def url(self, role: str = "postgres", database: str = "postgres") -> str:
@@ -88,6 +97,27 @@ class Postgres:
         with contextlib.suppress(psycopg.OperationalError), psycopg.connect(self.url()):
             return True
         return False
+
+
+@functools.cache
+def _template(binaries: Path) -> Path:
+    cleanup = contextlib.ExitStack()
+    atexit.register(cleanup.close)
+    data = cleanup.enter_context(temporary_folder()) / "template"
+    _initdb(data, binaries)
+    return data
+
+
+def _initdb(data: Path, binaries: Path) -> None:
+    _create_cluster(data, binaries / "initdb", "--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale")
+
+
+def _create_cluster(data: Path, tool: Path, *options: str) -> None:
+    data.mkdir(0o700)
+    if user := server_user():
+        os.chown(data, user.pw_uid, user.pw_gid)
+    creation = Process(data.with_name(tool.name), [tool, *options, "--no-sync", f"--pgdata={data}"], user=user)
+    assert creation.wait() == 0, creation.log.read_text()
 
 
 class Nats:

@@ -35,7 +35,8 @@ class Service:
     def __init__(self, folder: Path, setup: Setup, cleanup: contextlib.ExitStack) -> None:
         self.folder, self._setup, self._cleanup = folder, setup, cleanup
         age = "OLD_" if setup.oldest else ""
-        self.postgres = Postgres(folder, program(f"WALJET_{age}PG_BIN"), *setup.settings, durable=setup.durable)
+        binaries = program(f"WALJET_{age}PG_BIN")
+        self.postgres = Postgres(folder, binaries, *setup.settings, durable=setup.durable, from_template=True)
         cleanup.callback(self.postgres.crash)
         self.nats = Nats(folder, program(f"WALJET_{age}NATS_SERVER"), setup.brokers)
         cleanup.callback(self.nats.kill)
