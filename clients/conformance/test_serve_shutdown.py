@@ -50,7 +50,8 @@ SECOND_TIER = [("npm", "all", 2, "node"), ("trap", "main", 1, "go"), ("none", "a
 
 def in_its_tier(row: tuple[object, ...]) -> object:
     marks = [] if row in FIRST_TIER else [pytest.mark.slow if row in SECOND_TIER else pytest.mark.long]
-    return pytest.param(*row, marks=marks)
+    # The long form has over a hundred rows, which mostly wait.
+    return pytest.param(*row, marks=[*marks, pytest.mark.independent] if pytest.mark.long in marks else marks)
 
 
 @pytest.fixture(scope="module")

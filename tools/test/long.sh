@@ -6,19 +6,24 @@ fault_schedules='test(/^soak::/)'
 all_recipes='test(_recipes_pass) | test(killed_and_frozen_processes)'
 outage=test_a_provider_that_is_down_gets_few_calls_and_then_all_events
 years=conformance/test_year.py
+# The long tests of these files keep all cores busy, or generate files in the clone that other tests read.
+files_that_run_alone='/test_(examples|faults|first_invoice|go|install|providers|readme|two_services_under_load)\.py'
 
 long() {
     resumes=1
-    # Each form runs in a subshell, so that its variables do not reach the next one.
-    (heavy "$fault_schedules | $all_recipes")
-    (simulations)
-    (soak 10)
-    (matrix)
-    (poll)
-    (recipes)
-    (workers)
-    (webhooks)
-    (year)
+    side_by_side forms_with_servers simulations_in_idle_time
+}
+
+# Each form runs in a subshell, so that its variables do not reach the next one. It fails only if it cannot begin.
+forms_with_servers() {
+    (heavy "$fault_schedules | $all_recipes") && (soak 10) && (matrix) && (poll) && (recipes) && (workers) &&
+        (webhooks) && (year)
+}
+
+# They need only the CPU, while the other forms often wait.
+simulations_in_idle_time() {
+    niceness=10
+    simulations
 }
 
 # heavy FILTER: runs the heavy tests, except those of the filter. It has several stages, so that Ctrl-C loses little.
@@ -33,6 +38,7 @@ heavy() {
 
 simulations() {
     use_tools --nextest
+    NEXTEST_TEST_THREADS=$cores
     seeds=${WALJET_SIM_SEEDS:-2000}
     stage "the simulations, with $seeds seeds" simulate "$seeds" "($all_simulations) - ($polling_simulation)"
     seeds=${WALJET_SIM_SEEDS:-5000}
@@ -122,17 +128,25 @@ year() {
 workers() {
     use_servers
     use_program release
+    install_libraries
     side_by_side long_tests_of_libraries outage_of_a_provider
     stage "the heavy tests of TypeScript" typescript heavy
     stage "projects with Jest, bundlers and frameworks of Node" typescript projects
 }
 
-# Each file is a stage, so that Ctrl-C loses little. Most of them keep all cores busy, so they do not run in parallel.
+# It has many stages, so that Ctrl-C loses little.
 long_tests_of_libraries() {
     # If they cannot be listed, the stage says why.
     listed=$(clients/conformance/run --tier=long --ignore="$years" --collect-only -q) || listed=conformance::
-    for file in $(echo "$listed" | sed -n 's/::.*//p' | sort -u); do
-        stage "the long tests of clients/$file" pytest --tier=long -rP -k "not $outage" "$file"
+    listed=$(echo "$listed" | sed -n 's/::.*//p' | sort -u)
+    for file in $(echo "$listed" | grep -E "$files_that_run_alone"); do
+        stage "the long tests of clients/$file" pytest --tier=long -raP -k "not $outage" "$file"
+    done
+    for part in 1 2 3; do
+        files=$(echo "$listed" | grep -Ev "$files_that_run_alone" | awk "NR % 3 == $part % 3")
+        # shellcheck disable=SC2086 # several words
+        [ -z "$files" ] ||
+            stage "part $part of 3 of the other long tests in Python" pytest_tier long $((cores + 1)) -raP $files
     done
 }
 
@@ -156,14 +170,22 @@ share() {
 
     use_everything release
     export WALJET_SEED="$1" NEXTEST_TEST_THREADS=$((cores + 1))
-    # Tests with similar names cost about the same, so the parts take turns in the sorted list.
-    # A hundred losses of NATS take ten minutes, as the outage and a year do. Losses and years have short forms.
-    stage "part $part of $parts of the heavy tests" rust --profile long --workspace --partition "count:$part/$parts" \
-        --filterset 'not default() - test(_after_a_hundred_losses)'
+    stage "part $part of $parts of the heavy tests" share_of_heavy_tests
     stage "part $part of $parts of the long tests in Python" \
         pytest --tier=long --partition="$part/$parts" -q --ignore="$years" -k "not $outage"
 
+    # With it, the simulation of webhooks would run only one seed.
+    unset WALJET_SEED
     export WALJET_SIM_FIRST_SEED="$1" WALJET_SIM_SEEDS=20 NEXTEST_STATUS_LEVEL=slow
     stage "the simulations, with $WALJET_SIM_SEEDS seeds from $1 on" rust --workspace --filterset "$all_simulations"
     echo "$repeat" >>"$work/summary"
+}
+
+# Tests with similar names cost about the same, so the parts take turns in the sorted list. With nextest's own partitions,
+# each skipped test would move the later ones to other parts.
+# A hundred losses of NATS take ten minutes, as the outage and a year do. Losses and years have short forms.
+share_of_heavy_tests() {
+    list_rust --workspace --filterset 'not default() - test(_after_a_hundred_losses)' || return 1
+    filter=$(awk "NR % $parts == $part % $parts" "$stage/chosen" | filter_of_names)
+    rust --profile long --workspace --filterset "$filter"
 }

@@ -31,12 +31,13 @@ is_open_to_all() (
 
 # use_tools ARGUMENT...: exports the variables that tools.sh prints.
 use_tools() {
-    with_progress "running ./tools.sh $*" ./tools.sh "$@" >"$work/tools" ||
+    printed=$(mktemp "$work/tools.XXXXXX")
+    with_progress "running ./tools.sh $*" ./tools.sh "$@" >"$printed" ||
         die "a tool or a server is missing (see above)"
     while IFS= read -r line; do
         echo "test: $line" >&2
         export "${line?}"
-    done <"$work/tools"
+    done <"$printed"
 }
 
 use_servers() { use_tools --pairs ${postgres:+"$postgres"}; }

@@ -15,15 +15,23 @@ nextest() {
     *" --example"* | *" --bench"* | *" --all-targets "*) ;;
     *) set -- --tests "$@" ;;
     esac
-    "$WALJET_NEXTEST" nextest "$verb" --locked --run-ignored all --ignore-default-filter "$@"
+    nice -n "${niceness:-0}" "$WALJET_NEXTEST" nextest "$verb" --locked --run-ignored all --ignore-default-filter "$@"
 }
 
-# rust ARGUMENT...: runs those Rust tests that the arguments choose, and that can run here.
-rust() {
+# list_rust ARGUMENT...: writes the names of the Rust tests that the arguments choose to $stage/chosen.
+list_rust() {
     # Exit code 2 means an option that only `run` has, such as --stress-count. Then nothing is skipped.
     with_progress "building and listing the tests" nextest list --color never "$@" >"$stage/list" || [ $? = 2 ] || return 1
     # Older versions of nextest print each test program as a heading.
     awk '!/:$/ { print $NF }' "$stage/list" | sort -u >"$stage/chosen"
+}
+
+# Prints a filter for the tests whose names it reads.
+filter_of_names() { sed '/^#/d; s/.*/test(=&) |/' && echo 'none()'; }
+
+# rust ARGUMENT...: runs those Rust tests that the arguments choose, and that can run here.
+rust() {
+    list_rust "$@" || return 1
     find_unrunnable "$stage/chosen" | sort >"$stage/unrunnable"
     [ ! -s "$stage/chosen" ] || ! cmp -s "$stage/chosen" "$stage/unrunnable" || return 77
 

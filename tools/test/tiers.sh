@@ -11,9 +11,8 @@ both_tiers() {
     resumes=1
     first_tier
     resumes=
-    # Each of these keeps all cores busy. Side by side, their tests would take longer, and idle servers would use up the gain.
-    second_tier_of_rust
-    second_tier_of_libraries
+    # Alone, each half leaves cores idle whenever its tests wait for leases, and at its end.
+    side_by_side second_tier_of_rust rest_of_second_tier
 }
 
 build_tests() { build "the tests" --workspace --tests --example conformance-worker; }
@@ -27,7 +26,7 @@ install_libraries() {
     clients/go/run ready || :
 }
 
-second_tier_filter() { sed '/^#/d; s/.*/test(=&) |/' .config/second-tier.txt && echo 'none()'; }
+second_tier_filter() { filter_of_names <.config/second-tier.txt; }
 
 # It sets no WALJET_SIM_SEEDS: with fewer seeds than its own, a simulation does not check that every incident has occurred.
 first_tier_of_rust() {
@@ -35,23 +34,28 @@ first_tier_of_rust() {
 }
 
 first_tier_of_libraries() {
-    stage "Python, Go and conformance, first tier" pytest_tier first
+    stage "Python, Go and conformance, first tier" pytest_tier first $((cores * 2))
     stage "TypeScript, first tier" typescript test
 }
 
 second_tier_of_rust() {
+    NEXTEST_TEST_THREADS=$((NEXTEST_TEST_THREADS - NEXTEST_TEST_THREADS / 6))
     stage "Rust, second tier" rust --workspace --filterset "default() & ($(second_tier_filter))"
+}
+
+rest_of_second_tier() {
+    stage "Python, Go and conformance, second tier" pytest_tier second $((cores + 1))
+    stage "TypeScript, second tier" typescript slow
     stage "the examples in Rust's documentation" rust_documentation
     stage "a crash test on PostgreSQL 14" on_postgres_14
 }
 
-second_tier_of_libraries() {
-    stage "Python, Go and conformance, second tier" pytest_tier second
-    stage "TypeScript, second tier" typescript slow
+# pytest_tier TIER PROCESSES [ARGUMENT...]
+pytest_tier() {
+    tier=$1 processes=$(($2 < 12 ? $2 : 12))
+    shift 2
+    pytest --tier="$tier" --numprocesses="$processes" -q --durations=10 "$@"
 }
-
-# pytest_tier first | second
-pytest_tier() { pytest --tier="$1" --numprocesses="$((cores < 6 ? cores * 2 : 12))" -q --durations=10; }
 
 # The oldest servers of the other tests have PostgreSQL 15, as Debian 12 does. But 14 is supported, too.
 on_postgres_14() {

@@ -1,5 +1,6 @@
 """The worker programs that the files `conformance/workers.toml` of clients and crates register."""
 
+import fcntl
 import functools
 import os
 import subprocess
@@ -59,7 +60,10 @@ def search_path() -> str:
 
 @functools.cache
 def _prepare(folder: Path, command: tuple[str, ...]) -> str | None:
-    result = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=1800)
+    # The other processes of pytest would generate the same files.
+    with (folder / "workers.toml").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        result = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=1800)
     if result.returncode == UNAVAILABLE:
         return result.stderr.strip().rpartition("\n")[2] or "it cannot be installed"
     assert result.returncode == 0, f"{folder}: {' '.join(command)}:\n{result.stdout}{result.stderr}"
