@@ -23,8 +23,9 @@ const LOOK: Duration = Duration::from_secs(1);
 /// The pause after a boundary, as a multiple of the time that it took to read the tables.
 const REST: u32 = 100;
 
-/// The longest such pause. That time includes the wait for open transactions.
-const LONGEST_REST: Duration = Duration::from_secs(3600);
+/// The most intervals of such a pause, which are an hour by default. That time includes the login, and the wait for
+/// open transactions.
+const MOST_REST: u32 = 360;
 
 /// The most intervals between two questions whether a boundary is due.
 const MOST_QUIET: u64 = 64;
@@ -68,7 +69,7 @@ pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views:
             }
         }
         let rest = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * REST;
-        sleep(rest.min(LONGEST_REST).max(config.retention.interval)).await;
+        sleep(rest.clamp(config.retention.interval, config.retention.interval * MOST_REST)).await;
     }
 }
 
