@@ -1,17 +1,18 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format12`. Only commit 6cf8b71d may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format12`. Only commit 3f7c9948 may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format12 6cf8b71d
+//! git worktree add ../format12 3f7c9948
 //! (cd ../format12 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format12/target/debug/waljet) cargo run --package waljet-integration --example record_format relay shop
+//! WALJET_PROGRAM=$(realpath ../format12/target/debug/waljet) cargo run --package waljet-integration --example record_format shop
 //! ```
 //!
 //! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. A release gets all of them. The
 //! configurations and the events are not recorded: they are what the program is given. The libraries have
 //! `clients/conformance/public_names.py`.
 //!
-//! To record an earlier format again, run this example in the commit that added its recording.
+//! To record an earlier format again, run this example in the commit that added its recording. Format 11 has the
+//! parts `relay` and `shop`, and was recorded in the same commit as format 12, so change `FORMAT` for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;

@@ -47,7 +47,7 @@ pub enum Format {
     Ten,
     /// Commit 6cf8b71d, which stores the same as bf68b723: also backfills and aliases. Only stored data is recorded.
     Eleven,
-    /// Also the log of used quotas. Only stored data is recorded.
+    /// Commit 3f7c9948: also the log of used quotas. Only what a [`Shop`] stores is recorded: a relay stores format 11.
     Twelve,
 }
 

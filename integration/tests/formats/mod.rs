@@ -4,7 +4,7 @@
 //! The folders in `fixtures` hold it, as the example `record_format` recorded it with programs of those
 //! commits. A line there is never changed to suit a newer program. `fixtures/format4` and `fixtures/format6` have what
 //! commits 0e46b62 and 5d47763a stored for a service with workers. The folders from `fixtures/format9` on have the
-//! stored data of that service and of a relay.
+//! stored data of that service, and of a relay if that has changed.
 
 mod answers;
 mod configuration;
