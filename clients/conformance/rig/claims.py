@@ -40,7 +40,7 @@ def ticket(*, epoch: int = 1, lock: int = OWNER_LOCK) -> str:
 def database(binaries: str, *settings: str) -> Iterator[Postgres]:
     """`binaries` is the variable that names the server's programs."""
     with temporary_folder() as folder:
-        postgres = Postgres(folder, program(binaries), "autovacuum=off", *settings)
+        postgres = Postgres(folder, program(binaries), "autovacuum=off", *settings, from_template=True)
         try:
             with psycopg.connect(postgres.url()) as session:
                 session.execute((CLIENTS.parent / "schema/consumers.sql").read_bytes())
