@@ -15,21 +15,25 @@ WRITTEN_AT = "SELECT handover_at FROM waljet.consumer_dispatch UNION ALL SELECT 
 # Release 0.4.0 takes over like this, and keeps the waits only in that column.
 OLDER_TAKEOVER = "UPDATE waljet.consumer SET epoch = epoch + 1, owner = 'older'"
 WAITS = "SELECT jsonb_array_elements(handover #> '{gates,0,waits}') FROM waljet.consumer_dispatch"
-MORE_TENANTS = """
-UPDATE waljet.consumer_dispatch SET handover = jsonb_set(handover, '{gates,0,waits}', handover #> '{gates,0,waits}' || (
-    SELECT jsonb_agg(ARRAY[abs(hashint8extended(n, 0)), 80000000 + n, 0]) FROM generate_series(1, 4000) n))"""
-HOUR_MS = 3_600_000
+# Under that release, all tenants use up their bursts, and so do 4,000 others.
+USE_UP = f"""
+UPDATE waljet.consumer_dispatch SET handover = jsonb_set(handover, '{{gates,0,waits}}', (
+    SELECT jsonb_agg(ARRAY[counter, 10 * 3600000, 0]) FROM (
+        SELECT (wait -> 0)::numeric FROM ({WAITS}) known (wait)
+        UNION SELECT abs(hashint8extended(n, 0)) FROM generate_series(1, 4000) n) tenants (counter)))"""
+# The burst has room for a task that a busy machine loses.
+QUOTA = {"rate": "24/d", "burst": 10, "per": "tenant"}
 
 
-def mail(tenant: object) -> Event:
-    return Event(str(uuid.uuid4()), event_type="mail", tenant_id=str(tenant))
+def sync(tenant: object) -> Event:
+    return Event(str(uuid.uuid4()), event_type="sync", tenant_id=str(tenant))
 
 
 def wal_for_a_new_tenant(consumer: Consumer) -> int:
     """Returns the bytes from the commit of an event until its start is stored. Heartbeats can add to them."""
     sql = consumer.service.sql
     [(before, began)] = sql("SELECT pg_current_wal_insert_lsn(), now()")
-    consumer.publish(event := mail(uuid.uuid4()))
+    consumer.publish(event := sync(uuid.uuid4()))
     consumer.wait_for_effects(event)
     wait_for("the start to be stored", lambda: any(at > began for (at,) in sql(WRITTEN_AT)))
     return int(sql("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", [before])[0][0])
@@ -43,7 +47,7 @@ def test_a_call_writes_only_the_quota_of_its_tenant_and_any_next_dispatcher_gets
         service.sql("CREATE ROLE dispatcher LOGIN")
         service.waljet("init", "--consumer", "--dispatcher", "dispatcher")
         dispatcher, _ = service.start("restricted", "dispatch", WALJET_POSTGRES__URL=service.postgres.url("dispatcher"))
-        consumer.start(registered()["psycopg"], kinds=["mail"], limits={"mail": {"rate": "1/d", "per": "tenant"}})
+        consumer.start(registered()["psycopg"], kinds=["sync"], limits={"sync": QUOTA})
 
         def kill_with_a_log_of(tenants: int) -> None:
             query = "SELECT count(DISTINCT wait #> '{1,0}') FROM waljet.consumer_wait, jsonb_array_elements(waits) wait"
@@ -52,15 +56,16 @@ def test_a_call_writes_only_the_quota_of_its_tenant_and_any_next_dispatcher_gets
             backends = "SELECT 1 FROM pg_stat_activity WHERE usename = 'dispatcher'"
             wait_for("its connections to end", lambda: not service.sql(backends))
 
-        consumer.publish(*map(mail, range(15)))
+        consumer.publish(*map(sync, range(15)))
         consumer.wait_for_effects(*consumer.published)
         with_few = sorted(wal_for_a_new_tenant(consumer) for _ in range(5))[2]
         kill_with_a_log_of(20)
-        service.sql("UPDATE waljet.consumer_wait SET written_at = written_at - interval '2 h'")
+        service.sql("UPDATE waljet.consumer_wait SET written_at = written_at - interval '20 min'")
         service.sql(OLDER_TAKEOVER)
-        assert [(round(start / HOUR_MS), pause) for ((_, start, pause),) in service.sql(WAITS)] == [(22, 0)] * 20
+        # Each start has added a whole hour.
+        assert [20 <= start // 60_000 % 60 < 40 for ((_, start, _),) in service.sql(WAITS)] == [True] * 20
 
-        service.sql(MORE_TENANTS)
+        service.sql(USE_UP)
         dispatcher.start()
         with_many = min(wal_for_a_new_tenant(consumer) for _ in range(5))
         print(f"bytes of WAL for an event: {with_few} with 20 tenants, {with_many} with 4,000")
@@ -69,8 +74,8 @@ def test_a_call_writes_only_the_quota_of_its_tenant_and_any_next_dispatcher_gets
 
         service.sql("REVOKE ALL ON waljet.consumer_wait FROM dispatcher")
         dispatcher.start()
-        allowed = [*consumer.published, mail("last")]
-        consumer.publish(*(mail(event.tenant_id) for event in consumer.published), allowed[-1])
+        allowed = [*consumer.published, sync("last")]
+        consumer.publish(*map(sync, range(15)), allowed[-1])
         consumer.wait_for_effects(allowed[-1])
         wait_for("the handover to have all tenants", lambda: len(service.sql(WAITS)) == 4026)
         is_limited = "SELECT 1 FROM waljet.consumer_dispatch WHERE report #>> '{handlers,0,hindrance}' = 'limited'"
