@@ -97,7 +97,7 @@ impl PinnedSession {
         read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Fault> {
         let mut locked = self.lock().await?;
-        let known = locked.control().unchanged(context, NO_JIT, query).await?;
+        let known = locked.control().unchanged(context, query).await?;
         locked.keep();
         if let Some(known) = known {
             return Ok(Arc::unwrap_or_clone(known));

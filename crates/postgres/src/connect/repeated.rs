@@ -71,7 +71,7 @@ impl Control {
     }
 
     /// Runs a query without side effects whose result seldom changes. The server computes it each time, so it is never
-    /// out of date.
+    /// out of date. `settings` are for a connection through a pooler; other sessions have `jit` turned off.
     pub(crate) fn cached<'a>(
         &'a self,
         context: &'a str,
@@ -79,7 +79,7 @@ impl Control {
         query: &'a str,
     ) -> BoxFuture<'a, Result<CachedRows, Fault>> {
         Box::pin(async move {
-            if let Some(rows) = self.unchanged(context, settings, query).await? {
+            if let Some(rows) = self.unchanged(context, query).await? {
                 return Ok(rows);
             }
             let rows = self.rows(context, &format!("{settings}{}", with_hashes(query))).await?;
@@ -92,13 +92,13 @@ impl Control {
     pub(super) async fn unchanged<T: Any + Send + Sync>(
         &self,
         context: &str,
-        settings: &str,
+
         query: &str,
     ) -> Result<Option<Arc<T>>, Fault> {
         let known = self.cache().as_mut().and_then(|cache| cache.stable_result(query));
         let Some((result, hashes)) = known else { return Ok(None) };
         let differs = format!("ARRAY({}) <> ARRAY{hashes:?}::bigint[]", select(HASH, query));
-        Ok((!self.holds(context, settings, &differs).await?).then_some(result))
+        Ok((!self.holds(context, "", &differs).await?).then_some(result))
     }
 
     /// Takes the result of a query that has run [with hashes](with_hashes).

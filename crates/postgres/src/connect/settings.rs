@@ -39,6 +39,9 @@ pub(crate) const OF_STREAM: &[(&str, &str)] = &[("statement_timeout", "0"), ("lo
 /// Settings that exist since a version. The login fails if a setting is unknown.
 const SINCE: &[(u32, &str)] = &[(14, "idle_session_timeout"), (17, "transaction_timeout")];
 
+/// Compiling one of our queries takes longer than running it.
+const JIT: (u32, &str) = (11, "jit");
+
 /// Returns the start options of a session for SQL.
 pub(crate) fn session_options(own: Option<&str>) -> String {
     let mut options = own.unwrap_or_default().to_owned();
@@ -73,7 +76,7 @@ pub(crate) fn first_query() -> String {
          CASE WHEN 'pg_catalog' = ANY (pg_catalog.current_schemas(false)) THEN pg_catalog.set_config('search_path', \
            (SELECT coalesce(pg_catalog.string_agg(pg_catalog.quote_ident(s), ', '), '') \
              FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog'), false) END",
-        SINCE.iter().map(unset).collect::<Vec<_>>().join(", ")
+        SINCE.iter().chain([&JIT]).map(unset).collect::<Vec<_>>().join(", ")
     )
 }
 
