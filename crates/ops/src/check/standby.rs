@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use waljet_config::Config;
 use waljet_deliver::Prepared;
 use waljet_fault::{Action, Check, Fault, Finding};
+use waljet_postgres::error::SLOT_ACTIVE;
 use waljet_postgres::installation::catalog_version;
 use waljet_postgres::{Duty, SharedControl};
 use waljet_relay::Call;
@@ -35,26 +36,33 @@ impl StandbyChecks {
             let version = if has_one_server { catalog_version(&config.relay.source).await.ok() } else { None };
             self.passed.take_if(|(then, at)| version.as_ref() != Some(then) || at.elapsed() >= PASSED_FOR);
             if self.passed.is_none() {
-                check_servers(config).await?;
-                self.passed = version.map(|version| (version, Instant::now()));
+                let is_complete = check_servers(config).await?;
+                self.passed = version.filter(|_| is_complete).map(|version| (version, Instant::now()));
             }
             Ok(())
         })
     }
 }
 
-fn check_servers(config: &Config) -> Call<'_, Result<(), Fault>> {
+/// Returns `false` if a temporary fault may have hidden a lasting one.
+fn check_servers(config: &Config) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let Preflight { postgres, nats, .. } = Preflight::make(&config.relay, &SharedControl::default()).await;
+        let is_complete = postgres.iter().chain(&nats).all(has_result);
         if let Some(fault) = postgres.into_iter().chain(nats).find_map(lasting_fault) {
             return Err(fault);
         }
         let checks = dispatcher::check(config, Duty::Certain).await;
+        let is_complete = is_complete && !checks.is_empty() && checks.iter().all(has_result);
         let mut faults: Vec<Fault> = checks.into_iter().filter_map(lasting_fault).collect();
         // As with the leader, one database of several must not prevent a deployment.
         let serves_none = faults.len() == config.dispatch.options.databases.len();
-        faults.pop().filter(|_| serves_none).map_or(Ok(()), Err)
+        faults.pop().filter(|_| serves_none).map_or(Ok(is_complete), Err)
     })
+}
+
+fn has_result(check: &Check) -> bool {
+    !matches!(&check.finding, Finding::Fault(fault) if fault.action == Action::Retry && fault.code != SLOT_ACTIVE)
 }
 
 fn lasting_fault(check: Check) -> Option<Fault> {

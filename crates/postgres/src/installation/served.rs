@@ -270,7 +270,10 @@ impl Served {
     pub async fn is_direct(&self) -> bool {
         let direct = self.connect.direct();
         let Ok(control) = Control::connect(&direct).await else { return false };
-        Box::pin(shares_sessions(&control, &direct)).await.is_ok_and(|shares| !shares)
+        // A pooler in session mode may accept the login, and drop its settings.
+        let sql = "SELECT FROM pg_settings WHERE name = 'bytea_output' AND source = 'client'";
+        let has_settings = control.rows("look for a pooler", sql).await.is_ok_and(|rows| !rows.is_empty());
+        has_settings && Box::pin(shares_sessions(&control, &direct)).await.is_ok_and(|shares| !shares)
     }
 
     /// Returns a text that changes with the journal and its privileges, while another store is in use at this place.
