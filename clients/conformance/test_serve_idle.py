@@ -53,6 +53,10 @@ def serve_through(proxy: Proxy, shop: Installation) -> Instance:
     return serve
 
 
+def bytes_in_store(serve: Instance) -> int:
+    return sum(block.stat().st_size for block in serve.temporary.rglob("OUTBOX/msgs/*.blk"))
+
+
 def event_arrives(shop: Installation) -> None:
     shop.place()
     shop.check_effects("billing")
@@ -82,8 +86,9 @@ def test_leader_and_standby_fit_into_the_traffic_of_a_small_plan(source: str, gi
 
         # A new connection sends each statement as text at first, and a busy machine may cause one at any time.
         wait_for("a quiet period", have_settled, patience=300)
+        before = bytes_in_store(standby)
         event_arrives(shop)
-        standby.wait_until("to follow the journal", lambda: standby.stored() == 2)
+        standby.wait_until("to follow the journal", lambda: bytes_in_store(standby) > before)
         assert leader.stop() == 0
         event_arrives(shop)
 
