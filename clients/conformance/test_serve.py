@@ -106,7 +106,7 @@ def connections_during_work(shop: Installation, end_of_round: Callable[[], objec
     def sample(connection: psycopg.Connection, _: int) -> None:
         ports = connection.execute("SELECT client_port FROM pg_stat_activity WHERE application_name ^@ 'waljet'")
         # On a busy machine, a server process can outlast its connection until the next one is open.
-        samples.append(still_open([port for [port] in ports], shop) if ports.rowcount > 8 else ports.rowcount)
+        samples.append(still_open([port for [port] in ports if port], shop) if ports.rowcount > 8 else ports.rowcount)
 
     def work() -> None:
         shop.sql("SELECT waljet.schedule('user.reminded', '1', now() + interval '1 second', '{}')")
