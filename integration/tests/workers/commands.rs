@@ -54,7 +54,8 @@ async fn types_count_from_their_declaration_and_wait_for_a_worker_until_they_are
     new.stop().await?;
     shop.until("(SELECT workers = 0 FROM waljet.consumer_dispatch)").await?;
     // Without a worker, this event stays in the stream. The dry run must not say that nothing would be lost.
-    shop.publish("created", ONE, 1).await?;
+    // It has another aggregate, since the owner may not know yet that no event of the first one waits in the database.
+    shop.publish("created", "generate_series(2, 2)", 1).await?;
     stored(&shop.rig, 6).await?;
     let warning = run_cli(&shop.rig, &["consumers", "remove", "billing"]).await?.err;
     ensure!(warning.contains("would not get 1 event from the stream"), "{warning}");
