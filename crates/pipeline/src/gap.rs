@@ -75,6 +75,8 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
 #[must_use]
 pub fn other_cluster(before: u64, now: u64) -> Fault {
     let message = format!("expected the cluster of system identifier {before}, found {now}");
-    Fault::new(OTHER_CLUSTER, message)
-        .hint(format!("correct postgres.url, or find out why the database was replaced; then continue: {AcceptGap}"))
+    Fault::new(OTHER_CLUSTER, message).hint(format!(
+        "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \
+         {CatchUp}; or continue without them: {AcceptGap}"
+    ))
 }

@@ -149,6 +149,7 @@ async fn another_cluster_is_a_gap_until_the_address_is_corrected() -> Result<()>
     for _ in 0..2 {
         run_ends(&mut rig, 4, "other-cluster").await?.hints(&[
             "correct postgres.url",
+            "waljet run --catch-up",
             "waljet run --accept-gap",
             "waljet copy",
         ]);

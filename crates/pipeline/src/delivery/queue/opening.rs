@@ -7,10 +7,11 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
-use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::Remedy::CatchUp;
 
 use super::Queue;
 use super::generation::Generation;
+use crate::gap::other_cluster;
 use crate::{Checkpoint, Confirmed, Identity, Opened, StoredEvent, StreamMark, database_went_back, error};
 
 /// The source checks about once a second where the WAL ends.
@@ -37,9 +38,7 @@ impl Queue {
         let before = self.identity.as_ref().map(|identity| identity.history.system_id);
         let now = identity.history.system_id;
         if let Some(before) = before.filter(|before| *before != now) {
-            let message = format!("expected the database of system identifier {before}, found {now}");
-            return Err(Fault::new(error::OTHER_CLUSTER, message)
-                .hint(format!("find out what happened to the database; then continue with: {AcceptGap}")));
+            return Err(other_cluster(before, now));
         }
         let handed_over = identity.handed_over;
         if self.identity.is_none() || handed_over {
