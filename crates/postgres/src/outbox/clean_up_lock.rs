@@ -8,13 +8,14 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
 use waljet_pipeline::journal::ReaderPosition;
 use waljet_schema::journal::clean_up_key;
 
 use crate::connect::control::{Control, READ_COMMITTED, flag, text};
 use crate::connect::options::ConnectOptions;
+use crate::error::timed_out;
 use crate::outbox::readers::positions_in;
 use crate::sql::quote_literal;
 
@@ -23,6 +24,8 @@ const CONTEXT: &str = "hold the lock of the clean-up";
 /// The server takes the lock from a process that is frozen or cut off.
 const EXPIRY: &str = "SET LOCAL idle_in_transaction_session_timeout = '30s'";
 const RENEWAL: Duration = Duration::from_secs(5);
+/// A round fails after this wait, so that the log warns, and the next round creates the partitions that producers need.
+const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 /// The pause between two tries, and the number of tries after which the wait is reported.
 const AGAIN: Duration = Duration::from_millis(100);
@@ -54,7 +57,12 @@ impl CleanUpLock {
                 }
             }
             let on_wait = || tracing::info!(stream, "waiting for the lock of the clean-up");
-            Self::take(controls, stream, "pg_try_advisory_xact_lock", &on_wait).await
+            let taken =
+                timeout(LONGEST_WAIT, Self::take(controls, stream, "pg_try_advisory_xact_lock", &on_wait)).await;
+            taken.map_err(|_| {
+                timed_out(&format!("get the lock for the clean-up of stream {stream:?}"), LONGEST_WAIT)
+                    .hint("the clean-up of another relay holds it, or a command that rewinds or moves a consumer")
+            })?
         })
     }
 
