@@ -22,7 +22,7 @@ use waljet_event::Timestamp;
 
 use self::length::PauseLength;
 use self::queue::{QueueState, ServerQueue};
-use super::receive_buffer::ReceiveBuffer;
+use super::receive_buffer::{ReceiveBuffer, SMALL_BUFFER};
 
 /// Data is fast from this many bytes per second: about 15,000 transactions with one small row.
 const FAST: f64 = 8.0 * 1024.0 * 1024.0;
@@ -56,8 +56,6 @@ const STARVED_LIMIT: Duration = Duration::from_secs(2);
 const HAND_OVER: Duration = Duration::from_millis(1);
 /// A server with a shorter round trip is on this machine. Its socket has room for the messages of two pauses.
 const LOCAL: Duration = Duration::from_micros(50);
-/// The size of the small buffer without the part for the round trip. Several TCP segments must fit into it.
-pub(super) const SMALL_BUFFER: usize = 32 * 1024;
 /// The small buffer allows this many bytes per second. A server decodes fewer small messages.
 const CAPACITY: f64 = 128.0 * 1024.0 * 1024.0;
 /// A larger buffer than this would not fill during a pause.

@@ -12,6 +12,9 @@ use crate::connect::dial::Stream;
 #[cfg(target_os = "linux")]
 use crate::connect::dial::set_option;
 
+/// The size of the small buffer without the part for the round trip. Several TCP segments must fit into it.
+pub(super) const SMALL_BUFFER: usize = 32 * 1024;
+
 /// A connection whose receive buffer can be adjusted.
 pub(crate) trait ReceiveBuffer {
     /// Sets how many bytes must be in the buffer before the kernel wakes the reader.
@@ -133,7 +136,6 @@ mod tests {
 
     use super::*;
     use crate::connect::dial::open_tcp;
-    use crate::source::replication::pacing::SMALL_BUFFER;
 
     /// On loopback, Linux would begin with segments of 32 KiB, and enlarge them during the TLS handshake.
     #[tokio::test]
