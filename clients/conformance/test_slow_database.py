@@ -26,5 +26,8 @@ def test_the_later_events_of_an_aggregate_still_start() -> None:
         proxy.delay = 0.4
         with repeating(direct, lambda connection, _: connection.execute(OTHER_EVENTS), pause=0.3):
             shop.place(50)
+            # Each version takes several slow queries.
+            for version in range(2, 7):
+                shop.wait_for_rows(f"effect WHERE version = {version}", 20)
             shop.check_effects()
         assert shop.sql("SELECT sum(epoch) FROM waljet.consumer") == epochs, "only takeovers have moved the events on"
