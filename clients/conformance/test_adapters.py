@@ -313,9 +313,10 @@ def test_the_inbox_skips_known_events_and_sigterm_lets_handlers_finish(consumer:
     gate = consumer.gate()
     running, behind = Event("last", {"hold": str(gate)}), Event("last")
     jobs = [Event(kind, {"lasts": True, "answer": True}, kind) for kind in kinds if kind in ("plain", "mail")]
-    consumer.publish(*events, running, behind)
+    consumer.publish(*events)
     assert {effect.attempt for effect in consumer.wait_for_effects(*new)} == {1}
-    consumer.publish(*jobs)
+    # Only now, so that the time of the other events does not count against their timeout.
+    consumer.publish(running, behind, *jobs)
     for event in running, *jobs:
         consumer.wait_for_call(event)
     wait_for("the dispatcher to count the worker", consumer.asking_workers)
