@@ -9,7 +9,12 @@ use super::shop::{Shop, url};
 
 /// Takes the tables back to version 5.
 pub(super) const WITHOUT_LIMITS: &str = concat!(
+    include_str!("../../../migrations/0048_short_claim.down.sql"),
+    include_str!("../../../migrations/0047_wait_log.down.sql"),
     include_str!("../../../migrations/0044_backfills.down.sql"),
+    include_str!("../../../migrations/0041_long_jobs.down.sql"),
+    include_str!("../../../migrations/0037_id_hashes.down.sql"),
+    include_str!("../../../migrations/0031_fingerprints.down.sql"),
     include_str!("../../../migrations/0024_consumer_streams.down.sql"),
     include_str!("../../../migrations/0022_limits.down.sql")
 );

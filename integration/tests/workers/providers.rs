@@ -102,9 +102,6 @@ async fn a_new_worker_gets_the_failed_events_of_its_types_at_once_and_that_is_no
 async fn with_older_tables_events_wait_as_before_and_limits_come_with_the_upgrade() -> Result<()> {
     let mut shop = Shop::open(newest().await?).await?;
     shop.dispatcher.kill()?;
-    sql_on(&shop.rig, include_str!("../../../migrations/0041_long_jobs.down.sql")).await?;
-    sql_on(&shop.rig, include_str!("../../../migrations/0037_id_hashes.down.sql")).await?;
-    sql_on(&shop.rig, include_str!("../../../migrations/0031_fingerprints.down.sql")).await?;
     sql_on(&shop.rig, super::backlog::WITHOUT_LIMITS).await?;
     shop.dispatcher.start_again()?;
     let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
