@@ -13,8 +13,9 @@ use anyhow::{Context, Result, bail};
 
 use crate::folder;
 
-/// The range of ports. Linux uses ports from 32768 on for outgoing connections.
-const PORTS: Range<u16> = 21_000..32_000;
+/// The range of ports. The built-in NATS server of `waljet serve` takes one from 20000 on, without a lease, and Linux uses
+/// those from 32768 on for outgoing connections. Browsers refuse the port 10080.
+const PORTS: Range<u16> = 10_100..20_000;
 
 /// A port on loopback that no other test of this user takes while the lease exists.
 #[derive(Debug)]
