@@ -47,6 +47,8 @@ pub enum Job {
     Add {
         /// Its name.
         name: String,
+        /// Whether workers have declared it.
+        is_declared: bool,
         /// The stream that it reads.
         stream: String,
         /// When that stream was created.
@@ -373,7 +375,9 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
             tx.rows("COMMIT", &[]).await.map(|_| Reply::Locked(None))
         }
         Job::ReleaseCleanUp => tx.rows("COMMIT", &[]).await.map(|_| Reply::Done),
-        Job::Add { name, stream, created, position } => add(tx, name, stream, *created, *position).await.map(done),
+        Job::Add { name, is_declared, stream, created, position } => {
+            add(tx, name, stream, *created, *position, *is_declared).await.map(done)
+        }
         Job::TakeOver { consumer, subjects, abandoned } => {
             take_over(tx, *consumer, subjects, *abandoned).await.map(Reply::Takeover)
         }

@@ -145,7 +145,7 @@ impl Service {
         JournalEnd::wait_for(position.sequence, || self.journal_end()).await?;
         let name = self.name.clone();
         let stream = self.broker.stream.clone();
-        self.perform(Job::Add { name, stream, created, position }).await.map(drop)
+        self.perform(Job::Add { name, is_declared: self.origin.is_some(), stream, created, position }).await.map(drop)
     }
 
     async fn journal_end(&self) -> Result<Option<JournalEnd>, Fault> {

@@ -192,7 +192,11 @@ impl ConsumerTables {
     /// Removes the declaration of a consumer that no dispatcher has served.
     pub async fn remove_declaration(&self, name: &str) -> Result<(), Fault> {
         let sql = "DELETE FROM waljet.consumer_declaration WHERE name = $1";
-        self.query("remove the declaration", sql, &[&name], |_| Ok(())).await.map(drop)
+        self.query("remove the declaration", sql, &[&name], |_| Ok(())).await?;
+        // A dispatcher may have added the consumer since the caller has looked for it.
+        let sql = "DELETE FROM waljet.consumer
+            WHERE name = $1 AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)";
+        self.query("remove the consumer", sql, &[&name], |_| Ok(())).await.map(drop)
     }
 }
 

@@ -167,19 +167,22 @@ async fn look_by(tx: &mut dyn Connection, expression: &str, name: &str) -> Resul
     row.map(|row| Ok(Listing { consumer: row.get(0)?, free: row.get(1)? })).transpose()
 }
 
-/// Adds a consumer that begins after this position, unless it exists.
+/// Adds a consumer that begins after this position, unless it exists. A declared one is added only while its
+/// declaration is there, so that a removal in the meantime leaves no row behind.
 pub(crate) async fn add(
     tx: &mut dyn Connection,
     name: &str,
     stream: &str,
     created: i64,
     position: Position,
+    is_declared: bool,
 ) -> Result<(), SqlError> {
     let Position { sequence, stored_at, .. } = position;
+    let declaration = if is_declared { "FROM waljet.consumer_declaration WHERE name = $1 FOR KEY SHARE" } else { "" };
     // While a dump is being restored, the column has no index yet. Naming it makes this fail instead of adding a twin.
     let statement = format!(
         "WITH added AS (
-            INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ($1, $2, {created})
+            INSERT INTO waljet.consumer (name, stream, stream_created) SELECT $1::text, $2::text, {created} {declaration}
             ON CONFLICT (name) DO NOTHING RETURNING id)
         INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at)
         SELECT id, {sequence}, {stored_at}, now() FROM added"
