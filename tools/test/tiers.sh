@@ -71,8 +71,8 @@ fast() {
     for file in crates/*/tests/*.rs; do
         set -- "$@" --test "$(basename "$file" .rs)"
     done
-    # The tests of logins and of repeated statements are the only unit tests that start servers.
-    stage "the tests without servers" rust "$@" --filterset 'default() - test(access_tests::) - test(repeated_tests::)'
+    # These are the only unit tests that start servers.
+    stage "the tests without servers" rust "$@" --filterset 'default() - test(/::(access|repeated|clean_up_lock)_tests::/)'
 }
 
 # chosen_rust ARGUMENT...

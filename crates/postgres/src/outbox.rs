@@ -1,6 +1,8 @@
 //! Reads and deletes rows of the outbox tables with SQL.
 
 pub(crate) mod clean_up_lock;
+#[cfg(test)]
+mod clean_up_lock_tests;
 pub(crate) mod columns;
 pub(crate) mod layout;
 pub(crate) mod limits;

@@ -129,9 +129,11 @@ impl CleanUpLock {
     ///
     /// The fault of the work, or the lock is lost. The work is cancelled then.
     pub async fn during<T>(self, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+        // It may have expired since it was taken, for example while a command waited for the broker.
+        self.renew().await?;
         let result = tokio::select! {
             biased;
-            Err(fault) = self.renew() => return Err(fault),
+            Err(fault) = self.keep() => return Err(fault),
             result = work => result,
         };
         for control in &self.controls {
@@ -141,12 +143,17 @@ impl CleanUpLock {
         result
     }
 
-    async fn renew(&self) -> Result<Infallible, Fault> {
+    async fn keep(&self) -> Result<Infallible, Fault> {
         loop {
             sleep(RENEWAL).await;
-            for control in &self.controls {
-                control.rows(CONTEXT, "SELECT").await?;
-            }
+            self.renew().await?;
         }
+    }
+
+    async fn renew(&self) -> Result<(), Fault> {
+        for control in &self.controls {
+            control.rows(CONTEXT, "SELECT").await?;
+        }
+        Ok(())
     }
 }
