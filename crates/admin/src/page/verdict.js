@@ -33,7 +33,7 @@ export function judge(status, overview) {
     const isStuck = problems.some((problem) => problem.condition === 'stuck');
     const names = [...new Set(problems.map(({ part, name }) => `${part} ${name}`.trim()))];
     const others = names.length > 4 ? ` and ${number(names.length - 4)} more` : '';
-    const title = isStuck ? 'Events are stuck' : 'Events are late';
+    const title = isStuck ? 'Events are stuck' : 'Events are late or failing';
     return {
       state: isStuck ? 'not-ready' : 'attention',
       title,
