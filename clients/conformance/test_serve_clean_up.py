@@ -114,8 +114,10 @@ def test_a_round_and_new_positions_wait_for_each_other_while_consumers_continue(
     wait_for("the backfill", lambda: not shop.count("waljet.consumer_type WHERE backfill IS NOT NULL"))
 
 
-def test_the_row_of_a_long_transaction_stays_as_long_as_its_event(shop: Installation) -> None:
-    lead(shop, WALJET_RETENTION__MODE="delete", WALJET_RETENTION__KEEP="1h", WALJET_RETENTION__INTERVAL="200ms")
+@pytest.mark.parametrize("cleaner", ["relay", "command"])
+def test_the_row_of_a_long_transaction_stays_as_long_as_its_event(shop: Installation, cleaner: str) -> None:
+    shop.variables |= {"WALJET_RETENTION__MODE": "delete", "WALJET_RETENTION__KEEP": "1h"}
+    serve = lead(shop, WALJET_RETENTION__INTERVAL="200ms" if cleaner == "relay" else "1h")
     shop.place(3)
     shop.wait_for_rows("waljet.journal_page WHERE last_sequence = 3", 1)
     # The events were committed an hour before they were stored. Only the last row is much older than that.
@@ -125,8 +127,27 @@ def test_the_row_of_a_long_transaction_stays_as_long_as_its_event(shop: Installa
     )
     # With a slot, only a new event brings a snapshot that shows the changed rows.
     shop.place(1)
-    wait_for("the clean-up", lambda: not shop.count("outbox WHERE seq = 3"))
+
+    def is_cleaned_up() -> bool:
+        if cleaner == "command":
+            shop.waljet("retention", "--yes", beside=serve)
+        return not shop.count("outbox WHERE seq = 3")
+
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 4 AND snapshot IS NOT NULL", 1)
+    wait_for("the clean-up", is_cleaned_up)
     assert shop.sql("SELECT seq FROM outbox ORDER BY seq") == [(1,), (2,), (4,)]
+
+
+def test_the_command_removes_old_events_with_their_rows(shop: Installation) -> None:
+    shop.variables["WALJET_RETENTION__KEEP"] = "0s"
+    serve = lead(shop, WALJET_RETENTION__INTERVAL="1h")
+    shop.place(10)
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 10 AND snapshot IS NOT NULL", 1)
+    dry_run = shop.waljet("retention")
+    assert "a running relay removes them automatically" in dry_run, "another machine uses the settings of the process"
+    assert "would remove nothing" not in dry_run
+    wait_for("the clean-up", lambda: shop.waljet("retention", "--yes", beside=serve) and not shop.count("outbox"))
+    assert shop.count("waljet.journal_page") == 0
 
 
 def test_events_that_have_expired_before_the_first_target_are_no_gap(shop: Installation) -> None:

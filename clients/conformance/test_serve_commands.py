@@ -185,7 +185,7 @@ def test_each_command_gives_the_same_result_beside_the_process_elsewhere_and_wit
     assert all(near[member] == far[member] for member in ("ready", "events", "parts", "given_up"))
     assert without(OF_PROCESS, near["problems"]) == without(OF_PROCESS, far["problems"]) != []
     assert [call(shop, "status --probe live", place)[0] for place in (serve, None)] == [0, 3]
-    for line in "tail", "seek --time 1h", "replay --since 1h --yes":
+    for line in "tail", "seek --time 1h", "replay --since 1h --yes", "retention --yes":
         assert "needs the built-in NATS server" in call(shop, line)[1]
     stored = str(shop.sql("SELECT settings, state FROM waljet.installation, waljet.store_lease"))
     assert not any(secret in stored for secret in ("s3cret", MASTER_KEY, *re.findall(r"\w{32}", serve.nats_url())))

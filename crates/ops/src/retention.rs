@@ -8,7 +8,7 @@ use waljet_fault::{Fault, command};
 use waljet_job::halt;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
-use waljet_postgres::{CleanUpLock, Cleaner, slot, timeline_start};
+use waljet_postgres::{CleanUp, CleanUpLock, Cleaner, slot, timeline_start};
 use waljet_relay::error::RETENTION;
 use waljet_relay::journal;
 use waljet_relay::readers::Readers;
@@ -62,16 +62,30 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         }
         let (dead, mut all, mut remarks) = (dead_letter_ids(relay).await?, Vec::new(), Vec::new());
         let last = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
-        let lock =
-            match Box::pin(check_broker(relay, &checkpoint)).await.and(check_readers(relay, &checkpoint, effect).await)
-            {
-                Err(fault) if !effect.is_confirmed() => {
-                    remarks.push(format!("--yes would remove nothing now: {}", fault.summary()));
-                    CleanUpLock::default()
-                }
-                checked => checked?,
-            };
+        let checked = async {
+            // A dry run may be on another machine than the built-in server.
+            if effect.is_confirmed() || !relay.has_own_broker {
+                check_broker(relay, &checkpoint).await?;
+            }
+            check_readers(relay, &checkpoint, effect).await
+        };
+        let lock = match checked.await {
+            Err(fault) if !effect.is_confirmed() => {
+                remarks.push(format!("--yes would remove nothing now: {}", fault.summary()));
+                CleanUpLock::default()
+            }
+            checked => checked?,
+        };
         let round = async {
+            // As in the relay's rounds, events expire first, and the kept ones keep their rows.
+            let until = if effect.is_confirmed() {
+                if let Err(fault) = journal::expire(relay, last).await {
+                    remarks.push(format!("warning: old events stay in the stream: {}", why_unread(&fault)));
+                }
+                journal::before_kept_rows(relay, last).await?
+            } else {
+                None
+            };
             for (index, (table, name)) in tables.into_iter().enumerate() {
                 let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead) else {
                     remarks.push(format!(
@@ -79,6 +93,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
                     ));
                     continue;
                 };
+                let clean_up = CleanUp { until, ..clean_up };
                 let estimate = cleaner.estimate(&clean_up).await?;
                 let (deleted, partitions) = match created.get(index).cloned() {
                     Some(partitions_created) => {

@@ -132,7 +132,11 @@ pub fn trim(config: &RelayOptions, last: u64) -> Call<'_, Result<bool, Fault>> {
 
 /// With `retention.stream`, removes the events that are older than `retention.keep` from the journal and the stream, up
 /// to the sequence `last`.
-pub(crate) async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault> {
+///
+/// # Errors
+///
+/// Any fault of a server.
+pub async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault> {
     let Some(journal) = table(config, None).filter(|_| config.retention.stream) else { return Ok(()) };
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
@@ -143,7 +147,11 @@ pub(crate) async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault
 ///
 /// Rows are not written in the order of their commits. Removing them by their own age would leave holes among the oldest
 /// events, at which a new consumer stops.
-pub(crate) async fn before_kept_rows(config: &RelayOptions, last: u64) -> Result<Option<Timestamp>, Fault> {
+///
+/// # Errors
+///
+/// The journal cannot be read.
+pub async fn before_kept_rows(config: &RelayOptions, last: u64) -> Result<Option<Timestamp>, Fault> {
     let Some(journal) = table(config, None).filter(|_| config.retention.stream) else { return Ok(None) };
     let Some(head) = usable_head(&journal).await?.filter(|head| head.floor <= last) else { return Ok(None) };
     let first = journal.pages(head.floor, 0).await?.first().and_then(|page| page.oldest_row_at.or(page.stored_at));

@@ -342,7 +342,9 @@ impl Command {
         match self {
             Self::Status(_) | Self::Trace(_) | Self::Wait(_) | Self::DeadLetters(_) => OfServe::Settings,
             Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) => OfServe::Settings,
-            Self::Init(_) | Self::Check(_) | Self::Slot(_) | Self::Retention(_) => OfServe::Source,
+            Self::Init(_) | Self::Check(_) | Self::Slot(_) => OfServe::Source,
+            Self::Retention(args) if args.yes => OfServe::Store("retention --yes"),
+            Self::Retention(_) => OfServe::Settings,
             Self::Tail(_) => OfServe::Store("tail"),
             Self::Seek(_) => OfServe::Store("seek"),
             Self::Route(_) => OfServe::Store("route"),
