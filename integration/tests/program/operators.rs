@@ -169,7 +169,9 @@ async fn a_stop_that_leaves_events_unconfirmed_says_so_and_the_next_start_brings
     let mut rig = newest().await?;
     rig.set("shutdown.drain_timeout", "200ms")?;
     rig.up().await?;
-    works(&rig).await?;
+    insert(&rig, 1..=3).await?;
+    // The broker stores an event before it acknowledges it. If it froze in between, these would be pending, too.
+    rig.settle(LIMIT).await?;
     rig.nats.freeze().await?;
     insert(&rig, 4..=10).await?;
     let pending = async || Ok::<_, anyhow::Error>(status(&rig).await?["window"]["events"] == 7);
