@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use waljet_integration::{LIMIT, commit_singly, confirmed, newest, oldest, status};
+use waljet_integration::{LIMIT, commit_singly, confirmed, newest, oldest, status, until_true};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::stored;
@@ -22,6 +22,10 @@ async fn prompt_shutdowns(mut rig: Rig) -> Result<()> {
     commit_singly(&client, 50).await?;
     let pending = async || Ok::<_, anyhow::Error>(status(&rig).await?["window"]["events"] == 50);
     wait_for("50 events in the window", LIMIT, pending).await?;
+    // The relay may have passed WAL before these events, which it reports only after its next checkpoint.
+    let passed = status(&rig).await?["source"]["confirmed_lsn"].as_str().context("nothing was confirmed")?.to_owned();
+    until_true(&rig, &format!("EXISTS (SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn >= '{passed}')"))
+        .await?;
     let before = confirmed(&client).await?;
     rig.postgres.stop_fast().await.context("with pending events")?;
     rig.postgres.start_again().await?;
