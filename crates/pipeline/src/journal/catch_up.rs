@@ -31,7 +31,7 @@ impl Recorder {
             self.follow_removals(now).await?;
         }
         if let Some(holes) = self.holes.borrow().clone().filter(|holes| holes.last_sequence > head.end) {
-            return Err(holes.into_fault());
+            return Err(holes.into_fault_of_catch_up());
         }
         self.write_up_to(state.last).await?;
         Ok(self.journal.head().await?.map(|head| (&*self.journal, head)))

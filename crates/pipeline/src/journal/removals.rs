@@ -41,11 +41,10 @@ pub struct Holes {
 impl Holes {
     pub(super) fn of(stream: &str, ranges: &[RangeInclusive<u64>]) -> Option<Self> {
         let (first_sequence, last_sequence) = (*ranges.first()?.start(), *ranges.last()?.end());
-        let name = shell_word(stream);
         let hint = format!(
-            "if they were removed on purpose, start the relay once as: {AcceptGap}; otherwise replace the stream, which \
-             loses all messages without a row, and its durable consumers (nats consumer ls {name}): stop the relay, \
-             and run: nats stream rm {name} && {Init} && {CatchUp}"
+            "if they were removed on purpose, and there is no other gap, start the relay once as: {AcceptGap}; \
+             otherwise {}",
+            how_to_replace(stream)
         );
         let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
         Some(Self { stream: stream.to_owned(), events, first_sequence, last_sequence, hint, sequences })
@@ -53,6 +52,11 @@ impl Holes {
 
     pub(super) fn into_fault(self) -> Fault {
         Fault::new(JOURNAL, self.describe()).hint(self.hint)
+    }
+
+    /// A catch-up has another gap. `--accept-gap` would give up the events of that one, and leave the holes.
+    pub(super) fn into_fault_of_catch_up(self) -> Fault {
+        Self { hint: how_to_replace(&self.stream), ..self }.into_fault()
     }
 
     /// Returns whether a source that resumes at a position sends one of the last missing events again.
@@ -73,6 +77,14 @@ impl Holes {
              has lost them in a restart, or somebody has removed them while the relay was not connected"
         )
     }
+}
+
+fn how_to_replace(stream: &str) -> String {
+    let name = shell_word(stream);
+    format!(
+        "replace the stream, which loses all messages without a row, and its durable consumers (nats consumer ls \
+         {name}): stop the relay, and run: nats stream rm {name} && {Init} && {CatchUp}"
+    )
 }
 
 /// Looks for holes, also for those that no relay has seen yet. It changes nothing.

@@ -13,9 +13,9 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
-use waljet_pipeline::error::CATCH_UP_BLIND;
+use waljet_pipeline::error::{CATCH_UP_BLIND, JOURNAL};
 use waljet_pipeline::gap::{self, SlotView};
-use waljet_pipeline::journal::{Boundary, Consent, Recorder, Refill, trim};
+use waljet_pipeline::journal::{Boundary, Consent, Holes, Recorder, Refill, accept_holes, find_holes, trim};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Policy, after_lost_checkpoint};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Repair, SourceFaults,
@@ -27,8 +27,9 @@ use crate::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 70;
 
-/// Seeds with rare histories. In the first two, a restored store has a dead letter that was reported as lost.
-const RARE_SEEDS: [u64; 3] = [6589, 8100, 8871];
+/// Seeds with rare histories. In the first two, a restored store has a dead letter that was reported as lost. In
+/// the last two, a restored journal has forgotten why sequences are empty.
+const RARE_SEEDS: [u64; 5] = [6589, 8100, 8871, 125, 957];
 
 /// How many backups are kept. The stream's age limit is longer than the age of the oldest.
 const BACKUPS: usize = 3;
@@ -130,8 +131,8 @@ impl World {
         let keep = Duration::from_secs([0, 5, 30, 1_000][random.usize(..4)]);
         let in_database = checkpoints.in_database();
         let log = vec![format!(
-            "{fence:?}; in the database: checkpoint {in_database}, letters {letters_in_database}, journal \
-             {has_journal}; rows stay {keep:?}"
+            "seed {seed}; {fence:?}; in the database: checkpoint {in_database}, letters {letters_in_database}, \
+             journal {has_journal}; rows stay {keep:?}"
         )];
         let (without_row, reported) = (HashSet::new(), HashSet::new());
         let (backups, is_blind) = (Vec::new(), false);
@@ -186,9 +187,33 @@ impl World {
             ended = pipeline.run(stopped) => ended.err(),
             () = meanwhile => None,
         };
-        let Some(gap) = gap else { return false };
+        let Some(gap) = gap else { return self.accept_holes().await };
         self.catch_up(gap).await;
         true
+    }
+
+    async fn holes(&self) -> Option<Holes> {
+        find_holes(self.servers.journal.as_ref()?, &self.servers.broker, Timestamp(0)).await.unwrap()
+    }
+
+    /// A refill leaves the sequences of deleted rows empty. A journal from before that refill takes them for holes, and
+    /// the relay waits for the operator. The answer excuses no event: its loss has to be reported by an earlier gap.
+    async fn accept_holes(&mut self) -> bool {
+        let (Some(holes), Some(journal)) = (self.holes().await, &self.servers.journal) else { return false };
+        self.log.push(format!("accepted: {}", holes.describe()));
+        accept_holes(journal, holes).await.unwrap();
+        true
+    }
+
+    /// Follows the hint of a catch-up that has stopped at holes.
+    async fn replace_stream(&mut self, fault: &Fault) {
+        let hint = fault.hint.as_deref().unwrap_or_default();
+        assert!(hint.contains("nats stream rm") && !hint.contains("--accept-gap"), "{hint}\n{}", self.log.join("\n"));
+        self.log.push(format!("the stream is replaced: {}", fault.message));
+        self.reported.extend(self.servers.database.deleted_rows());
+        self.servers.broker.recreate(0);
+        self.backups.clear();
+        Box::pin(self.refill()).await;
     }
 
     /// The next relay tries again if the time is too short, or the broker has lost something.
@@ -221,6 +246,9 @@ impl World {
                 Ok(Err(fault)) if fault.code == CATCH_UP_BLIND => {
                     self.is_blind = true;
                     return;
+                }
+                Ok(Err(fault)) if fault.code == JOURNAL && self.holes().await.is_some() => {
+                    self.replace_stream(&fault).await;
                 }
                 Ok(Err(fault)) => {
                     self.log.push(format!("the catch-up failed: {fault:?}"));
