@@ -86,7 +86,7 @@ pub struct SourceStatus {
     /// The position up to which WAL was received.
     #[serde(serialize_with = "as_text")]
     pub received_lsn: Option<Lsn>,
-    /// The position up to which everything is stored, as reported to PostgreSQL.
+    /// The position up to which everything is stored. PostgreSQL is told when the checkpoint has it.
     #[serde(serialize_with = "as_text")]
     pub confirmed_lsn: Option<Lsn>,
 }

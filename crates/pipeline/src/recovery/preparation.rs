@@ -14,8 +14,8 @@ use crate::broker_view::Comparison;
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
 use crate::journal::Recorder;
 use crate::{
-    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, KnownRows, Replace, StreamMark, Visible,
-    gap, gap_text,
+    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, KnownRows, Replace, StoredEvent, StreamMark,
+    Visible, gap, gap_text,
 };
 
 /// Both servers at the start of a recovery.
@@ -138,14 +138,25 @@ impl Situation {
         });
         let mut stream = self.compared.as_ref().map(|compared| compared.now.clone());
         // An event from before a move does not make the stream that of another database.
-        if let (Some(StreamMark { created, event, .. }), Some(seen)) = (&mut stream, &self.seen) {
-            let has_followed = self.terms.has_own_broker || self.has_moved() && seen.created == *created;
+        if let Some(StreamMark { created, event, .. }) = &mut stream {
             event.take_if(|last| {
-                last.position.history.system_id != server.history.system_id
-                    && (has_followed || seen.includes(created, *last))
+                last.position.history.system_id != server.history.system_id && self.is_own_event(created, *last)
             });
         }
         plan(&self.found, stream.as_ref(), self.loss().is_some(), of_store, self.terms.policy)
+    }
+
+    /// Returns whether this installation has stored an event of the stream with this creation time.
+    fn is_own_event(&self, created: &str, event: StoredEvent) -> bool {
+        match (&self.seen, &self.stored) {
+            _ if self.terms.has_own_broker => true,
+            (Some(seen), _) => self.has_moved() && seen.created == created || seen.includes(created, event),
+            // The first checkpoint of an installation does not know the stream yet.
+            (None, Some(first)) => {
+                self.has_moved() && first.confirmed.history.system_id == event.position.history.system_id
+            }
+            (None, None) => false,
+        }
     }
 
     /// Returns the journal if its events need not be published again: the stream has them, or had them until they were

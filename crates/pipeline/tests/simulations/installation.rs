@@ -165,6 +165,14 @@ fn each_event_of_the_database_takes_effect_once_whatever_is_restored_or_lost() {
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures[..failures.len().min(4)].join("\n"));
 }
 
+/// These seeds have both sources with both kinds of brokers.
+#[test]
+fn a_database_may_move_before_its_checkpoint_knows_the_stream() {
+    for seed in [65, 227, 436, 502] {
+        assert_eq!(simulate(seed, None), Ok(()));
+    }
+}
+
 #[test]
 fn the_simulation_detects_each_mistake() {
     use Mistake::{BoundaryIgnoresWriters, CatchUpAsksOnlyTheStream, HolesAreIgnored, PositionPassesTheJournal};
