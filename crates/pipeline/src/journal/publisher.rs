@@ -29,8 +29,8 @@ pub(super) enum Step {
 pub(super) enum Interruption {
     /// A message was refused for good, was a duplicate, or got another sequence.
     NotStored,
-    /// The stream has a lower limit than it had, or a row has grown.
-    TooLarge(Fault),
+    /// The message of this sequence exceeds the stream's limit.
+    TooLarge(u64, Fault),
     /// A fault of a server.
     Fault(Fault),
 }
@@ -120,7 +120,8 @@ impl<'a, K: Sink> Publisher<'a, K> {
             Err(fault) if fault.action == Action::DeadLetter => {
                 let headers = message.headers.iter().filter(|(name, _)| *name != headers::FIRST_STORED).collect();
                 let shorter = Arc::new(OutboundMessage { headers, ..OutboundMessage::clone(message) });
-                self.sink.send(token, &shorter, Placement::ALONE).await.map_err(|fault| refused(message, fault))?;
+                let sent = self.sink.send(token, &shorter, Placement::ALONE).await;
+                sent.map_err(|fault| refused(generation.base + token + 1, message, fault))?;
             }
             sent => sent?,
         }
@@ -194,11 +195,11 @@ impl<'a, K: Sink> Publisher<'a, K> {
 }
 
 /// Explains why the sink has not even sent a message.
-fn refused(message: &OutboundMessage, cause: Fault) -> Interruption {
+fn refused(sequence: u64, message: &OutboundMessage, cause: Fault) -> Interruption {
     if cause.action != Action::DeadLetter {
         return Interruption::Fault(cause);
     }
     let hint = "raise max_payload of the server or max_msg_size of the stream, or shorten the event's row";
     let what = format!("event {:?} does not fit into the stream any more", &*message.id);
-    Interruption::TooLarge(Fault::new(REFILL, what).hint(hint).cause(cause))
+    Interruption::TooLarge(sequence, Fault::new(REFILL, what).hint(hint).cause(cause))
 }

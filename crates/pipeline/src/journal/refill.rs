@@ -156,12 +156,15 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             // If the first message is refused twice, it is at fault, and not a late message of an earlier try.
             let tries = refused.filter(|(sequence, _)| *sequence == state.last + 1).map_or(0, |(_, tries)| tries);
             let unstorable = (tries >= 2).then_some(state.last + 1);
+            // The limits of a built-in server never change, so only an edited row can exceed them. And an event that
+            // was only planned may never have fitted. The relay makes it a dead letter.
+            let needs_former_limit =
+                |sequence| terms.consent != Consent::OwnBroker && sequence <= head.end.max(terms.confirmed);
             match self.attempt((&head, &state), Attempt { terms, is_new, unstorable }, &mut refilled, on_progress).await
             {
                 Ok(ended) => return Ok(ended.map(|()| refilled)),
                 Err(Interruption::Fault(fault)) => return Err(fault),
-                // The limits of a built-in server never change, so only an edited row can exceed them.
-                Err(Interruption::TooLarge(fault)) if terms.consent != Consent::OwnBroker => return Err(fault),
+                Err(Interruption::TooLarge(sequence, fault)) if needs_former_limit(sequence) => return Err(fault),
                 Err(_) if unstorable.is_some() && tries > 2 => {
                     return Err(Fault::new(REFILL, format!("stream {:?} does not take the next message", state.name)));
                 }

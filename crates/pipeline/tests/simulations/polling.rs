@@ -267,3 +267,12 @@ fn the_writers_find_the_faults_of_the_usual_pollers_and_none_in_the_relay() {
     );
     assert!(runs < SEEDS || skips.min(reorders).min(loses + undone) > runs / 5, "the simulation sees too little");
 }
+
+/// In these seeds, a relay is interrupted after it has planned a sequence for an event that is too large.
+#[test]
+fn a_planned_event_that_has_never_fitted_holds_up_no_refill() {
+    for seed in [1911, 3857, 4705, 4757, 4933] {
+        let ([relay, ..], _) = simulate(seed);
+        assert_eq!(relay, Totals::default(), "repeat with WALJET_SIM_SEED={seed}");
+    }
+}
