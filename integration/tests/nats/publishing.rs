@@ -1,8 +1,10 @@
 //! Publishing: answers that do not come, and refusals in the middle of a pipeline.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{
-    CONFIRMED, END, LIMIT, broker, edit_stream, found, good, insert, newest, not_ready, position, rig, stored,
+    CONFIRMED, END, LIMIT, broker, edit_stream, found, good, insert, newest, not_ready, position, rig, status, stored,
 };
 use waljet_testbed::{JetStream, Rig, STREAM, connect, wait_for};
 
@@ -17,7 +19,13 @@ async fn a_subscriber_on_the_subject_is_not_taken_for_the_stream() -> Result<()>
     let silent = async_nats::connect(rig.nats.url()).await?;
     let _messages = silent.subscribe("outbox.>").await?;
     silent.flush().await?;
-    broker(&rig).await?.delete_stream(STREAM).await?;
+    // The relay also checks its stream every 3 s, and that check must not come before the timeout. So the stream is
+    // deleted just after a check, which is what brings a changed setting into the status.
+    let broker = broker(&rig).await?;
+    edit_stream(&rig.nats.url(), |config| config.duplicate_window = Duration::from_secs(300)).await?;
+    let is_checked = async || anyhow::Ok(status(&rig).await?["nats"]["duplicate_window_seconds"] == 300);
+    wait_for("a check of the stream", LIMIT, is_checked).await?;
+    broker.delete_stream(STREAM).await?;
     insert(&rig, 4..=4).await?;
     let pending = position(&rig, END).await?;
     insert(&rig, 5..=6).await?;
