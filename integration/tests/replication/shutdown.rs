@@ -55,6 +55,13 @@ async fn the_last_position(mut rig: Rig) -> Result<()> {
     commit_singly(&client, 100).await?;
     let end: i64 = client.query_one("SELECT (pg_current_wal_lsn() - '0/0')::bigint", &[]).await?.get(0);
     stored(&rig, 100).await?;
+    // The last event can be stored before its commit arrives, and `end` may include a checkpoint after that commit.
+    wait_for("the relay to have received the last position", LIMIT, async || {
+        let received = status(&rig).await?["source"]["received_lsn"].as_str().unwrap_or("0/0").to_owned();
+        let row = client.query_one("SELECT ($1::text::pg_lsn - '0/0')::bigint", &[&received]).await?;
+        anyhow::Ok(row.try_get::<_, i64>(0)? >= end)
+    })
+    .await?;
     let (exit, _) = rig.relay()?.terminate(LIMIT)?;
     ensure!(exit.success(), "{exit}: {}", rig.log());
     ensure!(confirmed(&client).await? >= end, "the last position was not confirmed");
