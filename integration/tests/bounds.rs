@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use waljet_integration::{confirmed, newest, options, status, unrelated_wal, walsender};
+use anyhow::{Context, Result, ensure};
+use waljet_integration::{confirmed, newest, options, position, status, unrelated_wal, walsender};
 use waljet_testbed::{
     Direction, Mode, Pair, Proxy, Rig, Workload, WorkloadOptions, connect, large_transaction, wait_for,
 };
@@ -50,12 +50,14 @@ async fn a_broker_that_is_frozen_costs_neither_the_replication_connection_nor_an
     let reason = rig.not_ready(LIMIT).await?;
     println!("not ready after {:?}: {}", start.elapsed(), reason.trim());
     ensure!(reason.starts_with("sink: ") && reason.contains(&rig.nats.port().to_string()), "{reason}");
-    let held = confirmed(&client).await?;
+    // The slot follows the relay's position only after the next checkpoint, so it may still move up to there.
+    let passed = status(&rig).await?["source"]["confirmed_lsn"].as_str().context("nothing was confirmed")?.to_owned();
+    let held = position(&rig, &format!("'{passed}'::pg_lsn")).await?;
     while start.elapsed() < frozen_for {
         // The time is the condition here: nothing may happen in it.
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!(walsender(&client).await?, pid, "after {:?}: {}", start.elapsed(), rig.log());
-        assert_eq!(confirmed(&client).await?, held, "after {:?}", start.elapsed());
+        ensure!(confirmed(&client).await? <= held, "the slot is past {passed} after {:?}", start.elapsed());
         let answer = rig.get("/readyz").await?;
         ensure!(answer.status == 503, "ready after {:?}", start.elapsed());
     }
