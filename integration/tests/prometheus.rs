@@ -73,9 +73,10 @@ async fn a_prometheus_that_scrapes_a_relay_can_evaluate_alerts_and_dashboard() -
     })?;
     let (ask, port) =
         (|port, path: &str| -> Result<Value> { Ok(serde_json::from_str(&http_get(port, path)?.body)?) }, port.port());
-    // Rates need at least two scrapes.
+    // Rates need at least two scrapes. The rules can be evaluated twice before the second one has ended.
+    let evaluations = encoded("count_over_time(slot:waljet_ready:max[1m]) and on () rate(waljet_events_total[1m])");
     wait_for("Prometheus to have made all of its rules", LIMIT, async || {
-        let answer = ask(port, "/api/v1/query?query=count_over_time(slot%3Awaljet_ready%3Amax%5B1m%5D)")?;
+        let answer = ask(port, &format!("/api/v1/query?query={evaluations}"))?;
         let rules = ask(port, "/api/v1/rules")?.to_string();
         ensure!(!rules.contains("\"health\":\"err\"") && !rules.contains("\"health\":\"unknown\""), "{rules}");
         Ok::<_, anyhow::Error>(answer["data"]["result"][0]["value"][1].as_str().is_some_and(|count| count != "1"))
