@@ -1,7 +1,5 @@
 //! A stream that has lost events: the consumer says so, and continues only if the gap is accepted.
 
-use std::future::pending;
-
 use anyhow::{Context, Result, bail, ensure};
 use waljet_consumer::error::{Code, EVENTS_EXPIRED, STREAM_RECREATED, STREAM_WENT_BACK};
 use waljet_consumer::{Consumer, Database};
@@ -64,13 +62,10 @@ async fn lost_events_are_reported_and_never_skipped_in_silence() -> Result<()> {
         world.effects(40).await?;
         world.jetstream.delete_stream(STREAM).await?;
         world.create_stream().await?;
-        world.publish(4).await?;
-        pending::<Result<()>>().await
+        world.publish(4).await
     };
-    tokio::select! {
-        ended = ended(consumer, STREAM_RECREATED) => drop(ended?),
-        failed = recreate => failed?,
-    }
+    // The consumer may end as soon as the stream is deleted, but the next one needs the new stream and its events.
+    tokio::try_join!(ended(consumer, STREAM_RECREATED), recreate)?;
     let id = gap(world.consumer().await?, STREAM_RECREATED).await?;
     effects(&world, world.consumer().await?.accept_gap(id), 44).await?;
 
