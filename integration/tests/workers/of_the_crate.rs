@@ -52,7 +52,11 @@ async fn workers_share_the_events_through_crashes_and_only_a_failing_aggregate_w
         }
         shop.until("(SELECT count(*) FROM effect) = 19 * 30 + 1").await?;
         shop.until("(SELECT count(*) = 29 AND count(*) FILTER (WHERE dead) = 1 FROM waljet.consumer_event)").await?;
-        let listed = shop.run(&["dead-letters", "show", "1", "--consumer", "billing"]).await?;
+        // An insert that a crash has rolled back has used up its numbers, so the dead letter need not be number 1.
+        let client = waljet_testbed::connect(&shop.rig.postgres.url()).await?;
+        let dead = "SELECT number::text FROM waljet.consumer_event WHERE dead";
+        let letter: String = client.query_one(dead, &[]).await?.try_get(0)?;
+        let listed = shop.run(&["dead-letters", "show", letter.as_str(), "--consumer", "billing"]).await?;
         ensure!(listed.contains("there is no such customer"), "{listed}");
         is_broken.store(false, Relaxed);
         shop.run(&["dead-letters", "retry", "--all", "--yes", "--consumer", "billing"]).await?;
