@@ -33,6 +33,9 @@ async fn types_count_from_their_declaration_and_wait_for_a_worker_until_they_are
     shop.dispatcher.start_again()?;
 
     old.asking(shop.until("(SELECT count(*) = 4 FROM waljet.consumer_event)")).await?;
+    // The status and the metrics show a copy of the owner's report, which is taken only about once a second.
+    let is_reported = |billing: &Value| billing["unserved_types"].to_string().contains("order.paid");
+    old.asking(shop.until_status("billing", is_reported)).await?;
     let metrics = shop.get("/metrics")?.body;
     ensure!(metrics.lines().any(|line| line.contains("type=\"order.paid\"") && line.ends_with(" 1")), "{metrics}");
     let listed: Value = serde_json::from_str(&old.asking(run_cli(&shop.rig, &["consumers", "--json"])).await?.out)?;
