@@ -128,9 +128,11 @@ async fn without_a_store_for_dead_letters_the_event_waits_and_readiness_says_why
         ("BEGIN; LOCK TABLE waljet.dead_letter", "[dead-letters-unavailable]", "COMMIT"),
     ] {
         let before = rig.stored().await?;
-        let confirmed = waljet_integration::wal_end(&rig).await?;
         locked.batch_execute(hide).await?;
-        sql_on(&rig, REFUSED).await?;
+        // The relay may confirm any WAL before the event's commit, including that of the statement above.
+        let refused = format!("{REFUSED} RETURNING pg_current_wal_insert_lsn()::text");
+        let producer = waljet_testbed::connect(&rig.postgres.url()).await?;
+        let before_commit: String = producer.query_one(&refused, &[]).await?.try_get(0)?;
         other(&rig, u32::try_from(before)?).await?;
         let reason = not_ready(&rig, code, LIMIT).await?;
         ensure!(reason.contains("dead letters: "), "{reason}");
@@ -141,7 +143,7 @@ async fn without_a_store_for_dead_letters_the_event_waits_and_readiness_says_why
                 "SELECT FROM outbox, waljet.checkpoint WHERE NOT pg_visible_in_snapshot(xid, snapshot::pg_snapshot)";
             ensure!(locked.query(waiting, &[]).await?.len() >= 2, "it was confirmed");
         } else {
-            ensure!(waljet_integration::confirmed_at_most(&rig, &confirmed).await?, "it was confirmed");
+            ensure!(waljet_integration::confirmed_at_most(&rig, &before_commit).await?, "it was confirmed");
         }
         locked.batch_execute(show).await?;
         rig.ready().await?;
