@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use waljet_integration::{LIMIT, broker, newest, not_ready, sql_on, stored};
+use waljet_integration::{LIMIT, broker, newest, not_ready, sql_on, stored, until_true};
 use waljet_testbed::{Nats, NatsOptions, Pair, PortLease, Rig, STREAM};
 
 use super::{EVENT, count, database, says, shell};
@@ -68,6 +68,8 @@ async fn an_installation_in_the_database_of_pghost_is_kept_also_after_an_outage(
     sql_on(&rig, EVENT).await?;
     stored(&rig, 1).await.with_context(|| relay.log())?;
     prints(&relay, "environment PGHOST").await?;
+    // The clean-up needs a snapshot, which the first checkpoints may lack.
+    until_true(&rig, "SELECT snapshot IS NOT NULL FROM waljet.checkpoint").await?;
     relay.terminate(LIMIT)?;
     ensure!(count(&shop, TABLES).await? == 0);
     terminal.run(&format!("WALJET_POSTGRES__URL={} waljet retention --yes", rig.postgres.url())).map(drop)
