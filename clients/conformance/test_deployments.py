@@ -25,6 +25,8 @@ def stream_of(count: int, *kinds: str) -> list[Event]:
 def test_a_rolling_deployment_that_adds_a_type_loses_none_of_its_events(consumer: Consumer, program: Program) -> None:
     """With one attempt, an event that reached a worker without its handler would be a dead letter."""
     old = [consumer.start(program, kinds=["placed"], attempts=1) for _ in range(2)]
+    # A worker that is still starting has no handler for SIGTERM, and the first one has declared the types for both.
+    wait_for("both workers to ask", lambda: consumer.asking_workers() == 2)
     consumer.publish(*stream_of(50, "placed"))
     for worker in old:
         consumer.start(program, kinds=["placed", "shipped"], attempts=1)
