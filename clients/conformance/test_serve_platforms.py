@@ -56,7 +56,8 @@ def test_a_broken_server_is_replaced_beneath_the_running_command(shop: Installat
     [server] = serve.processes("nats-server")
     if fault == "emptied":
         for folder in serve.temporary.iterdir():
-            shutil.rmtree(folder)
+            # Once a file is missing, serve removes the others and creates new ones, which would make rmtree fail.
+            shutil.rmtree(folder.rename(shop.folder / f"removed-{folder.name}"))
     elif fault == "full":
         # Its writes fail as on a full disk, for which a test would need the right to mount one.
         resource.prlimit(server, resource.RLIMIT_FSIZE, (0, 0))
