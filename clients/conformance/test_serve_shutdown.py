@@ -152,11 +152,12 @@ def test_running_handlers_finish_and_no_process_is_left(
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapper", ['"$@" | cat', 'setsid --wait "$@"; true'])
 def test_a_subprocess_gets_no_signal_and_a_second_ctrl_c_ends_all(shop: Installation, wrapper: str) -> None:
-    worker = """
-import signal, subprocess
+    # An unbuffered print writes the end of the line separately, and the signal could come in between.
+    worker = r"""
+import os, signal, subprocess
 child = subprocess.Popen(["sleep", "600"])
-signal.signal(signal.SIGTERM, lambda *_: print("signalled"))
-print("started")
+signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"signalled\n"))
+os.write(1, b"started\n")
 print("the subprocess has ended with", child.wait())
 """
     with serving(shop, "sh", "-c", wrapper, "sh", sys.executable, "-uc", worker) as serve:
