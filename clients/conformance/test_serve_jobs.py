@@ -111,6 +111,8 @@ def test_an_event_that_ends_serve_at_each_start_becomes_a_dead_letter(
     shop: Installation, kills: str, deaths: int
 ) -> None:
     serve = lead(shop)
+    # Only this record tells the next dispatcher that it follows a crash. Without it, one more death is needed.
+    shop.wait_for_rows("waljet.consumer_dispatch WHERE handover ->> 'is_active' = 'true'", 1)
     publish(shop, "poisoned", 1, kills=kills)
     for _ in range(deaths):
         assert serve.wait() != 0
