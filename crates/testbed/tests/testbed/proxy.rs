@@ -1,7 +1,7 @@
 //! Tests of the proxy with an echo server.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -185,6 +185,11 @@ fn half_open_clients_receive_nothing_and_the_server_has_disconnected_them() {
     proxy.set(Mode::HalfOpen).unwrap();
     ends.recv_timeout(LIMIT).unwrap();
     let mut new = connect(&proxy);
+    // The kernel completes a connection before the proxy sees it. The proxy serves clients in their order, so it has
+    // taken `new` in this mode when it closes a later one.
+    let mut later = connect(&proxy);
+    later.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(answer(&mut later).unwrap(), "");
     for stream in [&mut old, &mut new] {
         stream.write_all(b"anybody?").unwrap();
         assert!(is_silent(stream));
