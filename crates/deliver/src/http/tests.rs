@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::oneshot;
 
 use super::{Client, Resolver, check_url};
 use crate::options::Access;
@@ -83,8 +84,17 @@ fn serve(listener: TcpListener) -> Arc<AtomicUsize> {
     accepted
 }
 
-#[tokio::test]
+/// While a blocking task runs, the paused clock stands still. So on a busy machine no connection grows old, and no
+/// lookup counts as slow.
+fn stop_clock() -> oneshot::Sender<()> {
+    let (running, ended) = oneshot::channel();
+    tokio::task::spawn_blocking(move || ended.blocking_recv());
+    running
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_address_that_was_checked_is_the_one_that_is_used() {
+    let _stopped = stop_clock();
     let hosts = Hosts::start().await;
     assert_eq!(hosts.failure("changing.test").await, None);
     assert_eq!(hosts.failure("changing.test").await, Some(Reason::AddressNotAllowed));
@@ -138,8 +148,9 @@ async fn an_address_that_is_remembered_is_checked_at_each_connection() {
     assert_eq!(hosts.accepted(), [3, 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_proxy_is_not_asked_for_a_host_that_is_known_to_be_forbidden() {
+    let _stopped = stop_clock();
     let mut hosts = Hosts::start().await;
     // The proxy is the operator's, so its own address needs no permission. It opens a tunnel and closes it.
     let access = Access { proxy: Some(format!("http://{BAD}:{}", hosts.port)), ..hosts.client.access.clone() };

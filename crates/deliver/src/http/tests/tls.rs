@@ -11,10 +11,11 @@ use rustls::server::ServerSessionMemoryCache;
 use rustls::{HandshakeKind, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
-use tokio::sync::{Barrier, oneshot};
+use tokio::sync::Barrier;
 use tokio_rustls::TlsAcceptor;
 use waljet_testbed::{Authority, Validity};
 
+use super::stop_clock;
 use crate::http::{Answer, Client, Resolver, most_requests};
 use crate::options::Access;
 use crate::rules::Reason;
@@ -98,13 +99,6 @@ fn client(trusted: &Authority) -> Client {
         ..Access::default()
     };
     Client::new(&access, Resolver { resolve: |_| Ok(vec![[127, 0, 0, 1].into()]), ..Resolver::SYSTEM }).unwrap()
-}
-
-/// While a blocking task runs, the paused clock stands still. So no connection grows old on a busy machine.
-fn stop_clock() -> oneshot::Sender<()> {
-    let (running, ended) = oneshot::channel();
-    tokio::task::spawn_blocking(move || ended.blocking_recv());
-    running
 }
 
 #[tokio::test(start_paused = true)]
