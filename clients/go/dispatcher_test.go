@@ -34,7 +34,9 @@ type stage struct {
 }
 
 func newStage(t *testing.T, options ...waljet.WorkerOption) *stage {
-	s := &stage{t: t, database: &fakeDatabase{}, log: &lines{}, conn: must(nats.Connect(os.Getenv("NATS_URL")))}
+	// By default the client gives up after 2 s, which a server on a busy machine can exceed.
+	conn := must(nats.Connect(os.Getenv("NATS_URL"), nats.Timeout(patience)))
+	s := &stage{t: t, database: &fakeDatabase{}, log: &lines{}, conn: conn}
 	t.Cleanup(s.conn.Close)
 	s.moveToNewSubject()
 	options = append(options, waljet.Logger(slog.New(slog.NewTextHandler(s.log, nil))))
