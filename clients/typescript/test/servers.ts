@@ -122,11 +122,13 @@ export async function startNats(port: number, settings = ""): Promise<Program> {
 export const connectNats = (port: number) => connect({ servers: `127.0.0.1:${port}`, reconnectTimeWait: 20 });
 
 async function startPostgres(): Promise<string> {
-  const [bin, folder, port] = [required("WALJET_PG_BIN"), join(scratch, "postgres"), await freePort()];
+  const [bin, folder] = [required("WALJET_PG_BIN"), join(scratch, "postgres")];
   // PostgreSQL refuses to run as root.
   const user = process.getuid?.() === 0 ? { uid: 65534, gid: 65534 } : {};
   const initdb = ["-D", folder, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync"];
   execFileSync(join(bin, "initdb"), initdb, { ...user, cwd: scratch });
+  // The port is chosen only now, because another process could take it during the seconds that initdb needs.
+  const port = await freePort();
   const settings = ["-h", "127.0.0.1", "-p", `${port}`, "-k", "", "-F", "--wal_level=logical"];
   start(join(bin, "postgres"), ["-D", folder, ...settings], user);
   const server = `postgresql://postgres@127.0.0.1:${port}`;
