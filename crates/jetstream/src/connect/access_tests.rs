@@ -30,7 +30,7 @@ async fn expect(options: &NatsOptions, expected: Outcome, what: &str) {
     let by_link = link::open(options, &[]).await.map(drop);
     let words = |came: &Result<(), Fault>| match came {
         Ok(()) => "let in".to_owned(),
-        Err(fault) => format!("{} {} ({:?})", fault.code, fault.message, fault.hint),
+        Err(fault) => format!("{} {} ({:?})", fault.code, fault.message, fault.hint.as_deref().map(without_clock)),
     };
     assert_eq!(words(&by_request), words(&by_link), "{what}");
     match (by_request, expected) {
@@ -44,6 +44,11 @@ async fn expect(options: &NatsOptions, expected: Outcome, what: &str) {
         }
         (found, expected) => panic!("{what}: expected {expected:?}, found {found:?}"),
     }
+}
+
+/// The hint at an expired certificate ends with the current time, which changes between two attempts.
+fn without_clock(hint: &str) -> &str {
+    hint.split_once("; it is ").map_or(hint, |(advice, _)| advice)
 }
 
 fn password(user: &str, password: &str) -> Auth {
