@@ -16,7 +16,7 @@ use super::origin::ValueOrigin;
 use super::resolve::{Effective, TABLES};
 use super::token;
 use super::value::{Value, table_text};
-use crate::secret::{Printable, has_split_url, port_of, printable_urls};
+use crate::secret::{Printable, has_split_url, port_of, url_groups};
 
 /// Ways to log in to NATS, of which one can be used.
 const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
@@ -316,8 +316,9 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
     if has_split_url(&urls) {
         faults.push(values.wrong("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
     } else {
-        for url in urls.iter().filter(|url| !is_nats_url(url)) {
-            let found = printable_urls(std::slice::from_ref(url)).concat();
+        for group in url_groups(&urls).into_iter().filter(|group| !group.iter().all(|url| is_nats_url(url))) {
+            let url = group.join(",");
+            let found = Printable::new(&url).shown;
             let what = format!("expected nats://host:4222 or tls://host:4222, found {found:?}");
             let fault = values.wrong("nats.url", &what);
             faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
@@ -554,7 +555,13 @@ mod tests {
 
     #[test]
     fn a_password_that_breaks_the_url_of_a_broker_is_reported_once_and_not_shown() {
-        for url in ["nats://u:hunter,2@h", "nats://u:12,hunter2@h", "nats://u:hunter/2@h:4222", "nats://h:hunter2"] {
+        for url in [
+            "nats://u:hunter,2@h",
+            "nats://u:12,hunter2@h",
+            "nats://u:hunter/2@h:4222",
+            "nats://h:hunter2",
+            "nats://u:7,hunter://2@h",
+        ] {
             let found = faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n[nats]\nurl = \"{url}\"\n"));
             assert_eq!(found.len(), 1, "{found:?}");
             assert!(!found[0].contains("hunter") && !found[0].contains("12"), "{found:?}");

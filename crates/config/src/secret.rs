@@ -6,8 +6,8 @@ mod url;
 
 use std::fmt;
 
-pub(crate) use url::port_of;
 pub use url::{Printable, has_split_url, printable_urls};
+pub(crate) use url::{port_of, url_groups};
 
 /// What is printed instead of a secret.
 pub const HIDDEN: &str = "<hidden>";

@@ -65,6 +65,16 @@ enum Scheme {
     Unknown,
 }
 
+impl Scheme {
+    fn named(name: &str) -> Self {
+        match name {
+            "postgres" | "postgresql" => Self::Postgres,
+            "nats" | "tls" | "ws" | "wss" | "http" | "https" => Self::Known,
+            _ => Self::Unknown,
+        }
+    }
+}
+
 /// What follows the scheme of a URL: `login@place?query`.
 struct Address<'a> {
     login: Option<&'a str>,
@@ -90,12 +100,7 @@ impl Printable {
         match text.split_once("://") {
             Some((scheme, rest)) if is_scheme(scheme.strip_prefix("jdbc:").unwrap_or(scheme)) => {
                 this.shown = format!("{scheme}://");
-                let scheme = match scheme.strip_prefix("jdbc:").unwrap_or(scheme) {
-                    "postgres" | "postgresql" => Scheme::Postgres,
-                    "nats" | "tls" | "ws" | "wss" | "http" | "https" => Scheme::Known,
-                    _ => Scheme::Unknown,
-                };
-                this.address(scheme, rest);
+                this.address(Scheme::named(scheme.strip_prefix("jdbc:").unwrap_or(scheme)), rest);
             }
             _ if text.contains('=')
                 && (!text.contains('@') || first.is_some_and(|name| kind(name) != Name::Unknown)) =>
@@ -265,7 +270,7 @@ fn value_end(value: &str) -> Option<usize> {
 /// Returns the URLs of a list as they may be printed. One with a comma in its password was split there, and is shown as
 /// one.
 pub fn printable_urls(urls: &[String]) -> Vec<String> {
-    groups(urls).into_iter().map(|group| Printable::new(&group.join(",")).shown).collect()
+    url_groups(urls).into_iter().map(|group| Printable::new(&group.join(",")).shown).collect()
 }
 
 /// Returns whether one of the URLs of a list was split at a comma of its password.
@@ -278,11 +283,11 @@ pub fn has_split_url(urls: &[String]) -> bool {
     })
 }
 
-/// Groups items that may be parts of one URL. Items without a scheme join the previous one: up to the last `@`, or all
-/// of them if there are options.
-fn groups(urls: &[String]) -> Vec<&[String]> {
+/// Groups items that may be parts of one URL. Items without a known scheme join the previous one: up to the last `@`,
+/// or all of them if there are options.
+pub(crate) fn url_groups(urls: &[String]) -> Vec<&[String]> {
     let mut groups = Vec::new();
-    for urls in urls.chunk_by(|_, next| !has_scheme(next)) {
+    for urls in urls.chunk_by(|_, next| !has_known_scheme(next)) {
         let last = urls.iter().rposition(|url| url.contains('@')).map_or(0, |last| last + 1);
         let (first, rest) =
             urls.split_at(if urls.iter().any(|url| url.contains(['?', '='])) { urls.len() } else { last });
@@ -294,6 +299,11 @@ fn groups(urls: &[String]) -> Vec<&[String]> {
 
 fn has_scheme(url: &str) -> bool {
     url.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
+}
+
+/// Any other scheme may be the rest of a password, as the `x` in `nats://app:7,x://y@host`.
+fn has_known_scheme(url: &str) -> bool {
+    url.split_once("://").is_some_and(|(scheme, _)| Scheme::named(scheme) != Scheme::Unknown)
 }
 
 fn is_scheme(text: &str) -> bool {
@@ -363,6 +373,7 @@ mod tests {
             assert_eq!(printable_urls(&urls(text)), ["nats://u:<hidden>@a:1", "b:2"]);
             assert!(has_split_url(&urls(text)), "{text}");
         }
+        assert_eq!(printable_urls(&urls("nats://u:7,x://y@a:1,b:2")), ["nats://u:<hidden>@a:1", "b:2"]);
         for text in ["nats://a:1,u:p@b:2", "nats://u:p@a:1,u:p@b:2", "a:1,b:2"] {
             assert!(!has_split_url(&urls(text)), "{text}");
         }
