@@ -406,6 +406,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::ReportJobs(owned, reports) => owned.report_jobs(tx, reports).await.map(done),
         Job::Release(owned) => owned.release(tx).await.map(done),
         Job::Issue(owned, position) => {
+            owned.register_dispatcher(tx).await?;
             owned.prepare_declaration(tx).await?;
             Issuer::begin(*owned, tx, *position).await.map(Reply::Issuer)
         }

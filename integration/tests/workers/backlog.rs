@@ -46,7 +46,7 @@ const WATCHER: &str = "CREATE ROLE watcher LOGIN PASSWORD 'secret'; GRANT USAGE 
 async fn with_rows(rig: Rig) -> Result<Shop> {
     let mut shop = Shop::open(rig).await?;
     sql_on(&shop.rig, "SELECT waljet.add_consumer('billing', '{order.*}')").await?;
-    shop.until("EXISTS (TABLE waljet.consumer_dispatch)").await?;
+    shop.until("EXISTS (SELECT FROM waljet.consumer_dispatch WHERE report IS NOT NULL)").await?;
     shop.dispatcher.kill()?;
     shop.until("NOT EXISTS (SELECT FROM pg_stat_activity WHERE usename = 'dispatcher')").await?;
     sql_on(&shop.rig, ROWS).await?;
@@ -158,6 +158,11 @@ async fn a_pause_that_cannot_work_is_refused_or_reported() -> Result<()> {
         UPDATE waljet.consumer_position SET backend = pg_backend_pid(), seen_at = now() + interval '1 h'";
     older_owner.batch_execute(takeover).await?;
     fails(rig, &["consumers", "pause", "billing"], 1, "consumer-not-confirmed").await?.hints(&["0.3.0"]);
+    ensure!(shop.run(&["consumers"]).await?.contains("its dispatcher has not confirmed that"));
+    // The first owner after an accepted gap starts events before its report removes the gap.
+    let accepted = "UPDATE waljet.consumer_dispatch SET gap = '7';
+        UPDATE waljet.consumer_declaration SET accepted_gaps = '{7}'";
+    sql_on(rig, accepted).await?;
     ensure!(shop.run(&["consumers"]).await?.contains("its dispatcher has not confirmed that"));
 
     sql_on(rig, "DELETE FROM waljet.consumer_declaration").await?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{LIMIT, newest, run_cli};
+use waljet_integration::{LIMIT, fails, newest, run_cli, sql_on};
 use waljet_testbed::{http_send, wait_for};
 
 use super::backlog::report;
@@ -172,4 +172,23 @@ async fn the_limit_of_moved_events_is_a_problem_once_it_holds_back_another_type(
         has_metric(&shop, "waljet_dispatch_move_limit_reached", "} 1").await
     };
     worker.asking(Box::pin(fill)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_waits_for_a_first_owner_that_has_read_the_declaration_without_it() -> Result<()> {
+    let mut shop = Shop::open(newest().await?).await?;
+    // The owner deletes from this table after it has read the declaration, and before its first report.
+    let block = "CREATE FUNCTION wait_for_test() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
+        CREATE TRIGGER wait_for_test BEFORE DELETE ON waljet.consumer_job EXECUTE FUNCTION wait_for_test();
+        SELECT pg_advisory_lock(1)";
+    let blocker = waljet_testbed::connect(&shop.rig.postgres.url()).await?;
+    blocker.batch_execute(block).await?;
+    sql_on(&shop.rig, "SELECT waljet.add_consumer('billing', '{order.*}')").await?;
+    shop.until("EXISTS (SELECT FROM pg_locks WHERE (classid, objid) = (0, 1) AND NOT granted)").await?;
+    // Its statement and its lease would end while the command waits. So this session holds the lease in its place.
+    shop.dispatcher.kill()?;
+    let hold = "UPDATE waljet.consumer_position SET backend = pg_backend_pid(), seen_at = now() + interval '1 h'";
+    blocker.batch_execute(hold).await?;
+    fails(&shop.rig, &["consumers", "pause", "billing"], 1, "consumer-not-confirmed").await.map(drop)
 }

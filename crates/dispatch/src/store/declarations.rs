@@ -120,8 +120,8 @@ impl ConsumerTables {
         let (is_owned, lease) = (is_owned(), CONSUMER_LEASE.as_secs());
         let sql = format!(
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
-                CASE WHEN {is_owned} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
-                d.declared_at >= now() - {lease} * interval '1 s' AS is_just_declared,
+                CASE WHEN {is_owned} AND (s.gap IS NULL OR s.gap = ANY (d.accepted_gaps)) THEN s.workers END AS workers,
+                s.unserved, d.declared_at >= now() - {lease} * interval '1 s' AS is_just_declared,
                 (NOT ({is_owned}) AND p.seen_at >= now() - interval '1 s'
                     * CASE WHEN s.workers > 0 THEN {lease} ELSE {HANDOVER_SECONDS} END) IS TRUE AS is_between_owners,
                 {COPIED_AT} IS NOT NULL AS is_in_copy, {late_types} AS late_types,

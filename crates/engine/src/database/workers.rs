@@ -112,6 +112,15 @@ pub struct OwnerStatus {
 }
 
 impl Owned {
+    /// Shows that the owner is a dispatcher, before it reads the declaration. A command that changes the declaration,
+    /// such as a pause, waits for a confirmation only if it finds this row.
+    pub(crate) async fn register_dispatcher(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
+        let consumer = self.consumer;
+        let statement =
+            format!("INSERT INTO waljet.consumer_dispatch (consumer) VALUES ({consumer}) ON CONFLICT DO NOTHING");
+        tx.rows(&statement, &[]).await.map(drop)
+    }
+
     /// Prepares the query of [`Owned::declaration`] on the owner's connection. A consumer that wants only some events of
     /// an aggregate repeats it all the time, and planning would be most of its cost.
     pub(crate) async fn prepare_declaration(self, db: &mut dyn Connection) -> Result<(), SqlError> {

@@ -46,7 +46,8 @@ async fn dispatcher(servers: &Servers) -> Result<Program> {
         log: dir.join("dispatch.log"),
     })?;
     wait_for("the dispatcher", Duration::from_secs(30), async || {
-        let reports = servers.client.query("SELECT FROM waljet.consumer_dispatch", &[]).await?;
+        let reports =
+            servers.client.query("SELECT FROM waljet.consumer_dispatch WHERE report IS NOT NULL", &[]).await?;
         ensure!(!reports.is_empty(), "{}", dispatcher.log());
         Ok(true)
     })
