@@ -16,7 +16,7 @@ use super::origin::ValueOrigin;
 use super::resolve::{Effective, TABLES};
 use super::token;
 use super::value::{Value, table_text};
-use crate::secret::{Printable, has_split_url, port_of, url_groups};
+use crate::secret::{Printable, has_ambiguous_comma, has_split_url, port_of, printable_urls};
 
 /// Ways to log in to NATS, of which one can be used.
 const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
@@ -315,10 +315,12 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
     let encode = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
     if has_split_url(&urls) {
         faults.push(values.wrong("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
+    } else if has_ambiguous_comma(&urls) {
+        let what = "expected nats:// or tls:// after a comma, found another scheme or the rest of a password";
+        faults.push(values.wrong("nats.url", what).hint(encode));
     } else {
-        for group in url_groups(&urls).into_iter().filter(|group| !group.iter().all(|url| is_nats_url(url))) {
-            let url = group.join(",");
-            let found = Printable::new(&url).shown;
+        for url in urls.iter().filter(|url| !is_nats_url(url)) {
+            let found = printable_urls(std::slice::from_ref(url)).concat();
             let what = format!("expected nats://host:4222 or tls://host:4222, found {found:?}");
             let fault = values.wrong("nats.url", &what);
             faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
@@ -561,6 +563,8 @@ mod tests {
             "nats://u:hunter/2@h:4222",
             "nats://h:hunter2",
             "nats://u:7,hunter://2@h",
+            "nats://u:p@a,natss://u:hunter2==",
+            "nats://u:p@a,u:hunter2==",
         ] {
             let found = faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n[nats]\nurl = \"{url}\"\n"));
             assert_eq!(found.len(), 1, "{found:?}");

@@ -7,7 +7,7 @@ mod url;
 use std::fmt;
 
 pub use url::{Printable, has_split_url, printable_urls};
-pub(crate) use url::{port_of, url_groups};
+pub(crate) use url::{has_ambiguous_comma, port_of};
 
 /// What is printed instead of a secret.
 pub const HIDDEN: &str = "<hidden>";

@@ -270,7 +270,17 @@ fn value_end(value: &str) -> Option<usize> {
 /// Returns the URLs of a list as they may be printed. One with a comma in its password was split there, and is shown as
 /// one.
 pub fn printable_urls(urls: &[String]) -> Vec<String> {
-    url_groups(urls).into_iter().map(|group| Printable::new(&group.join(",")).shown).collect()
+    if has_ambiguous_comma(urls) {
+        return vec![HIDDEN.to_owned()];
+    }
+    groups(urls).into_iter().map(|group| Printable::new(&group.join(",")).shown).collect()
+}
+
+/// Returns whether an unknown scheme follows a comma. `nats://a:7,x://y@b` may be two URLs, or one with the password
+/// `7,x://y`, so none of it can be shown.
+pub(crate) fn has_ambiguous_comma(urls: &[String]) -> bool {
+    let mut later = urls.iter().skip(1).filter_map(|url| url.split_once("://"));
+    later.any(|(scheme, _)| is_scheme(scheme) && Scheme::named(scheme) == Scheme::Unknown)
 }
 
 /// Returns whether one of the URLs of a list was split at a comma of its password.
@@ -283,11 +293,11 @@ pub fn has_split_url(urls: &[String]) -> bool {
     })
 }
 
-/// Groups items that may be parts of one URL. Items without a known scheme join the previous one: up to the last `@`,
-/// or all of them if there are options.
-pub(crate) fn url_groups(urls: &[String]) -> Vec<&[String]> {
+/// Groups items that may be parts of one URL. Items without a scheme join the previous one: up to the last `@`, or all
+/// of them if there are options.
+fn groups(urls: &[String]) -> Vec<&[String]> {
     let mut groups = Vec::new();
-    for urls in urls.chunk_by(|_, next| !has_known_scheme(next)) {
+    for urls in urls.chunk_by(|_, next| !has_scheme(next)) {
         let last = urls.iter().rposition(|url| url.contains('@')).map_or(0, |last| last + 1);
         let (first, rest) =
             urls.split_at(if urls.iter().any(|url| url.contains(['?', '='])) { urls.len() } else { last });
@@ -299,11 +309,6 @@ pub(crate) fn url_groups(urls: &[String]) -> Vec<&[String]> {
 
 fn has_scheme(url: &str) -> bool {
     url.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
-}
-
-/// Any other scheme may be the rest of a password, as the `x` in `nats://app:7,x://y@host`.
-fn has_known_scheme(url: &str) -> bool {
-    url.split_once("://").is_some_and(|(scheme, _)| Scheme::named(scheme) != Scheme::Unknown)
 }
 
 fn is_scheme(text: &str) -> bool {
@@ -373,7 +378,9 @@ mod tests {
             assert_eq!(printable_urls(&urls(text)), ["nats://u:<hidden>@a:1", "b:2"]);
             assert!(has_split_url(&urls(text)), "{text}");
         }
-        assert_eq!(printable_urls(&urls("nats://u:7,x://y@a:1,b:2")), ["nats://u:<hidden>@a:1", "b:2"]);
+        for text in ["nats://u:7,x://y@a:1,b:2", "nats://u:p@a,natss://u:pw=="] {
+            assert_eq!(printable_urls(&urls(text)), [HIDDEN]);
+        }
         for text in ["nats://a:1,u:p@b:2", "nats://u:p@a:1,u:p@b:2", "a:1,b:2"] {
             assert!(!has_split_url(&urls(text)), "{text}");
         }
