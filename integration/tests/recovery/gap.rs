@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use waljet_integration::{
     LIMIT, broker, confirmed_lsn, fails, found, good, insert, newest, run_cli, run_ends, slot_free, sql_on, stored,
+    until_true,
 };
 use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, STREAM, connect};
 
@@ -40,6 +41,7 @@ async fn status_fails_from_the_loss_of_a_stream_until_the_catch_up() -> Result<(
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
+    until_true(&rig, "(SELECT gap IS NULL FROM waljet.checkpoint)").await?;
     rig.relay()?.terminate(LIMIT)?;
     assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
     Ok(())

@@ -43,6 +43,8 @@ async fn the_repair_of_a_lost_slot_fits_run_and_serve() -> Result<()> {
         events += 2;
         stored(&rig, events).await.with_context(|| repaired.log())?;
         rig.ready().await?;
+        // A catch-up is ready while it publishes. If it is stopped before its end, the next start needs it again.
+        until_true(&rig, "(SELECT gap IS NULL FROM waljet.checkpoint)").await?;
         repaired.terminate(LIMIT)?;
     }
     Ok(())
