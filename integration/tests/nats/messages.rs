@@ -211,6 +211,8 @@ async fn an_event_that_follows_a_repeated_id_closely_is_parked() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn in_a_batch_of_thousands_each_event_that_shares_an_id_is_a_dead_letter() -> Result<()> {
     let mut rig = newest().await?;
+    // After the default of two minutes, which a busy machine can need here, NATS would store a repeated id.
+    rig.set("nats.duplicate_window", "1h")?;
     let client = up(&mut rig).await?;
     let events = |tenant: &str, ids: &str| {
         format!(
