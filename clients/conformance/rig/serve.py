@@ -110,6 +110,8 @@ class Target(ThreadingHTTPServer):
 
 class _Request(BaseHTTPRequestHandler):
     server: Target
+    # This keeps connections open. The server starts their threads one after the other, which is slow on a busy machine.
+    protocol_version = "HTTP/1.1"
 
     def do_POST(self) -> None:
         length = int(self.headers["content-length"])
@@ -117,6 +119,7 @@ class _Request(BaseHTTPRequestHandler):
         if not is_down and len(body) == length:
             self.server.requests.append((dict(self.headers.items()), body))
         self.send_response(503 if is_down else 204)
+        self.send_header("content-length", "0")
         self.end_headers()
 
     def log_message(self, format: str, *values: object) -> None:
