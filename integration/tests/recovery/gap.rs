@@ -48,6 +48,18 @@ async fn status_fails_from_the_loss_of_a_stream_until_the_catch_up() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_slot_that_was_dropped_before_the_first_event_is_caught_up_as_the_hint_says() -> Result<()> {
+    let mut rig = delivered(0).await?;
+    sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+    insert(&rig, 1..=3).await?;
+    run_ends(&mut rig, 3, "slot-missing").await?.hints(&["waljet run --catch-up"]);
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    rig.ready().await?;
+    rig.settle(LIMIT).await?;
+    rig.compare().await?.check()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_was_dropped_after_events_were_stored_is_a_gap() -> Result<()> {
     let mut rig = delivered(3).await?;
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;

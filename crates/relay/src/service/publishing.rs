@@ -10,6 +10,7 @@ use waljet_jetstream::JetStreamSink;
 use waljet_job::error::ABORTED;
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::error::NOT_DRAINED;
+use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
 use waljet_postgres::SharedControl;
 
@@ -47,10 +48,12 @@ impl Service<'_> {
             "starting"
         );
         let control = relay.pipeline.source().control();
+        // With `--catch-up`, as with the setting, a slot that was lost before the first event is a gap.
+        let for_checks = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
         tokio::select! {
             biased;
             () = shutdown.draining() => return Err(unreached()),
-            checked = staying_alive(&relay.views, checked(config, control.clone())) => checked?,
+            checked = staying_alive(&relay.views, checked(&for_checks, control.clone())) => checked?,
         }
         if gap == Gap::Accept
             && let Err(fault) = Box::pin(journal::note_accepted(config, crate::gap::pending(config))).await
