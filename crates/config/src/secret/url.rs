@@ -193,7 +193,8 @@ impl Printable {
             let Some((value, end)) = value.and_then(|value| Some((value, value_end(value)?))) else {
                 return self.hide(rest);
             };
-            if self.in_secret && kind(name) == Name::Unknown {
+            // In `app:c2VjcmV0==`, what looks like a name is a login whose `@host` was forgotten.
+            if self.in_secret && kind(name) == Name::Unknown || !has_ports(name) {
                 return self.hide(rest);
             }
             self.option(name, &after[..after.len() - value.len()], &value[..end]);
