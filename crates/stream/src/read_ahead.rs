@@ -3,7 +3,7 @@
 //! A target that has been down asks for each of its waiting events when its turn comes. A query for each one would
 //! limit it to a few hundred events a second.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,11 +12,13 @@ use crate::Message;
 
 /// For so long a message may be used. Its row may be erased meanwhile.
 const LIFETIME: Duration = Duration::from_secs(3);
-/// The most sequences that are read together. Requests that are further apart do not count as a series.
+/// The most sequences that are read together. Requests that are over twice as far apart do not count as a series.
 const MOST_SEQUENCES: u64 = 256;
 /// The bytes that one reading should have, and those after which all earlier readings are dropped.
 const READING_BYTES: u64 = 256 << 10;
 const MOST_BYTES: u64 = 4 << 20;
+/// How many readings are remembered. Each aggregate that is far from the others is a series of its own.
+const REMEMBERED_READINGS: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
@@ -24,37 +26,67 @@ pub(crate) struct ReadAhead {
     /// When the first of them was read, and how many bytes were read since then.
     since: Option<Instant>,
     bytes: u64,
-    /// Where the last reading began, and how many sequences the next one of its series has.
-    last_start: u64,
-    next_length: u64,
+    /// Where the last readings began, the newest first, and how many sequences the next one of their series has.
+    readings: VecDeque<(u64, u64)>,
 }
 
 impl ReadAhead {
     /// Returns a message if it was read ahead.
     pub(crate) fn take(&mut self, sequence: u64) -> Option<Message> {
         if self.since.is_some_and(|since| since.elapsed() >= LIFETIME) {
-            *self = Self::default();
+            self.drop_messages();
         }
         self.messages.remove(&sequence)
     }
 
     /// Returns how many sequences to read from this one on. A request that is not part of a series costs only its own row.
     pub(crate) fn length_from(&self, sequence: u64) -> u64 {
-        let is_series = (1..=MOST_SEQUENCES).contains(&sequence.abs_diff(self.last_start));
-        if is_series { self.next_length.max(1) } else { 1 }
+        // The next request of a series comes after the end of its last reading.
+        let near = self.readings.iter().find(|(start, _)| sequence.abs_diff(*start) <= 2 * MOST_SEQUENCES);
+        near.filter(|(start, _)| *start != sequence).map_or(1, |(_, next_length)| (*next_length).max(1))
     }
 
     /// Keeps the messages of a reading that began at a sequence, and returns the message of that sequence.
     pub(crate) fn keep(&mut self, sequence: u64, messages: Vec<Message>) -> Option<Message> {
         if self.bytes > MOST_BYTES {
-            *self = Self::default();
+            self.drop_messages();
         }
         let (count, bytes) = (messages.len() as u64, messages.iter().map(Message::size).sum::<usize>() as u64);
-        self.last_start = sequence;
-        self.next_length = (count * READING_BYTES / bytes.max(1)).min(2 * count).min(MOST_SEQUENCES);
+        let next_length = (count * READING_BYTES / bytes.max(1)).min(2 * count).min(MOST_SEQUENCES);
+        self.readings.push_front((sequence, next_length));
+        self.readings.truncate(REMEMBERED_READINGS);
         self.bytes += bytes;
         self.since.get_or_insert_with(Instant::now);
         self.messages.extend(messages.into_iter().map(|message| (message.position.sequence, message)));
         self.messages.remove(&sequence)
+    }
+
+    fn drop_messages(&mut self) {
+        (self.messages, self.since, self.bytes) = (BTreeMap::new(), None, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{PackedHeaders, StreamPosition};
+
+    #[tokio::test(start_paused = true)]
+    async fn aggregates_that_are_far_apart_need_few_readings() {
+        let message = |sequence| {
+            let headers = PackedHeaders::new(&[("name", "value")]);
+            Message::new(StreamPosition::new(sequence, 1), "order".to_owned(), headers, Bytes::new())
+        };
+        let (mut read_ahead, mut readings) = (ReadAhead::default(), 0);
+        for sequence in (1..3000).step_by(10).flat_map(|first| [first, first + 10_000]) {
+            if read_ahead.take(sequence).is_none() {
+                let end = sequence + read_ahead.length_from(sequence);
+                assert!(read_ahead.keep(sequence, (sequence..end).map(message).collect()).is_some());
+                readings += 1;
+            }
+        }
+        assert!(readings < 60, "{readings} readings for 600 events");
     }
 }
