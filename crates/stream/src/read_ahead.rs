@@ -33,7 +33,11 @@ pub(crate) struct ReadAhead {
 impl ReadAhead {
     /// Returns a message if it was read ahead.
     pub(crate) fn take(&mut self, sequence: u64) -> Option<Message> {
-        if self.since.is_some_and(|since| since.elapsed() >= LIFETIME) {
+        let age = self.since.map(|since| since.elapsed()).unwrap_or_default();
+        // A pause ends all series, so that the probes of a target that is down read only their own rows.
+        if age >= 2 * LIFETIME {
+            *self = Self::default();
+        } else if age >= LIFETIME {
             self.drop_messages();
         }
         self.messages.remove(&sequence)
