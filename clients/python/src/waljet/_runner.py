@@ -104,11 +104,13 @@ class Runner:
         """If this process was blocked, the database's answers may be waiting unread. So only handlers are late."""
         now = time.monotonic()
         with self._lock:
-            late = [task for task in self._running if task.deadline <= now]
-            for task in [task for task in late if task.phase is Phase.HANDLER or not was_blocked]:
+            for task in list(self._running):
+                answer = task.abandon_if_late(now, only_in_handler=was_blocked)
+                if answer is None:
+                    continue
                 self._running.remove(task)
                 self._abandoned.add(task)
-                self._answers.append(task.abandon())
+                self._answers.append(answer)
                 if task in self._coroutines:
                     self._coroutines[task].cancel()
         self._fill()

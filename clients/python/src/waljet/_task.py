@@ -4,6 +4,7 @@ import asyncio
 import enum
 import logging
 import math
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -79,8 +80,10 @@ class Task:
     def __init__(self, consumer: Consumer, id: str, ticket: str, handler: Handler, events: list[Event]) -> None:
         self.id, self.handler = id, handler
         self.received_at = time.monotonic()
+        # It guards the next three. Otherwise the handler could be blamed for the deadline of the phase before it.
+        self._lock = threading.Lock()
         self.phase = Phase.CLAIM
-        self.deadline = math.inf
+        self._deadline = math.inf
         self.abandoned = False
         self._watch = _watch.Watch(consumer.loop)
         self._consumer, self._events = consumer, events
@@ -119,9 +122,12 @@ class Task:
         for event in self._events:
             event.is_stopping = True
 
-    def abandon(self) -> Answer:
+    def abandon_if_late(self, now: float, *, only_in_handler: bool) -> Answer | None:
         """Returns the answer for a task that has missed its deadline. If it goes on, it does not commit."""
-        self.abandoned = True
+        with self._lock:
+            if now < self._deadline or (only_in_handler and self.phase is not Phase.HANDLER):
+                return None
+            self.abandoned = True
         hint = self._hint_for_full_pool()
         self._watch.interrupt()
         too_long = f"ran for more than {self.handler.timeout:g} s"
@@ -142,10 +148,11 @@ class Task:
     async def _attempt_group(self) -> None:
         async with self._claim() as (tx, events):
             for event in events:
-                if self.abandoned:
-                    raise _Leave
-                self.deadline = time.monotonic() + self.handler.timeout
-                self._current = event
+                with self._lock:
+                    if self.abandoned:
+                        raise _Leave
+                    self._deadline = time.monotonic() + self.handler.timeout
+                    self._current = event
                 await in_context(copy_context(), self._call_in_group(event, tx))
             self._current = None
 
@@ -276,18 +283,19 @@ class Task:
 
     def _enter(self, phase: Phase) -> None:
         """Only the time in the handler counts against its limit."""
-        if self.abandoned:
-            raise _Leave
-        now = time.monotonic()
-        if self.phase is Phase.HANDLER:
-            self._time_left = self.deadline - now
-        if phase is Phase.HANDLER:
-            self.deadline = now + self._time_left
-        elif phase is Phase.COMMIT and self.handler.timeout > DATABASE_PATIENCE:
-            self.deadline = now + self.handler.timeout
-        else:
-            self.deadline = now + DATABASE_PATIENCE
-        self.phase = phase
+        with self._lock:
+            if self.abandoned:
+                raise _Leave
+            now = time.monotonic()
+            if self.phase is Phase.HANDLER:
+                self._time_left = self._deadline - now
+            if phase is Phase.HANDLER:
+                self._deadline = now + self._time_left
+            elif phase is Phase.COMMIT and self.handler.timeout > DATABASE_PATIENCE:
+                self._deadline = now + self.handler.timeout
+            else:
+                self._deadline = now + DATABASE_PATIENCE
+            self.phase = phase
 
     def _hint_for_full_pool(self) -> str:
         pool = self._consumer.database.pool_usage()
