@@ -151,6 +151,11 @@ func (a *attempt[Tx]) transact(ctx context.Context, work func([]Envelope, Tx) er
 	if err != nil {
 		return err
 	}
+	// The claim has succeeded just as the attempt was given up.
+	if ctx.Err() != nil {
+		tx.Rollback(nil)
+		return &claimError{ctx.Err()}
+	}
 	if len(events) > 0 {
 		if err := recovering(func() error { return work(events, tx.Tx()) }); err != nil {
 			return a.rollBack(tx, err)
@@ -239,7 +244,10 @@ func (a *attempt[Tx]) awaitDatabase(limit time.Duration, cause error) (stop func
 	a.awaited.Store(&cause)
 	timer := time.AfterFunc(limit, func() { a.giveUp(cause) })
 	return func() {
-		timer.Stop()
+		if !timer.Stop() {
+			// The timer's goroutine may not have ended the context yet.
+			a.giveUp(cause)
+		}
 		a.awaited.Store(nil)
 	}
 }
