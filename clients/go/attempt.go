@@ -129,8 +129,11 @@ func (a *attempt[Tx]) call(ctx context.Context, call Call[Tx], handle func(conte
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.handler.timeout)
 	defer cancel()
-	defer context.AfterFunc(ctx, func() { a.giveUp(a.causeOfDelay()) })()
+	stop := context.AfterFunc(ctx, func() { a.giveUp(a.causeOfDelay()) })
+	defer stop()
 	err := callWrapped(ctx, a.consumer.wrappers, call, handle)
+	// This comes before the check, so that no attempt is given up after it has passed the check.
+	stop()
 	if ctx.Err() != nil {
 		return a.causeOfDelay()
 	}

@@ -47,7 +47,7 @@ func TestNoHandlerRunsForATaskThatWasReturnedAtTheDeadlineOfItsClaim(t *testing.
 			c.perform(t.Context(), protocol.Task{Events: []protocol.Event{{ID: "1"}}}, func(a protocol.Answer) { answer = a })
 
 			expected := protocol.Returned
-			if hasRun {
+			if hasRun || delay < databasePatience {
 				expected = protocol.Done
 			}
 			if answer.Outcome != expected {
