@@ -1,7 +1,10 @@
 //! Finds free ports of this machine.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
+
+use tokio::net::TcpSocket;
 
 /// The default of `admin.listen`.
 pub(crate) const ADMIN_PORT: u16 = 9464;
@@ -28,6 +31,29 @@ pub(crate) fn reserve(port: u16) -> Option<TcpListener> {
     TcpListener::bind(address).ok().filter(|_| !answers)
 }
 
+/// A port for a server that this process starts. No other `waljet serve` chooses it while that server is down.
+pub(crate) struct HeldPort {
+    pub(crate) number: u16,
+    /// It is bound to the port, but does not listen.
+    _socket: Option<TcpSocket>,
+}
+
+impl HeldPort {
+    /// Takes the first port from `first` on that nobody uses or holds.
+    pub(crate) fn first_from(first: u16) -> Self {
+        candidates(first).find_map(|number| Self::take(number).ok()).unwrap_or(Self { number: first, _socket: None })
+    }
+
+    fn take(number: u16) -> io::Result<Self> {
+        let socket = TcpSocket::new_v4()?;
+        // In this order, the binding fails beside another holder, and a server can still listen beside this one.
+        socket.bind((Ipv4Addr::LOCALHOST, number).into())?;
+        socket.set_reuseaddr(true)?;
+        // Linux allows that. Where the socket would keep our own server out, the port is not held.
+        Ok(Self { number, _socket: reserve(number).is_some().then_some(socket) })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -35,5 +61,15 @@ mod tests {
     #[test]
     fn a_second_process_leaves_the_ports_of_deliverer_and_dispatcher_free() {
         assert_eq!(candidates(ADMIN_PORT).take(3).collect::<Vec<_>>(), [9464, 9467, 9468]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_held_port_is_chosen_by_nobody_else_before_and_after_its_server_runs() {
+        let held = HeldPort::first_from(30_000);
+        for _ in 0..2 {
+            assert_ne!(HeldPort::first_from(held.number).number, held.number);
+            assert!(TcpListener::bind((Ipv4Addr::LOCALHOST, held.number)).is_ok());
+        }
     }
 }

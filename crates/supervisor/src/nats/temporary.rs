@@ -22,6 +22,7 @@ use waljet_relay::assemble::RelayStatus;
 use super::symptoms::{Room, Symptoms};
 use crate::machine::child::Ending;
 use crate::machine::nats_server::{NatsServer, Place};
+use crate::machine::ports::HeldPort;
 use crate::machine::settings_file::{create_own, create_private};
 use crate::probes::Probes;
 
@@ -36,13 +37,13 @@ const USER: &str = "waljet";
 /// The address and the password of the server. They stay the same for the life of the process, since its command has
 /// them.
 pub(crate) struct Login {
-    pub(crate) port: u16,
+    pub(crate) port: HeldPort,
     pub(crate) password: String,
 }
 
 impl Login {
     pub(crate) fn url(&self) -> String {
-        format!("nats://{USER}:{}@127.0.0.1:{}", self.password, self.port)
+        format!("nats://{USER}:{}@127.0.0.1:{}", self.password, self.port.number)
     }
 }
 
@@ -58,7 +59,8 @@ pub(crate) struct Temporary<'a> {
 impl<'a> Temporary<'a> {
     /// Starts one with an empty store.
     pub(super) async fn start(login: &'a Login) -> Result<Self, Fault> {
-        let mut new = Self { login, server: None, folder: Folder::create(login.port).map_err(unwritable)?, room: 0 };
+        let folder = Folder::create(login.port.number).map_err(unwritable)?;
+        let mut new = Self { login, server: None, folder, room: 0 };
         new.start_server().await?;
         Ok(new)
     }
@@ -96,8 +98,9 @@ impl<'a> Temporary<'a> {
 
     /// Returns the code and the text of the fault that keeps the relay from working, if there is one.
     async fn symptom<'r>(&self, relay: &'r RelayStatus) -> Option<(&'r str, &'r str)> {
+        let address = (Ipv4Addr::LOCALHOST, self.login.port.number);
         // A standby uses its server only when the journal grows. A server speaks first on each new connection.
-        let greeting = async { TcpStream::connect((Ipv4Addr::LOCALHOST, self.login.port)).await?.read_u8().await };
+        let greeting = async { TcpStream::connect(address).await?.read_u8().await };
         if relay.is_standby() && !matches!(timeout(LOOK, greeting).await, Ok(Ok(_))) {
             return Some((UNREACHABLE.name(), "it does not answer"));
         }
@@ -123,7 +126,7 @@ impl<'a> Temporary<'a> {
         let login = format!("authorization {{ user: {USER}, password: \"{password}\" }}\n");
         fs::write(&file, login).map_err(unwritable)?;
         let (store, log) = (folder.join(STORE), folder.join("nats-server.log"));
-        let place = Place { port: *port, store, log, ending: Ending::Killed, code: SERVE };
+        let place = Place { port: port.number, store, log, ending: Ending::Killed, code: SERVE };
         let server = NatsServer::start(&place, |command| {
             command.arg("--config").arg(file).env("GOMEMLIMIT", exported("GOMEMLIMIT").as_deref().unwrap_or(MEMORY));
         });

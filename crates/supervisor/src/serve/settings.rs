@@ -20,7 +20,7 @@ use waljet_relay::service::OnGap;
 use waljet_relay::{DeadLetterStore, RelayOptions};
 
 use crate::machine::nats_server::NATS_URL;
-use crate::machine::ports::{ADMIN_PORT, reserve_from};
+use crate::machine::ports::{ADMIN_PORT, HeldPort, reserve_from};
 use crate::machine::random_bytes;
 use crate::nats::Login;
 use crate::plan::Prepared;
@@ -84,7 +84,7 @@ impl Base {
             if given.is_given("nats.url") { Some(given.urls("nats.url").join(",")) } else { exported(NATS_URL) };
         let own_nats = named.is_none().then(|| {
             let offset = u16::from_le_bytes([random[0], random[1]]) % (NATS_PORTS.end - NATS_PORTS.start);
-            Login { port: reserve_from(NATS_PORTS.start + offset).0, password: hex(&random[2..18]) }
+            Login { port: HeldPort::first_from(NATS_PORTS.start + offset), password: hex(&random[2..18]) }
         });
         settings.has_own_nats = own_nats.is_some();
         settings.nats_url = own_nats.as_ref().map(Login::url).or(named).unwrap_or_default();
