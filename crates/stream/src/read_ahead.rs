@@ -31,8 +31,8 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Returns a message if it was read ahead.
-    pub(crate) fn take(&mut self, sequence: u64) -> Option<Message> {
+    /// Returns a message if it was read ahead. It stays, since a reader asks twice for a message whose time has changed.
+    pub(crate) fn get(&mut self, sequence: u64) -> Option<Message> {
         let age = self.since.map(|since| since.elapsed()).unwrap_or_default();
         // A pause ends all series, so that the probes of a target that is down read only their own rows.
         if age >= 2 * LIFETIME {
@@ -40,7 +40,7 @@ impl ReadAhead {
         } else if age >= LIFETIME {
             self.drop_messages();
         }
-        self.messages.remove(&sequence)
+        self.messages.get(&sequence).cloned()
     }
 
     /// Returns how many sequences to read from this one on. A request that is not part of a series costs only its own row.
@@ -62,7 +62,7 @@ impl ReadAhead {
         self.bytes += bytes;
         self.since.get_or_insert_with(Instant::now);
         self.messages.extend(messages.into_iter().map(|message| (message.position.sequence, message)));
-        self.messages.remove(&sequence)
+        self.messages.get(&sequence).cloned()
     }
 
     fn drop_messages(&mut self) {
@@ -77,20 +77,43 @@ mod tests {
     use super::*;
     use crate::{PackedHeaders, StreamPosition};
 
-    #[tokio::test(start_paused = true)]
-    async fn aggregates_that_are_far_apart_need_few_readings() {
+    /// Asks for these sequences, and returns the length of each reading.
+    fn readings(read_ahead: &mut ReadAhead, sequences: impl IntoIterator<Item = u64>) -> Vec<u64> {
         let message = |sequence| {
             let headers = PackedHeaders::new(&[("name", "value")]);
             Message::new(StreamPosition::new(sequence, 1), "order".to_owned(), headers, Bytes::new())
         };
-        let (mut read_ahead, mut readings) = (ReadAhead::default(), 0);
-        for sequence in (1..3000).step_by(10).flat_map(|first| [first, first + 10_000]) {
-            if read_ahead.take(sequence).is_none() {
-                let end = sequence + read_ahead.length_from(sequence);
-                assert!(read_ahead.keep(sequence, (sequence..end).map(message).collect()).is_some());
-                readings += 1;
+        let mut lengths = Vec::new();
+        for sequence in sequences {
+            if read_ahead.get(sequence).is_none() {
+                let length = read_ahead.length_from(sequence);
+                assert!(read_ahead.keep(sequence, (sequence..sequence + length).map(message).collect()).is_some());
+                lengths.push(length);
             }
         }
-        assert!(readings < 60, "{readings} readings for 600 events");
+        lengths
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn aggregates_that_are_far_apart_need_few_readings() {
+        let sequences = (1..3000).step_by(10).flat_map(|first| [first, first + 10_000]);
+        let count = readings(&mut ReadAhead::default(), sequences).len();
+        assert!(count < 60, "{count} readings for 600 events");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_second_request_for_a_message_needs_no_reading() {
+        let twice = readings(&mut ReadAhead::default(), (1..100).flat_map(|sequence| [sequence; 2]));
+        assert_eq!(twice, [1, 2, 4, 8, 16, 32, 64]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_messages_are_read_again_and_a_pause_ends_the_series() {
+        let mut read_ahead = ReadAhead::default();
+        assert_eq!(readings(&mut read_ahead, 1..=4), [1, 2, 4]);
+        tokio::time::advance(LIFETIME).await;
+        assert_eq!(readings(&mut read_ahead, [5]), [8]);
+        tokio::time::advance(2 * LIFETIME).await;
+        assert_eq!(readings(&mut read_ahead, [6]), [1]);
     }
 }

@@ -106,7 +106,7 @@ impl Broker {
         let Some(shared) = &self.archive else { return Ok(None) };
         // Other requests wait for this reading, since it probably has their messages, too.
         let mut read_ahead = shared.read_ahead.lock().await;
-        if let Some(message) = read_ahead.take(sequence) {
+        if let Some(message) = read_ahead.get(sequence) {
             return Ok(Some(message));
         }
         let evicted = self.evicted_after(sequence.saturating_sub(1)).await?;
