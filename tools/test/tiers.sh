@@ -39,7 +39,6 @@ first_tier_of_libraries() {
 }
 
 second_tier_of_rust() {
-    NEXTEST_TEST_THREADS=$((NEXTEST_TEST_THREADS - NEXTEST_TEST_THREADS / 6))
     stage "Rust, second tier" rust --workspace --filterset "default() & ($(second_tier_filter))"
 }
 
