@@ -31,7 +31,7 @@ pub(crate) fn reserve(port: u16) -> Option<TcpListener> {
     TcpListener::bind(address).ok().filter(|_| !answers)
 }
 
-/// A port for a server that this process starts. No other `waljet serve` chooses it while that server is down.
+/// A port for a server that this process starts. On Linux, no other `waljet serve` takes it while the server is down.
 pub(crate) struct HeldPort {
     pub(crate) number: u16,
     /// It is bound to the port, but does not listen.
@@ -45,12 +45,13 @@ impl HeldPort {
     }
 
     fn take(number: u16) -> io::Result<Self> {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
         let socket = TcpSocket::new_v4()?;
         // In this order, the binding fails beside another holder, and a server can still listen beside this one.
-        socket.bind((Ipv4Addr::LOCALHOST, number).into())?;
+        socket.bind(address)?;
         socket.set_reuseaddr(true)?;
         // Linux allows that. Where the socket would keep our own server out, the port is not held.
-        Ok(Self { number, _socket: reserve(number).is_some().then_some(socket) })
+        Ok(Self { number, _socket: TcpListener::bind(address).is_ok().then_some(socket) })
     }
 }
 
