@@ -14,7 +14,7 @@ const (
 	forgetClaimsAfter = time.Minute
 )
 
-// health knows what keeps a worker from working. An outage gets one line in the log, and not one for each event.
+// health knows what keeps a worker from working. It logs an outage as a whole, and not for each event.
 type health struct {
 	log *slog.Logger
 	// hanging counts the handlers that go on after their time limit.
@@ -23,6 +23,8 @@ type health struct {
 	mu                     sync.Mutex
 	failingSince, failedAt time.Time
 	hasWarned              bool
+	// A failover begins with refused connections, so the first warning may come before the sign of a standby.
+	hasNamedStandby bool
 }
 
 func (h *health) claimSucceeded() {
@@ -30,7 +32,7 @@ func (h *health) claimSucceeded() {
 	defer h.mu.Unlock()
 	h.failingSince = time.Time{}
 	if h.hasWarned {
-		h.hasWarned = false
+		h.hasWarned, h.hasNamedStandby = false, false
 		h.log.Warn("events can be claimed again")
 	}
 }
@@ -40,12 +42,14 @@ func (h *health) claimFailed(reason, code string) {
 	defer h.mu.Unlock()
 	isFirst := !h.isFailing()
 	h.failedAt = time.Now()
+	hasNews := !h.hasWarned || (mayBeStandby(code) && !h.hasNamedStandby)
 	if isFirst {
 		h.failingSince = h.failedAt
 		h.log.Info("could not claim an event, which will come again", "reason", reason)
-	} else if length := h.failedAt.Sub(h.failingSince); length > warnAboutClaimsAfter && !h.hasWarned {
+	} else if length := h.failedAt.Sub(h.failingSince); length > warnAboutClaimsAfter && hasNews {
 		h.hasWarned = true
 		if mayBeStandby(code) {
+			h.hasNamedStandby = true
 			reason += "; the worker's connections may lead to a standby, or to another database than the dispatcher's"
 		}
 		h.log.Warn("could claim no event for some time, and keeps trying", "length", length.Round(time.Second), "reason", reason)

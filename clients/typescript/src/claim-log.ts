@@ -9,6 +9,8 @@ export class ClaimLog {
   readonly #log: Log;
   #failingSince: number | undefined;
   #hasWarned = false;
+  /** A failover begins with refused connections, so the first warning may come before the sign of a standby. */
+  #hasNamedStandby = false;
 
   constructor(log: Log) {
     this.#log = log;
@@ -18,6 +20,7 @@ export class ClaimLog {
     if (this.#hasWarned) this.#log.info("can claim events again");
     this.#failingSince = undefined;
     this.#hasWarned = false;
+    this.#hasNamedStandby = false;
   }
 
   failed(error: unknown): void {
@@ -26,9 +29,12 @@ export class ClaimLog {
     if (code === SQLSTATE.claimedByAnother) return;
     const now = performance.now();
     this.#failingSince ??= now;
-    if (this.#hasWarned || now - this.#failingSince < PATIENCE) return;
+    const mayBeStandby = code === SQLSTATE.foreignTicket;
+    const hasNews = !this.#hasWarned || (mayBeStandby && !this.#hasNamedStandby);
+    if (!hasNews || now - this.#failingSince < PATIENCE) return;
     this.#hasWarned = true;
-    const hint = code === SQLSTATE.foreignTicket ? "; the connection may lead to a standby or another database" : "";
+    this.#hasNamedStandby = mayBeStandby;
+    const hint = mayBeStandby ? "; the connection may lead to a standby or another database" : "";
     this.#log.warn(`cannot claim events, and gives them back to the dispatcher: ${reason(error)}${hint}`);
   }
 }

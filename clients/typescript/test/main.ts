@@ -18,6 +18,7 @@ import "./groups.js";
 import "./late.js";
 import "./around.js";
 import "./connections.js";
+import "./claim-log.js";
 import "./own-adapters.js";
 import "./prisma.js";
 import "./session.js";

@@ -1,4 +1,4 @@
-"""Whether a worker's claims succeed. An outage gets one line in the log, and not one for each event."""
+"""Whether a worker's claims succeed. An outage is logged as a whole, and not for each event."""
 
 import logging
 import time
@@ -24,6 +24,8 @@ class ClaimHealth:
         self._failing_since: float | None = None
         self._failed_at = 0.0
         self._has_warned = False
+        # A failover begins with refused connections, so the first warning may come before the sign of a standby.
+        self._has_named_standby = False
 
     @property
     def seconds_failing(self) -> float:
@@ -34,17 +36,19 @@ class ClaimHealth:
     def succeeded(self) -> None:
         self._failing_since = None
         if self._has_warned:
-            self._has_warned = False
+            self._has_warned = self._has_named_standby = False
             log(logging.WARNING, self._consumer, "events can be claimed again")
 
     def failed(self, reason: str, code: str | None) -> None:
         now = time.monotonic()
         previous, self._failed_at = self._failed_at, now
+        may_be_standby = code == FOREIGN_TICKET
+        has_news = not self._has_warned or (may_be_standby and not self._has_named_standby)
         if self._failing_since is None or now - previous > FORGET_AFTER:
             self._failing_since = now
             log(logging.INFO, self._consumer, f"could not claim an event, which will come again: {reason}")
-        elif self.seconds_failing > WARN_AFTER and not self._has_warned:
-            self._has_warned = True
-            hint = WRONG_SERVER if code == FOREIGN_TICKET else ""
+        elif self.seconds_failing > WARN_AFTER and has_news:
+            self._has_warned, self._has_named_standby = True, may_be_standby
+            hint = WRONG_SERVER if may_be_standby else ""
             message = f"could claim no event for {self.seconds_failing:.0f} s, and keeps trying: {reason}{hint}"
             log(logging.WARNING, self._consumer, message)

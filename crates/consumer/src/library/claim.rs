@@ -60,7 +60,10 @@ enum State {
     /// With the time of the last success.
     Working(Instant),
     FailingSince(Instant),
-    Warned,
+    /// A failover begins with refused connections, so the first warning may come before the sign of a standby.
+    Warned {
+        has_named_standby: bool,
+    },
 }
 
 impl ClaimLog {
@@ -70,19 +73,18 @@ impl ClaimLog {
 
     pub(super) fn failed(&self, failed: &Failed, now: Instant) {
         let mut state = self.state();
-        let since = match *state {
+        if let State::Working(success) = *state {
             // A claim that has hung has been failing since it began, unless another one has succeeded meanwhile.
-            State::Working(success) if failed.has_hung => now - LIMIT.min(now - success),
-            State::Working(_) => now,
-            State::FailingSince(since) => since,
-            State::Warned => return,
-        };
-        if now - since < WARN_AFTER {
-            *state = State::FailingSince(since);
-            return;
+            *state = State::FailingSince(if failed.has_hung { now - LIMIT.min(now - success) } else { now });
         }
-        *state = State::Warned;
-        let hint = if failed.has_state(TICKET_IS_OUTDATED) {
+        let may_be_standby = failed.has_state(TICKET_IS_OUTDATED);
+        match *state {
+            State::FailingSince(since) if now - since >= WARN_AFTER => {}
+            State::Warned { has_named_standby: false } if may_be_standby => {}
+            _ => return,
+        }
+        *state = State::Warned { has_named_standby: may_be_standby };
+        let hint = if may_be_standby {
             "the connection may lead to a standby or another database; it has to lead to the dispatcher's primary"
         } else {
             "check the database, its pooler, and whether the pool has a free connection"
@@ -91,7 +93,7 @@ impl ClaimLog {
     }
 
     pub(super) fn succeeded(&self, now: Instant) {
-        if std::mem::replace(&mut *self.state(), State::Working(now)) == State::Warned {
+        if matches!(std::mem::replace(&mut *self.state(), State::Working(now)), State::Warned { .. }) {
             tracing::info!("can claim events again");
         }
     }
@@ -126,7 +128,7 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let warns_at = |second, failed: &Failed| {
             log.failed(failed, at(second));
-            *log.state() == State::Warned
+            matches!(*log.state(), State::Warned { .. })
         };
         let refused = &refused(TICKET_IS_OUTDATED);
         let hung = &Failed::hung(Failure::Worker, "");
@@ -137,5 +139,18 @@ mod tests {
         assert!(!warns_at(21, hung));
         log.succeeded(at(30));
         assert!(warns_at(40, hung));
+    }
+
+    #[test]
+    fn a_standby_is_named_also_if_the_outage_began_with_another_error() {
+        let mut now = Instant::now();
+        let log = ClaimLog::new(now);
+        let (other, of_standby) = (Failed::new(Failure::Worker, "refused"), refused(TICKET_IS_OUTDATED));
+        log.failed(&other, now);
+        for (failed, has_named_standby) in [(&other, false), (&of_standby, true), (&other, true)] {
+            now += WARN_AFTER;
+            log.failed(failed, now);
+            assert_eq!(*log.state(), State::Warned { has_named_standby });
+        }
     }
 }
