@@ -31,7 +31,7 @@ jobs:
           path: |
             ~/.cargo/registry
             ~/.cache/waljet
-          key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tools/**', '.github/actions/**') }}
+          key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'fuzz/Cargo.*', '.ci/cache', 'tools/**', '.github/actions/**') }}
           restore-keys: ci-${{ matrix.part }}-
       - run: .ci/run ${{ matrix.part }}
 
