@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -157,7 +157,14 @@ class Installation:
             return cursor.fetchall() if cursor.description else []
 
     def count(self, rows: str) -> int:
-        return int(self.sql(f"SELECT count(*) FROM {rows}")[0][0])
+        with self._counting(rows) as current:
+            return current()
+
+    @contextlib.contextmanager
+    def _counting(self, rows: str) -> Iterator[Callable[[], int]]:
+        """The counts of a wait share one connection, because a new one costs the server much more than the query."""
+        with psycopg.connect(self.variables["DATABASE_URL"], autocommit=True, prepare_threshold=None) as connection:
+            yield lambda: int(connection.execute(f"SELECT count(*) FROM {rows}".encode()).fetchall()[0][0])
 
     def serve(self, arguments: Sequence[str] = ("--", *WORKER), **variables: str) -> Instance:
         self._started += 1
@@ -169,7 +176,8 @@ class Installation:
         """Starts a process with its workers, and waits until it serves both consumers."""
         instance = self.serve(**variables)
         instance.wait_until("to lead", instance.leads)
-        instance.wait_until("to serve its workers", lambda: self.count("waljet.consumer") == 2)
+        with self._counting("waljet.consumer") as consumers:
+            instance.wait_until("to serve its workers", lambda: consumers() == 2)
         return instance
 
     def waljet(
@@ -202,7 +210,8 @@ class Installation:
         )
 
     def wait_for_rows(self, rows: str, count: int) -> None:
-        wait_for(f"{count} rows of {rows}", lambda: self.count(rows) >= count)
+        with self._counting(rows) as current:
+            wait_for(f"{count} rows of {rows}", lambda: current() >= count)
 
     def check_effects(self, *consumers: str) -> None:
         """Waits until each event has had an effect, and checks that it has had one, in the order of its aggregate."""
