@@ -309,7 +309,14 @@ def test_a_first_start_that_loses_a_connection_still_cleans_up() -> None:
 
 
 @pytest.mark.slow
-def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothing(either: Installation) -> None:
+@pytest.mark.parametrize(
+    ("either", "backlog"),
+    [("polling", 3000), ("slot", 300), pytest.param("slot", 3000, marks=pytest.mark.long)],
+    indirect=["either"],
+)
+def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothing(
+    either: Installation, backlog: int
+) -> None:
     shop = either
     shop.variables |= {"WALJET_RETENTION__KEEP": "1s", "WALJET_RETENTION__INTERVAL": "200ms"}
     serve = shop.lead()
@@ -322,7 +329,7 @@ def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothin
     wait_for("the clean-up", is_empty)
     shop.waljet("consumers", "pause", "shipping")
     shop.target.is_down = True
-    shop.place(3000)
+    shop.place(backlog)
     wait_for("a hold", lambda: serve.status().get("clean_up_waits_for", {}).get("age_seconds", 0) > 3)
     assert "still needs events" in shop.waljet("status", beside=serve)
     serve.kill()

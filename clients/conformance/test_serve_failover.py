@@ -8,8 +8,17 @@ from rig.servers import Postgres
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("source", ["slot", "polling"])
-@pytest.mark.parametrize(("lost", "is_killed"), [(0, False), (15, False), (15, True)])
+@pytest.mark.parametrize(
+    ("source", "lost", "is_killed"),
+    [
+        ("slot", 0, False),
+        ("polling", 15, False),
+        ("slot", 15, True),
+        pytest.param("polling", 0, False, marks=pytest.mark.long),
+        pytest.param("slot", 15, False, marks=pytest.mark.long),
+        pytest.param("polling", 15, True, marks=pytest.mark.long),
+    ],
+)
 def test_each_event_of_the_new_primary_takes_effect_once_and_no_other(source: str, lost: int, is_killed: bool) -> None:
     with installed(has_slot=source == "slot") as shop:
         primary, level = shop.postgres, f"wal_level={shop.sql('SHOW wal_level')[0][0]}"
