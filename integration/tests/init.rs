@@ -2,6 +2,7 @@
 
 mod default_privileges;
 mod definitions;
+mod logins;
 mod schema;
 
 use anyhow::{Context, Result, ensure};

@@ -103,6 +103,7 @@ impl fmt::Display for Step<'_> {
 /// Creates tables, publication, slot and stream, and what the other parts need that are requested or configured.
 pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
+        let config = &Config { relay: config.relay.with_common_connection(), ..config.clone() };
         let (relay, roles) = (&config.relay, &request.roles);
         let options =
             &ProvisionOptions { create_slot: !request.backfill && !request.keeps_position, ..request.options(relay)? };

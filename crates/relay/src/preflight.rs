@@ -33,6 +33,7 @@ impl Preflight {
     /// Checks both servers at the same time. The connection to the database is left in `control`.
     pub fn make<'a>(config: &'a RelayOptions, control: &'a SharedControl) -> Call<'a, Self> {
         Box::pin(async move {
+            let config = &config.with_common_connection();
             let postgres = waljet_postgres::check(&config.source, control);
             let nats = waljet_jetstream::check(&config.nats, &config.stream);
             let store = Store::new(config, SharedControl::default());

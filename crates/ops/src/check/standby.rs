@@ -13,7 +13,7 @@ use waljet_relay::preflight::Preflight;
 
 use super::dispatcher;
 
-/// How long passed checks of the servers count while the catalogue stays the same. They need eight logins.
+/// How long passed checks of the servers count while the catalogue stays the same. They need several logins.
 const PASSED_FOR: Duration = Duration::from_secs(3600);
 
 /// The checks of one standby.

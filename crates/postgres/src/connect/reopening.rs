@@ -3,7 +3,9 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
+use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 
 use crate::connect::common::{Common, Place};
@@ -30,7 +32,7 @@ enum Kept {
 pub(crate) struct Turn<'a> {
     control: Control,
     place: OwnedMutexGuard<Option<Control>>,
-    _order: MutexGuard<'a, ()>,
+    _order: Option<MutexGuard<'a, ()>>,
 }
 
 impl ConnectOptions {
@@ -44,6 +46,21 @@ impl ConnectOptions {
     #[must_use]
     pub fn has_common_connection(&self) -> bool {
         self.common.is_some()
+    }
+
+    /// Waits for the common connection. If these options have none, it opens a connection for this request alone.
+    pub(crate) fn turn(&self) -> BoxFuture<'_, Result<Turn<'static>, Fault>> {
+        Box::pin(async move {
+            let connection = Reopening::common(self);
+            let Turn { control, place, .. } = connection.turn(Control::connect(self)).await?;
+            Ok(Turn { control, place, _order: None })
+        })
+    }
+
+    /// Runs statements in one [`turn`](Self::turn), and returns their rows. `context` is a verb and its object.
+    pub(crate) async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+        let control = self.turn().await?;
+        control.rows(context, sql).await.inspect(|_| control.keep())
     }
 }
 
@@ -71,7 +88,7 @@ impl Reopening {
             (None, Kept::Own(_)) => open.await?,
             (None, Kept::Common(common)) => common.open(open).await?,
         };
-        Ok(Turn { control, place, _order: order })
+        Ok(Turn { control, place, _order: Some(order) })
     }
 
     /// Lets the next request open a new connection.

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::{flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::options::TableName;
 
@@ -35,7 +35,7 @@ pub fn table_columns<'a>(
              FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
             table.oid()
         );
-        let rows = Control::connect(connect).await?.rows(&format!("read the columns of {table}"), &sql).await?;
+        let rows = connect.rows(&format!("read the columns of {table}"), &sql).await?;
         let column = |row| TableColumn {
             name: text(row, "name").to_owned(),
             type_name: text(row, "type").to_owned(),

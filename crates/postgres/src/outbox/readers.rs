@@ -6,7 +6,6 @@ use waljet_pipeline::journal::ReaderPosition;
 
 use crate::connect::control::{Control, flag, parsed, text};
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::Reopening;
 use crate::sql::quote_literal;
 
 /// A target needs the stream from its own position on, and for each event that waits without a copy of its payload.
@@ -34,8 +33,7 @@ pub async fn reader_positions(
     stream: &str,
     target_replays: Option<&[String]>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
-    let connection = Reopening::common(database);
-    let control = connection.turn(Control::connect(database)).await?;
+    let control = database.turn().await?;
     let all = positions_in(&control, stream, target_replays).await?;
     control.keep();
     Ok(all)

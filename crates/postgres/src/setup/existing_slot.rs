@@ -53,9 +53,10 @@ pub struct OtherPublication {
 /// Reads the catalogue. `None` if there is no slot that a relay could read.
 pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSlot>, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(&source.connect).await?;
+        let control = source.connect.turn().await?;
         let state = slot::read(&control, &source.slot).await?;
         let Some(state) = state.filter(|state| state.unusable(source.connect.dbname()).is_none()) else {
+            control.keep();
             return Ok(None);
         };
         let sql = format!(
@@ -80,6 +81,7 @@ pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSl
             }
         }
         let has_had_rows = has_had_rows(&control, source).await?;
+        control.keep();
         Ok(Some(ExistingSlot { reader: state.active_pid, configured, others, unrelated, has_had_rows }))
     })
 }

@@ -430,7 +430,7 @@ pub fn grant<'a>(
 ) -> BoxFuture<'a, Result<Vec<Grant>, Fault>> {
     Box::pin(async move {
         let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
-        let control = Control::connect(connect).await?;
+        let control = connect.turn().await?;
         let name = format!("{}::name", quote_literal(role));
         let mut granted = Vec::new();
         for grant in resolved(&control, grants).await? {
@@ -448,6 +448,7 @@ pub fn grant<'a>(
             }
             granted.push(missing);
         }
+        control.keep();
         Ok(granted)
     })
 }
@@ -493,12 +494,13 @@ pub(crate) async fn attributes(control: &Control, role: &str, kind: RoleKind) ->
 pub fn let_replicate<'a>(connect: &'a ConnectOptions, role: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
         let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
-        let control = Control::connect(connect).await?;
+        let control = connect.turn().await?;
         let lacks = attributes(&control, role, RoleKind::WalRelay).await?;
         if lacks {
             let statement = format!("ALTER ROLE {} REPLICATION", quote_ident(role));
             control.rows(&format!("let role {role:?} read the WAL"), &statement).await?;
         }
+        control.keep();
         Ok(lacks)
     })
 }
@@ -528,7 +530,7 @@ async fn may_clean_up(
     tables: &[TableName],
     cleans_up: CleansUp,
 ) -> Result<(), Fault> {
-    let (control, name) = (Control::connect(connect).await?, format!("{}::name", quote_literal(role)));
+    let (control, name) = (connect.turn().await?, format!("{}::name", quote_literal(role)));
     for table in tables {
         // A table that does not exist is a fault of its own.
         let sql = format!(
@@ -556,6 +558,7 @@ async fn may_clean_up(
             return Err(Fault::new(PRIVILEGE, what).hint(missing.statement(connect.dbname(), role)));
         }
     }
+    control.keep();
     Ok(())
 }
 

@@ -19,7 +19,8 @@ const INIT_LIMIT: Duration = Duration::from_secs(30);
 /// same time. An object that one of them is creating is not visible to the others, and they cannot create it either.
 /// Two grants on one object conflict, too.
 pub(super) async fn wait_for_others(connect: &ConnectOptions, create_wait: Duration) -> Result<Control, Fault> {
-    let control = Control::connect(connect).await?;
+    // It takes the common connection away, so that a waiting command has only one.
+    let control = connect.turn().await?.into_control();
     // A transaction holds the lock, because a pooler may run each transaction in another session.
     control.begin("wait for other runs of waljet init", READ_COMMITTED).await?;
     let no_limits = "SELECT set_config(name, '0', true) FROM pg_settings \

@@ -77,8 +77,9 @@ pub fn polling_faults<'a>(
     role: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Vec<Fault>, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(&options.connect).await?;
+        let control = options.connect.turn().await?;
         let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
+        control.keep();
         Ok(checks.into_iter().filter_map(fault_of).collect())
     })
 }
@@ -121,7 +122,7 @@ pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -
 pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
         let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_WAIT).await?;
-        let (control, context) = (Control::connect(&options.connect).await?, format!("revoke DELETE on {table}"));
+        let (control, context) = (options.connect.turn().await?, format!("revoke DELETE on {table}"));
         let sql = format!(
             "SELECT oid::regclass AS part FROM pg_class \
              WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \
@@ -134,6 +135,7 @@ pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) ->
                 .rows(&context, &format!("REVOKE DELETE, TRUNCATE ON {} FROM CURRENT_USER", text(part, "part")))
                 .await?;
         }
+        control.keep();
         Ok(!parts.is_empty())
     })
 }

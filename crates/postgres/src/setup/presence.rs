@@ -92,9 +92,10 @@ pub(super) async fn add_mark(database: &ConnectOptions, context: &str, kept: &st
         "SELECT format('COMMENT ON SCHEMA %I IS %L', nspname, ltrim({kept} || ' ' || {mark})) AS sql
         FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE') AND strpos({COMMENT}, {mark}) = 0"
     );
-    let control = Control::connect(database).await?;
+    let control = database.turn().await?;
     for row in control.rows(context, &sql).await? {
         control.rows(context, text(&row, "sql")).await?;
     }
+    control.keep();
     Ok(())
 }

@@ -6,7 +6,7 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, shell_option};
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::{flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::options::{SourceOptions, TableName};
 use crate::sql::quote_literal;
@@ -28,7 +28,7 @@ pub fn check<'a>(
     relay: Option<&'a SourceOptions>,
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(database).await?;
+        let control = database.turn().await?;
         let outbox: Vec<&TableName> = relay.iter().flat_map(|relay| &relay.tables).map(|table| &table.name).collect();
         let takes = |schema: &str| {
             if control.version < 150_000 {
@@ -55,6 +55,7 @@ pub fn check<'a>(
             quote_literal(slot)
         );
         let rows = control.rows("look for publications of all tables", &sql).await?;
+        control.keep();
         Ok(rows
             .iter()
             .map(|row| warning(text(row, "pubname"), &outbox, flag(row, "has_own").then_some("waljet")))

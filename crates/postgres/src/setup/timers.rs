@@ -36,7 +36,7 @@ pub async fn producers_without_timers(connect: &ConnectOptions, outbox: &TableNa
         outbox.oid(),
         timers::table().oid()
     );
-    let rows = Control::connect(connect).await?.rows(&format!("read the privileges on {outbox}"), &sql).await?;
+    let rows = connect.rows(&format!("read the privileges on {outbox}"), &sql).await?;
     Ok(rows.iter().map(|row| text(row, "rolname").to_owned()).collect())
 }
 
@@ -48,7 +48,7 @@ pub async fn producers_without_timers(connect: &ConnectOptions, outbox: &TableNa
 /// Any fault of the connection.
 pub async fn has_insert_policy(connect: &ConnectOptions, outbox: &TableName, role: &str) -> Result<bool, Fault> {
     let sql = format!("SELECT FROM pg_roles r WHERE rolname = {} AND {}", quote_literal(role), is_limited(outbox));
-    Ok(!Control::connect(connect).await?.rows(&format!("read the policies of {outbox}"), &sql).await?.is_empty())
+    Ok(!connect.rows(&format!("read the policies of {outbox}"), &sql).await?.is_empty())
 }
 
 /// Warns of the roles that can set timers, although a policy limits what they insert into the outbox. `waljet init`

@@ -103,7 +103,7 @@ impl DeadLetterTable {
     }
 
     async fn count_open(&self) -> Result<u64, Fault> {
-        let control = Control::connect(&self.connect).await?;
+        let control = self.connect.turn().await?;
         if control.standby {
             return Err(read_only());
         }
@@ -117,6 +117,7 @@ impl DeadLetterTable {
         let privileges =
             needed.chain(["SELECT", "INSERT", "UPDATE"].map(granted("_relay"))).collect::<Vec<_>>().join(" AND ");
         let granted = control.row("check the privileges", &format!("SELECT {privileges} AS granted")).await?;
+        control.keep();
         if !flag(&granted, "granted") {
             return Err(self.not_granted());
         }

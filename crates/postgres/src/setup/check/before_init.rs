@@ -72,7 +72,7 @@ async fn collect_faults(
     faults: &mut Vec<Fault>,
 ) -> Result<Vec<ExistingRows>, Fault> {
     slot::validate_name(&options.slot)?;
-    let control = Control::connect(&options.connect).await?;
+    let control = options.connect.turn().await?;
     if control.standby {
         let what = "the server is a standby, where nothing can be created";
         return Err(Fault::new(STANDBY, what).hint("connect to the primary"));
@@ -115,6 +115,9 @@ async fn collect_faults(
                 count => rows.push(ExistingRows { table: table.name.clone(), count }),
             }
         }
+    }
+    if faults.is_empty() && rows.iter().all(|rows| rows.count.is_ok()) {
+        control.keep();
     }
     Ok(rows)
 }

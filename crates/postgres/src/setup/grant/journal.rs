@@ -17,7 +17,9 @@ const TABLES: [&str; 3] = ["journal", "journal_page", "store_lease"];
 ///
 /// Any fault of the connection.
 pub async fn journal_grants(connect: &ConnectOptions) -> Result<Vec<Grant>, Fault> {
-    let has_journal = has_journal(&Box::pin(Control::connect(connect)).await?).await?;
+    let control = connect.turn().await?;
+    let has_journal = has_journal(&control).await?;
+    control.keep();
     Ok(if has_journal { grants().into() } else { Vec::new() })
 }
 
