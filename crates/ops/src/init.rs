@@ -103,55 +103,9 @@ impl fmt::Display for Step<'_> {
 /// Creates tables, publication, slot and stream, and what the other parts need that are requested or configured.
 pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
-        let config = &Config { relay: config.relay.with_common_connection(), ..config.clone() };
+        let (is_new_slot, mut unsent) = Box::pin(check_and_create(config, request, reporter)).await?;
         let (relay, roles) = (&config.relay, &request.roles);
-        let options =
-            &ProvisionOptions { create_slot: !request.backfill && !request.keeps_position, ..request.options(relay)? };
-        let flags = request.superuser_flags(options.connect.user());
-        for Proposal { table, section } in Box::pin(proposed_columns::of_unfit_tables(relay)).await {
-            reporter.warn(&format!(
-                "the relay will not start, because table {table} lacks configured columns; compare this section with \
-                 the table, and put it into waljet.toml:\n\n{section}"
-            ));
-        }
-        let (verdict, checked) =
-            tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, roles, &flags)));
-        let checked = match (verdict, checked) {
-            // The other faults would be about the wrong publication.
-            (Err(fault), _) if fault.code == PUBLICATION_MISSING => Err(fault.into()),
-            (Ok(verdict), Err(Failure { faults, .. }))
-                if request.keeps_position && faults.iter().all(|fault| fault.action == Action::Gap) =>
-            {
-                Ok((verdict, Vec::new()))
-            }
-            (verdict, checked) => checked.and_then(|unsent| Ok((verdict?, unsent))),
-        };
-        let (verdict, mut unsent) = checked.inspect_err(|_: &Failure| {
-            reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
-        })?;
-        warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
-        let create = async {
-            let is_new_slot = outbox::create(relay, options, roles, reporter).await?;
-            slot::finish(relay, &verdict, reporter).await;
-            timers::create(relay, roles, reporter).await?;
-            if request.with.dispatch {
-                consumer(&options.connect, &roles.of_workers(), reporter).await?;
-            }
-            if request.with.deliver || config.deliver.is_used() {
-                webhooks(config, roles, reporter).await?;
-            }
-            note_choice(config).await?;
-            if let Some(bytes) = waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await {
-                waljet_postgres::note_message_limit(&relay.source, bytes).await?;
-            }
-            Ok(is_new_slot)
-        };
-        let is_new_slot = create.await.inspect_err(|_: &Failure| {
-            reporter.remark(
-                "stopped: the steps above are done; fix the error below, then repeat the command, which continues \
-                 from here",
-            );
-        })?;
+        let options = &request.options_for_now(relay)?;
         // The rows of a copy are the original's, so nobody is advised to publish them.
         if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
             unsent.clear();
@@ -175,6 +129,66 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         }
         Ok(())
     })
+}
+
+/// Returns whether the slot is new, and the tables with rows that a new slot does not send.
+///
+/// Its short steps share a connection. That ends here, so that it takes no place of a role with a connection limit
+/// while later steps log in.
+async fn check_and_create(
+    config: &Config,
+    request: &InitRequest,
+    reporter: &dyn StepReporter,
+) -> Result<(bool, Vec<ExistingRows>), Failure> {
+    let config = &Config { relay: config.relay.with_common_connection(), ..config.clone() };
+    let (relay, roles) = (&config.relay, &request.roles);
+    let options = &request.options_for_now(relay)?;
+    let flags = request.superuser_flags(options.connect.user());
+    for Proposal { table, section } in Box::pin(proposed_columns::of_unfit_tables(relay)).await {
+        reporter.warn(&format!(
+            "the relay will not start, because table {table} lacks configured columns; compare this section with \
+             the table, and put it into waljet.toml:\n\n{section}"
+        ));
+    }
+    let (verdict, checked) =
+        tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, roles, &flags)));
+    let checked = match (verdict, checked) {
+        // The other faults would be about the wrong publication.
+        (Err(fault), _) if fault.code == PUBLICATION_MISSING => Err(fault.into()),
+        (Ok(verdict), Err(Failure { faults, .. }))
+            if request.keeps_position && faults.iter().all(|fault| fault.action == Action::Gap) =>
+        {
+            Ok((verdict, Vec::new()))
+        }
+        (verdict, checked) => checked.and_then(|unsent| Ok((verdict?, unsent))),
+    };
+    let (verdict, unsent) = checked.inspect_err(|_: &Failure| {
+        reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
+    })?;
+    warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
+    let create = async {
+        let is_new_slot = outbox::create(relay, options, roles, reporter).await?;
+        slot::finish(relay, &verdict, reporter).await;
+        timers::create(relay, roles, reporter).await?;
+        if request.with.dispatch {
+            consumer(&options.connect, &roles.of_workers(), reporter).await?;
+        }
+        if request.with.deliver || config.deliver.is_used() {
+            webhooks(config, roles, reporter).await?;
+        }
+        note_choice(config).await?;
+        if let Some(bytes) = waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await {
+            waljet_postgres::note_message_limit(&relay.source, bytes).await?;
+        }
+        Ok(is_new_slot)
+    };
+    let is_new_slot = create.await.inspect_err(|_: &Failure| {
+        reporter.remark(
+            "stopped: the steps above are done; fix the error below, then repeat the command, which continues \
+             from here",
+        );
+    })?;
+    Ok((is_new_slot, unsent))
 }
 
 /// Notes where an installation is set up by today's rule. It could later look like one of release 0.4.0: when NATS has
@@ -255,6 +269,11 @@ impl InitRequest {
             dead_letters: relay.dead_letter_store == DeadLetterStore::Postgres,
             ..options
         })
+    }
+
+    /// Like [`options`](Self::options), but leaves the slot out if a backfill or the relay creates it.
+    fn options_for_now(&self, relay: &RelayOptions) -> Result<ProvisionOptions, Failure> {
+        Ok(ProvisionOptions { create_slot: !self.backfill && !self.keeps_position, ..self.options(relay)? })
     }
 
     /// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the

@@ -192,7 +192,7 @@ pub fn owner_below_superuser(connect: &ConnectOptions) -> BoxFuture<'_, Result<O
                    AND (SELECT rolsuper FROM pg_roles WHERE rolname = session_user) \
                    AND (r.oid = nspowner OR r.oid IN (SELECT relowner FROM pg_class WHERE relnamespace = n.oid \
                      AND (relname IN ('checkpoint', 'round') OR starts_with(relname, 'dead_letter')))) ORDER BY 1";
-        let rows = Control::connect(connect).await?.rows("read the owner of schema waljet", sql).await?;
+        let rows = connect.rows("read the owner of schema waljet", sql).await?;
         Ok(rows.first().map(|row| text(row, "owner").to_owned()))
     })
 }
@@ -208,7 +208,7 @@ pub fn ownership_warning<'a>(
              AND r.rolname <> current_user AND NOT r.rolsuper AND pg_has_role(r.oid, n.nspowner, 'MEMBER')",
             quote_literal(role)
         );
-        let owns = !Control::connect(connect).await?.rows("read the owner of schema waljet", &sql).await?.is_empty();
+        let owns = !connect.rows("read the owner of schema waljet", &sql).await?.is_empty();
         Ok(owns.then(|| {
             format!(
                 "role {} is the owner of schema waljet, or a member of it: it can change every object there, \

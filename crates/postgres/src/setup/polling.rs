@@ -77,9 +77,8 @@ pub fn polling_faults<'a>(
     role: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Vec<Fault>, Fault>> {
     Box::pin(async move {
-        let control = options.connect.turn().await?;
+        let control = Control::connect(&options.connect).await?;
         let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
-        control.keep();
         Ok(checks.into_iter().filter_map(fault_of).collect())
     })
 }
