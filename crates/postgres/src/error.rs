@@ -184,8 +184,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         TOO_MANY_CONNECTIONS,
-        "All connections or WAL senders of the server are in use. Raise max_connections or max_wal_senders, or end \
-         idle sessions. waljet retries.",
+        "All connections or WAL senders are in use. End idle sessions, or raise the limit that the hint names: \
+         max_connections, max_wal_senders, or the CONNECTION LIMIT of the role or the database.",
     ),
     (
         SLOTS_EXHAUSTED,

@@ -186,6 +186,12 @@ impl ServerError {
                  server"
             }
             (WAL_LEVEL, _) => "ALTER SYSTEM SET wal_level = 'logical'; then restart the server",
+            (TOO_MANY_CONNECTIONS, Some("InitializeSessionUserId")) => {
+                "end idle sessions of the role, or raise its limit: ALTER ROLE … CONNECTION LIMIT …;"
+            }
+            (TOO_MANY_CONNECTIONS, Some("CheckMyDatabase")) => {
+                "end idle sessions in the database, or raise its limit: ALTER DATABASE … CONNECTION LIMIT …;"
+            }
             (TOO_MANY_CONNECTIONS, _) => "raise max_connections or max_wal_senders, or end idle sessions",
             (SLOTS_EXHAUSTED, _) => {
                 "drop an unused slot (SELECT slot_name, active FROM pg_replication_slots), or raise \
