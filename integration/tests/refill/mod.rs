@@ -13,3 +13,4 @@ mod readers;
 mod rows;
 mod settings;
 mod shop;
+mod whole_machine;
