@@ -36,7 +36,7 @@ impl Refused {
     }
 
     pub(super) fn hint(mut self, hint: &str) -> Self {
-        self.fault.hint = Some(hint.to_owned());
+        self.fault = self.fault.hint(hint);
         self
     }
 }
@@ -44,7 +44,7 @@ impl Refused {
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
         let Self { status, fault } = self;
-        let error = json!({ "code": fault.code.name(), "message": fault.summary(), "hint": fault.hint });
+        let error = json!({ "code": fault.code.name(), "message": fault.summary(), "hint": fault.advice });
         answer(status, JSON, format!("{}\n", json!({ "error": error })))
     }
 }
@@ -118,7 +118,12 @@ pub(super) fn has_token(headers: &HeaderMap, token: &Token, key: &str) -> Result
     };
     let token = token.current().map_err(|fault| {
         // The caller has proved nothing yet, so only the log has the path.
-        tracing::warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "no {key} is valid");
+        tracing::warn!(
+            code = %fault.code,
+            error = fault.summary(),
+            hint = fault.printed_hint().map(display),
+            "no {key} is valid"
+        );
         let fault = halt(ADMIN_TOKEN, format!("the file of {key} has no token that can be used"));
         Refused { status: StatusCode::FORBIDDEN, fault: fault.hint("the log of the process says why") }
     })?;

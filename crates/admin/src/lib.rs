@@ -68,7 +68,12 @@ impl Admin {
                 if !is_optional {
                     return Err(fault);
                 }
-                warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "running without an admin endpoint");
+                warn!(
+                    code = %fault.code,
+                    error = fault.summary(),
+                    hint = fault.printed_hint().map(display),
+                    "running without an admin endpoint"
+                );
                 return Ok(None);
             }
         };

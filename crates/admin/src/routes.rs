@@ -1,14 +1,16 @@
 //! All paths, and those that need no token.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use axum::routing::get;
 use axum::{Router, middleware};
 use serde_json::json;
-use waljet_fault::plain_text;
+use waljet_fault::{Invocation, plain_text};
 use waljet_ops::json_text;
 use waljet_ops::status::STANDBY_TOO;
 use waljet_supervisor::process::{Health, Process, Readiness};
@@ -24,6 +26,7 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
 /// Routes all paths. With a name, the header `Host` must have that name or a loopback name, except for `/livez`.
 pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
     let of_targets = process.deliverer().map(|deliverer| targets::routes(&process.config, deliverer));
+    let invocation = process.config.relay.invocation.clone();
     Router::new()
         .route("/readyz", get(readyz))
         .route("/status", get(status))
@@ -35,8 +38,15 @@ pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
         .merge(of_targets.unwrap_or_default())
         .layer(middleware::from_fn_with_state(only_name, guard::known_by_name))
         .route("/livez", get(livez))
+        .layer(middleware::from_fn_with_state(invocation, print_hints))
         .layer(middleware::map_response(secure))
         .with_state(Arc::new(process))
+}
+
+/// Lets each answer write its hints with the flags of this process.
+async fn print_hints(State(invocation): State<Invocation>, request: Request, next: middleware::Next) -> Response {
+    let mut answer = pin!(next.run(request));
+    poll_fn(|context| invocation.printing(|| answer.as_mut().poll(context))).await
 }
 
 /// Adds the security headers. The response is the last of its connection: the next request gets
@@ -69,7 +79,8 @@ async fn readyz(State(process): State<Arc<Process>>, uri: Uri, headers: HeaderMa
         _ => Readiness::Working,
     };
     let Health { not_ready, code, .. } = process.health(readiness);
-    health(&headers, "ready", not_ready.as_deref(), code.as_deref())
+    let reason = not_ready.map(|reason| reason.printed().to_string());
+    health(&headers, "ready", reason.as_deref(), code.as_deref())
 }
 
 /// Answers 200 with `word`, or 503 with the reason and its code.

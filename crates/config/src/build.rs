@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use waljet_fault::Invocation;
 use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
 use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::recovery::InDoubt;
@@ -38,6 +39,7 @@ pub(super) fn build(values: &Effective) -> Config {
     let matters = |ignored: &&Ignored| tracing.is_some() || ignored.path == opentelemetry::ENDPOINT;
     let ignored = values.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
     let relay = RelayOptions {
+        invocation: Invocation::default(),
         source: build_source(values, &outbox, &assumed, &route),
         poll: PollOptions {
             interval: values.duration("poll.interval"),

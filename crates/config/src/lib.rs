@@ -42,7 +42,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Invocation};
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 use waljet_relay::RelayOptions;
@@ -72,6 +72,8 @@ pub const DEFAULT_FILE: &str = "waljet.toml";
 /// What the command line says about the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs {
+    /// What the commands in hints have to repeat.
+    pub invocation: Invocation,
     /// The file that `--config` names.
     pub file: Option<PathBuf>,
     /// Keys that flags set: path, flag, value.
@@ -149,6 +151,7 @@ pub fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
         return Err(faults);
     }
     let mut config = build::build(&effective);
+    config.relay.invocation.clone_from(&inputs.invocation);
     config.servers.kept = inputs.kept;
     config.servers.is_store_elsewhere = inputs.stored.is_some();
     config.servers.withheld = inputs.stored.as_ref().and_then(|stored| stored.missing_in(&effective));

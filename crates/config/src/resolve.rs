@@ -4,7 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_job::halt;
 use waljet_pipeline::Columns;
 
@@ -141,7 +142,7 @@ pub(crate) fn resolve(given: &[Given], read: ReadFile<'_>, faults: &mut Vec<Faul
     faults.extend(named.iter().copied().map(unknown_key));
     if !further.is_empty() {
         let fault = halt(CONFIG_UNKNOWN_KEY, format!("{} more keys do not exist", further.len()));
-        faults.push(fault.hint(format!("correct those above, then: {}", command("config validate"))));
+        faults.push(fault.hint(hint!("correct those above, then: {}", command("config validate"))));
     }
     let misspelt = named.iter().filter_map(|unknown| meant(unknown, &by_path)).collect();
     let mut effective = Effective { misspelt, ..Effective::default() };

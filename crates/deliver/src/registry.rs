@@ -10,7 +10,8 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 use waljet_event::headers;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_stream::Event;
 
 use self::audience::Audience;
@@ -71,7 +72,7 @@ impl Prepared {
             let what = format!("the credentials of target {:?} belong to another master key or target", row.name);
             let name = waljet_fault::shell_operand(&row.name);
             Fault::new(CREDENTIALS, what)
-                .hint(format!("set them again: {}", command(format!("targets credentials {name}"))))
+                .hint(hint!("set them again: {}", command(format!("targets credentials {name}"))))
         })?;
         Ok(credentials.for_receiver(&row, &self.key))
     }
@@ -174,11 +175,11 @@ impl Registry {
             replay.as_deref().filter(|run| !self.prepared.options.replays.iter().any(|accepted| accepted == run))
         {
             if !std::mem::replace(&mut self.has_ignored, true) {
-                let hint = format!(
+                let hint = hint!(
                     "to deliver them, add the run to deliver.replays, and then use {}",
                     command("targets resend")
                 );
-                tracing::info!(run, hint, "ignoring the copies of a replay");
+                tracing::info!(run, hint = %hint.printed(), "ignoring the copies of a replay");
             }
             return Vec::new();
         }

@@ -9,7 +9,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, unfold};
 use tokio::time::Instant;
 use waljet_fault::Remedy::AcceptWebhookGap;
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
 use waljet_stream::reader::{Gap, Page, Pages, Position, Requests, Stream};
 
 use crate::error::{EXPIRED, GAP, STREAM};
@@ -109,7 +110,7 @@ impl Source {
             Gap::Expired { from, to } => format!("has lost messages {from} to {to} before the deliverer has read them"),
         };
         Fault::new(GAP, format!("stream {:?} {what}: targets may miss events", self.stream))
-            .hint(format!("to continue with what the stream has: {AcceptWebhookGap}"))
+            .hint(hint!("to continue with what the stream has: {}", AcceptWebhookGap))
     }
 }
 
@@ -129,12 +130,18 @@ pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'stati
 async fn next(pages: &mut Pages) -> Result<Page, Gap> {
     let page = pages.next().await?;
     if let Some((from, to)) = page.removed {
-        let hint = format!(
+        let hint = hint!(
             "nothing brings back an event whose outbox row was deleted; if the rows still exist, add a name to \
              deliver.replays, and run {} with that name",
             command("replay")
         );
-        tracing::error!(code = %EXPIRED, from, to, hint, "messages were removed from the stream that may have been for a target");
+        tracing::error!(
+            code = %EXPIRED,
+            from,
+            to,
+            hint = %hint.printed(),
+            "messages were removed from the stream that may have been for a target"
+        );
     }
     Ok(page)
 }

@@ -7,7 +7,8 @@ mod skipped;
 use waljet_engine::database::{Coverage, SkippedEvents, TypeRange};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
-use waljet_fault::{Fault, command, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, shell_word};
 use waljet_job::Progress;
 use waljet_stream::reader::Stream;
 
@@ -72,7 +73,7 @@ pub async fn count_remaining(
 
 /// Returns the command for a backfill. `flags` is empty, or begins with a blank.
 #[must_use]
-pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> String {
+pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> Hint {
     let operands = format!("{} {}", shell_word(consumer), shell_word(pattern));
     if consumer.starts_with('-') || pattern.starts_with('-') {
         command(format!("consumers backfill{flags} -- {operands}"))
@@ -83,7 +84,7 @@ pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> String {
 
 /// Returns the command that gives a consumer its skipped events. If they are in doubt, it is the dry run, which says so.
 #[must_use]
-pub fn repair_command(consumer: &str, pattern: &str, skipped: SkippedEvents) -> String {
+pub fn repair_command(consumer: &str, pattern: &str, skipped: SkippedEvents) -> Hint {
     let since = commit_time(Timestamp(skipped.since)).unwrap_or_default();
     backfill_command(consumer, pattern, &format!(" --since {since}{}", if skipped.is_in_doubt { "" } else { " --yes" }))
 }

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use waljet_engine::database::{OwnerStatus, Skip};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::SILENCE_HINT;
 
 use crate::database::Listed;
@@ -123,7 +123,12 @@ impl Consumer {
         if let Some(Source { stream, .. }) = original.filter(|_| !is_warned) {
             let consumer = self.name();
             let hint = original_stream_hint();
-            tracing::warn!(consumer, stream, hint, "this database is a copy, and reads a stream of its original");
+            tracing::warn!(
+                consumer,
+                stream,
+                hint = %hint.printed(),
+                "this database is a copy, and reads a stream of its original"
+            );
         }
     }
 
@@ -131,7 +136,13 @@ impl Consumer {
     pub(crate) fn stop_with(&mut self, problem: Option<Problem>) {
         if let Some(Problem { code, message, hint }) = problem.as_ref().filter(|_| problem != self.problem) {
             let consumer = self.name();
-            tracing::error!(consumer, code, error = message, hint, "the consumer has stopped; the others continue");
+            tracing::error!(
+                consumer,
+                code,
+                error = message,
+                hint = hint.as_ref().map(Hint::printed).map(display),
+                "the consumer has stopped; the others continue"
+            );
         }
         self.problem = problem;
     }

@@ -7,7 +7,8 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use tokio::sync::watch;
 use waljet_engine::sql::{Connection, Pool, SqlError};
-use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, hint, shell_operand};
 use waljet_postgres::installation::{COPIED_AT, ORIGINAL_STREAMS};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
@@ -259,11 +260,17 @@ impl<'a> Declarations<'a> {
         done.map_err(|fault| self.explain(fault))?;
         let database = name(self.options);
         let types = lost.keys().collect::<Vec<_>>();
-        let hint = format!(
+        let hint = hint!(
             "if one was dropped on purpose: {}",
             command(format!("consumers drop-type {} TYPE", shell_operand(consumer)))
         );
-        tracing::warn!(consumer, database, ?types, hint, "the database had lost declared types; they count as before");
+        tracing::warn!(
+            consumer,
+            database,
+            ?types,
+            hint = %hint.printed(),
+            "the database had lost declared types; they count as before"
+        );
         Ok(())
     }
 
@@ -273,10 +280,10 @@ impl<'a> Declarations<'a> {
             Fault::new(POOLER, what).hint("set dispatch.databases to the URL of the server itself")
         } else if ServerError::is_behind(&fault, UNDEFINED_TABLE) {
             let what = format!("database {} has no functions for workers", name(self.options));
-            Fault::new(TABLES, what).hint(format!("create them with: {}", command("init --consumer --database URL")))
+            Fault::new(TABLES, what).hint(hint!("create them with: {}", command("init --consumer --database URL")))
         } else if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
             let role = waljet_fault::shell_option("--dispatcher", self.options.user());
-            fault.hint(format!("as the owner of schema waljet: {}", command(format!("init --consumer {role}"))))
+            fault.hint(hint!("as the owner of schema waljet: {}", command(format!("init --consumer {role}"))))
         } else {
             fault
         }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use waljet_engine::database::{Failures, Report};
 use waljet_engine::rules::AttemptCounts;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 
 use crate::dispatcher::rules::Stop;
 use crate::error::STALLED;
@@ -40,7 +40,7 @@ pub struct Problem {
     /// What is wrong, with the causes.
     pub message: String,
     /// What to do.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
 }
 
 /// The state of one consumer in this process.
@@ -181,7 +181,12 @@ impl Monitor {
     pub fn not_connected(&self, fault: &Fault) {
         let problem = Problem::from(fault);
         if !matches!(self.lock().nats.replace(Err(problem.clone())), Some(Err(known)) if known == problem) {
-            tracing::warn!(code = problem.code, error = problem.message, hint = problem.hint, "waiting for NATS");
+            tracing::warn!(
+                code = problem.code,
+                error = problem.message,
+                hint = problem.hint.as_ref().map(Hint::printed).map(display),
+                "waiting for NATS"
+            );
         }
     }
 
@@ -196,6 +201,6 @@ impl Monitor {
 
 impl From<&Fault> for Problem {
     fn from(fault: &Fault) -> Self {
-        Self { code: fault.code.to_string(), message: fault.summary(), hint: fault.hint.clone() }
+        Self { code: fault.code.to_string(), message: fault.summary(), hint: fault.advice.clone() }
     }
 }

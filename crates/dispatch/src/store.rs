@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, hint, shell_option};
 use waljet_job::Reporter;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{CleanUpLock, ConnectOptions, PinnedSession, ServerError};
@@ -266,7 +267,7 @@ fn with_hint(fault: Fault, role: &str) -> Fault {
 
 /// Says how a role gets the privileges for all commands about consumers.
 fn with_grant(fault: Fault, role: &str) -> Fault {
-    fault.hint(format!(
+    fault.hint(hint!(
         "connect with the role of the dispatcher, or with the one that owns table waljet.consumer; or let that \
          owner give role {role:?} the dispatcher's privileges: {}",
         command(format!("init --consumer {}", shell_option("--dispatcher", role)))

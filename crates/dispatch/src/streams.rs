@@ -1,7 +1,8 @@
 //! Which stream a consumer reads, and whether this dispatcher serves it. These rules read nothing.
 
 use waljet_engine::error::SETTINGS;
-use waljet_fault::{Fault, command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_operand, shell_option};
 
 use crate::Options;
 use crate::database::Listed;
@@ -46,8 +47,7 @@ impl Listed {
                 "consumer {name:?} names no stream; it reads {stream:?}, because a dispatcher with that nats.stream \
                  saw it first, but this one has {own:?}"
             );
-            let hint =
-                format!("name the right one in its workers, and with: {}; or: {}", move_to(stream), move_to(own));
+            let hint = hint!("name the right one in its workers, and with: {}; or: {}", move_to(stream), move_to(own));
             Service::Refuses(Fault::new(SETTINGS, what).hint(hint))
         }
     }
@@ -62,23 +62,25 @@ pub fn not_served(consumer: &str, stream: &str, is_in_copy: bool) -> Fault {
 
 /// Says what helps a consumer whose stream no dispatcher serves. In a copy, it still names the stream of production.
 #[must_use]
-pub fn not_served_hint(consumer: &str, is_in_copy: bool) -> String {
+pub fn not_served_hint(consumer: &str, is_in_copy: bool) -> Hint {
     let command = command(format!("consumers move --stream STREAM {}", shell_operand(consumer)));
     if is_in_copy {
-        format!(
-            "this database is a copy, so move the consumer to the stream of a copy: {command}; add a stream to \
-             dispatch.streams only if it is not that of production"
+        hint!(
+            "this database is a copy, so move the consumer to the stream of a copy: {}; add a stream to \
+             dispatch.streams only if it is not that of production",
+            command
         )
     } else {
-        format!(
-            "add the stream to dispatch.streams; if it is the wrong one, correct it in the workers, and run: {command}"
+        hint!(
+            "add the stream to dispatch.streams; if it is the wrong one, correct it in the workers, and run: {}",
+            command
         )
     }
 }
 
 /// Says what helps a copy that reads a stream of its original.
 #[must_use]
-pub fn original_stream_hint() -> String {
+pub fn original_stream_hint() -> Hint {
     let command = command("consumers move --stream STREAM NAME");
-    format!("name the stream of a copy in dispatch.streams and in the workers, and move each consumer there: {command}")
+    hint!("name the stream of a copy in dispatch.streams and in the workers, and move each consumer there: {}", command)
 }

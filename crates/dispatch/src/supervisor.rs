@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, error_span, info, warn};
 use waljet_engine::error::{BROKER, DATABASE, REMOVED, STREAM};
 use waljet_engine::renewal::Owners;
-use waljet_fault::{Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_jetstream::error::SILENCE_HINT;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
@@ -118,7 +119,12 @@ impl<'a> Supervisor<'a> {
         let problem = fault.map(Problem::from);
         match &problem {
             Some(new) if problem != self.problem => {
-                warn!(code = new.code, error = new.message, hint = new.hint, "waiting for the database");
+                warn!(
+                    code = new.code,
+                    error = new.message,
+                    hint = new.hint.as_ref().map(Hint::printed).map(display),
+                    "waiting for the database"
+                );
             }
             None if self.problem.is_some() => info!(database = self.name, "the database can be read again"),
             _ => {}
@@ -260,14 +266,14 @@ impl<'a> Supervisor<'a> {
 
 /// Adds the hint for what a server has refused. The engine knows neither the dispatcher's role nor its commands.
 fn with_hint(fault: Fault, database: &ConnectOptions) -> Fault {
-    if fault.code == BROKER && fault.hint.is_none() {
+    if fault.code == BROKER && fault.advice.is_none() {
         return fault.hint(SILENCE_HINT);
     }
     if fault.code != DATABASE {
         return fault;
     }
     let role = shell_option("--dispatcher", database.user());
-    fault.hint(format!(
+    fault.hint(hint!(
         "if a privilege is missing, as the owner of schema waljet: {}",
         command(format!("init --consumer {role}"))
     ))

@@ -3,8 +3,10 @@
 //! The engine does not know how it is operated: a Rust service changes its code, and the operator of a dispatcher runs
 //! a command. So the engine says only what has happened, and its caller supplies the hint.
 
+use waljet_fault::Hint;
+
 /// Returns what a person can do about a situation of the consumer with this name.
-pub type Hints = fn(consumer: &str, Situation<'_>) -> String;
+pub type Hints = fn(consumer: &str, Situation<'_>) -> Hint;
 
 /// What has happened.
 #[derive(Clone, Copy, Debug)]

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, shell_option};
 use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
@@ -291,7 +292,7 @@ impl Job {
                 target: LOG,
                 code,
                 attempts = dead.record.attempts,
-                hint,
+                hint = %hint.printed(),
                 "an event is a dead letter of a consumer"
             );
         }

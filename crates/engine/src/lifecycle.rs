@@ -229,7 +229,7 @@ impl Service {
                             target: LOG,
                             code = %fault.code,
                             error = fault.summary(),
-                            hint = fault.hint,
+                            hint = fault.printed_hint().map(display),
                             stream,
                             "trying again"
                         );

@@ -3,6 +3,7 @@
 use std::future::pending;
 
 use tokio::sync::watch;
+use waljet_fault::Hint;
 use waljet_stream::Broker;
 
 use crate::database::Abandoned;
@@ -39,7 +40,7 @@ pub struct Service {
 
 impl Service {
     /// Returns the caller's advice.
-    pub(crate) fn hint(&self, situation: Situation<'_>) -> String {
+    pub(crate) fn hint(&self, situation: Situation<'_>) -> Hint {
         (self.hints)(&self.name, situation)
     }
 }

@@ -301,7 +301,7 @@ impl<O: Outlet> Session<O> {
                 target: LOG,
                 consumer = service.name,
                 sequence = position.sequence,
-                hint = service.hint(Situation::CopiesAreIgnored),
+                hint = %service.hint(Situation::CopiesAreIgnored).printed(),
                 "ignoring the copies of a replay"
             );
         }

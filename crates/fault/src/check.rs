@@ -1,6 +1,6 @@
 //! The result of a check: one line, with the remedy.
 
-use crate::{Fault, Remedy};
+use crate::{Fault, Hint, Remedy};
 
 /// One check of the database, the broker or the configuration.
 #[derive(Debug)]
@@ -9,6 +9,8 @@ pub struct Check {
     pub name: String,
     /// The result.
     pub finding: Finding,
+    /// How to fix a warning, or to see more of a good result. A fault has its own advice.
+    pub advice: Option<Hint>,
     /// What its hint asks for. The hint itself is only for people.
     pub remedy: Remedy,
 }
@@ -22,7 +24,7 @@ pub enum Finding {
     Warning {
         /// What was found.
         message: String,
-        /// How to fix it.
+        /// The check's advice as [plain](Hint::plain) text.
         hint: String,
     },
     /// The relay cannot work like this.
@@ -33,15 +35,17 @@ impl Check {
     /// Creates a check that found no problem.
     #[must_use]
     pub fn good(name: impl Into<String>, found: impl Into<String>) -> Self {
-        Self { name: name.into(), finding: Finding::Good(found.into()), remedy: Remedy::Other }
+        Self { name: name.into(), finding: Finding::Good(found.into()), advice: None, remedy: Remedy::Other }
     }
 
     /// Creates a check that found something that works, but may cause surprises.
     #[must_use]
-    pub fn warning(name: impl Into<String>, message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn warning(name: impl Into<String>, message: impl Into<String>, hint: impl Into<Hint>) -> Self {
+        let advice = hint.into();
         Self {
             name: name.into(),
-            finding: Finding::Warning { message: message.into(), hint: hint.into() },
+            finding: Finding::Warning { message: message.into(), hint: advice.plain() },
+            advice: Some(advice),
             remedy: Remedy::Other,
         }
     }
@@ -49,7 +53,7 @@ impl Check {
     /// Creates a check that found a fault.
     #[must_use]
     pub fn fault(name: impl Into<String>, fault: Fault) -> Self {
-        Self { name: name.into(), remedy: fault.remedy, finding: Finding::Fault(fault) }
+        Self { name: name.into(), remedy: fault.remedy, finding: Finding::Fault(fault), advice: None }
     }
 
     /// Says what its hint asks for.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use crate::hint::Hint;
 use crate::remedy::Remedy;
 
 /// A stable code for a kind of fault, with the action that it requires; each has a section in
@@ -93,6 +94,8 @@ pub struct Fault {
     /// Lowercase, without a full stop; never contains a payload, a header value or a row value.
     pub message: String,
     /// How to fix it: a command, a statement or a setting.
+    pub advice: Option<Hint>,
+    /// The advice as [plain](Hint::plain) text, for the users of libraries.
     pub hint: Option<String>,
     /// What the hint asks for. The hint itself is only for people.
     pub remedy: Remedy,
@@ -117,6 +120,7 @@ impl Fault {
             code,
             action,
             message: message.into(),
+            advice: None,
             hint: None,
             remedy: Remedy::Other,
             cause: None,
@@ -126,9 +130,27 @@ impl Fault {
 
     /// Adds how to fix it.
     #[must_use]
-    pub fn hint(mut self, hint: impl Into<String>) -> Self {
-        self.hint = Some(hint.into());
+    pub fn hint(self, hint: impl Into<Hint>) -> Self {
+        self.with_advice(Some(hint.into()))
+    }
+
+    /// Replaces how to fix it, for example with the advice of its cause.
+    #[must_use]
+    pub fn with_advice(mut self, advice: Option<Hint>) -> Self {
+        self.set_advice(advice);
         self
+    }
+
+    /// Does the same in place.
+    pub fn set_advice(&mut self, advice: Option<Hint>) {
+        self.hint = advice.as_ref().map(Hint::plain);
+        self.advice = advice;
+    }
+
+    /// Returns how to fix it, for [the log](Hint::printed).
+    #[must_use]
+    pub fn printed_hint(&self) -> Option<impl fmt::Display + use<>> {
+        self.advice.as_ref().map(Hint::printed)
     }
 
     /// Says what its hint asks for.

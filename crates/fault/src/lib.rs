@@ -2,12 +2,13 @@
 //!
 //! Each crate has its own table of [`Code`]s, and each code has a section in `docs/reference/errors.md`. A [`Fault`] is
 //! one case of a code. A [`Check`] finds faults before they cause a failure. Text of users is printed with
-//! [`plain_text`], and goes into the [`command`] of a hint with [`shell_word`].
+//! [`plain_text`], and goes into a command of a [`Hint`] with [`shell_word`].
 
 #![forbid(unsafe_code)]
 
 mod check;
 mod fault;
+pub mod hint;
 mod process;
 mod remedy;
 mod repeats;
@@ -15,6 +16,7 @@ mod text;
 
 pub use check::{Check, Finding};
 pub use fault::{Action, Code, Fault};
+pub use hint::Hint;
 pub use process::process_name;
 pub use remedy::{Invocation, Remedy, Runner, command};
 pub use repeats::Repeats;

@@ -1,18 +1,19 @@
 //! The commands that hints name, written for this installation.
 //!
-//! A fixed `waljet run --catch-up` would be wrong for a user of `waljet serve`, and would read another slot than the one
-//! that `--slot` has named. So hints get their commands from [`Remedy`] and [`command`]. Like the log, the [`Invocation`]
-//! belongs to the whole process: a fault is found far from the command line, and its hint is public text from then on.
+//! A fixed `waljet run` would be wrong for a user of `waljet serve`, and would read another slot than the one that `--slot`
+//! has named. So a [`Hint`](crate::Hint) holds a [`Remedy`], and an [`Invocation`] writes the command for it.
 
+use std::cell::RefCell;
 use std::fmt;
-use std::sync::{LazyLock, PoisonError, RwLock};
 
 use crate::text::shell_option;
 
-static CURRENT: LazyLock<RwLock<Invocation>> = LazyLock::new(RwLock::default);
+thread_local! {
+    /// The invocation of the running call of [`Invocation::printing`].
+    static PRINTING: RefCell<Invocation> = RefCell::default();
+}
 
-/// What a hint asks for. It is displayed as the command that does this in the [current](Invocation::current)
-/// installation.
+/// What a hint asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// Running `waljet init`.
@@ -41,7 +42,8 @@ impl fmt::Display for Remedy {
     }
 }
 
-/// Writes a command of waljet with the flags that select the current installation.
+/// Writes a command of waljet at once. A hint uses [`hint::command`](crate::hint::command), which is written when it is
+/// printed.
 ///
 /// ```
 /// assert_eq!(waljet_fault::command("slot drop --yes"), "waljet slot drop --yes");
@@ -90,15 +92,25 @@ impl Default for Runner {
 }
 
 impl Invocation {
-    /// Returns that of this process. In a library, it is a plain `waljet run`.
-    #[must_use]
-    pub fn current() -> Self {
-        CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Calls a function that prints a report or a line of the log. The hints in it are written for this installation.
+    ///
+    /// `Serialize` and the fields of the log cannot take an argument, so they find it in the thread during this call.
+    pub fn printing<T>(&self, print: impl FnOnce() -> T) -> T {
+        let outer = PRINTING.replace(self.clone());
+        let printed = print();
+        PRINTING.set(outer);
+        printed
     }
 
-    /// Uses it for all later hints of this process.
+    /// Returns the one that is [printing](Self::printing). In a library, it is a plain `waljet run`.
+    #[must_use]
+    pub fn current() -> Self {
+        PRINTING.with_borrow(Self::clone)
+    }
+
+    /// Uses it for all that this thread prints later. waljet itself uses [`printing`](Self::printing).
     pub fn make_current(self) {
-        *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = self;
+        PRINTING.set(self);
     }
 
     /// Writes the command for a remedy.

@@ -1,6 +1,6 @@
 //! All faults of the sink, and the table of the broker's error codes with their consequences.
 
-use waljet_fault::{Code, Fault, shell_word};
+use waljet_fault::{Code, Fault, Hint, shell_word};
 pub use waljet_pipeline::error::STREAM_WENT_BACK;
 
 /// The server could not be reached.
@@ -395,10 +395,8 @@ pub(crate) fn broker_fault(err_code: u64, description: &str, what: &str, stream:
         }
         _ => (classify(err_code), remedy(classify(err_code), stream)),
     };
-    Fault {
-        hint,
-        ..Fault::new(code, format!("could not {what}: the broker answered {description:?} (error {err_code})"))
-    }
+    Fault::new(code, format!("could not {what}: the broker answered {description:?} (error {err_code})"))
+        .with_advice(hint.map(Hint::from))
 }
 
 #[cfg(test)]

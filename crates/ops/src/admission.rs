@@ -6,7 +6,8 @@
 mod standing;
 
 use waljet_config::Config;
-use waljet_fault::{Action, Check, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Check, Fault, Hint, hint};
 use waljet_job::halt;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::Installation;
@@ -86,9 +87,11 @@ pub fn refusal(standing: &Standing, config: &Config) -> Option<Fault> {
         Standing::BeingRestored => unfinished_restore(&name),
         Standing::MayBeCopy(why) => {
             let [copy, original] = ["copy --yes", "serve --is-original"].map(command);
-            halt(MAY_BE_COPY, format!("{name} may be a copy: {why}")).hint(format!(
-                "if it is a copy, such as for staging: {copy}; if it is the original, and no other database \
-                 continues it: {original}"
+            halt(MAY_BE_COPY, format!("{name} may be a copy: {why}")).hint(hint!(
+                "if it is a copy, such as for staging: {}; if it is the original, and no other database \
+                 continues it: {}",
+                copy,
+                original
             ))
         }
         Standing::OfAnother(trace) => {
@@ -115,8 +118,8 @@ pub(crate) async fn check(config: &Config) -> Option<Check> {
 }
 
 /// Says what a developer can do whose database is that of another installation.
-pub fn hint_for_dev() -> String {
-    format!("use a database of your own; for a copy, such as a restored dump: {}", command("copy --dev --yes"))
+pub fn hint_for_dev() -> Hint {
+    hint!("use a database of your own; for a copy, such as a restored dump: {}", command("copy --dev --yes"))
 }
 
 pub(crate) fn unfinished_restore(database: &str) -> Fault {

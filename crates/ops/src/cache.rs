@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_job::now;
 
 use crate::problem::why_unread;
@@ -82,7 +82,7 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
     ///
     /// The reading starts with this call, not with the first poll. So a caller can start several, and then wait for
     /// one after the other.
-    pub(crate) fn read(&self) -> impl Future<Output = Result<T, String>> + Send {
+    pub(crate) fn read(&self) -> impl Future<Output = Result<T, Hint>> + Send {
         self.refresh();
         let mut state = self.state.subscribe();
         let asked_at = state.borrow().asked_at;
@@ -235,7 +235,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_reading_goes_on_when_its_viewer_gives_up() {
         let cache = cache(Schedule::OnDemand, &[Slow]);
-        assert_eq!(cache.read().await, Err("no answer within 3 s".to_owned()));
+        assert_eq!(cache.read().await.map_err(|why| why.plain()), Err("no answer within 3 s".to_owned()));
         sleep(LONG).await;
         assert_eq!(last_value(&cache), Some(1));
     }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
 use waljet_fault::Remedy::StartRelay;
-use waljet_fault::{Action, Check, Code, Finding};
+use waljet_fault::{Action, Check, Code, Finding, Hint, hint};
 use waljet_postgres::error::COLUMN_MISSING;
 use waljet_postgres::{Duty, SharedControl, subscribers};
 use waljet_relay::preflight::Preflight;
@@ -30,7 +30,7 @@ pub struct Checks {
     pub results: Vec<CheckResult>,
     /// How many faults there are, and what to type next.
     #[serde(skip)]
-    pub summary: String,
+    pub summary: Hint,
 }
 
 /// The result of one check.
@@ -41,7 +41,7 @@ pub struct CheckResult {
     /// Its name.
     pub check: String,
     /// What was found.
-    pub message: String,
+    pub message: Hint,
     /// Whether that is good.
     #[serde(flatten)]
     pub verdict: Verdict,
@@ -56,22 +56,26 @@ pub struct CheckResult {
 #[allow(missing_docs, reason = "the members are those of a finding")]
 pub enum Verdict {
     Ok,
-    Warning { hint: String },
-    Fault { code: Code, action: Action, causes: Vec<String>, hint: Option<String> },
+    Warning { hint: Hint },
+    Fault { code: Code, action: Action, causes: Vec<String>, hint: Option<Hint> },
 }
 
 impl CheckResult {
     /// Describes a check of one server or part.
     pub fn new(end: &'static str, check: &Check) -> Self {
         let (message, verdict) = match &check.finding {
-            Finding::Good(found) => (found, Verdict::Ok),
-            Finding::Warning { message, hint } => (message, Verdict::Warning { hint: hint.clone() }),
+            Finding::Good(found) => {
+                (check.advice.as_ref().map_or_else(|| found.into(), |more| hint!("{found}: {}", more)), Verdict::Ok)
+            }
+            Finding::Warning { message, .. } => {
+                (message.into(), Verdict::Warning { hint: check.advice.clone().unwrap_or_default() })
+            }
             Finding::Fault(fault) => {
-                let (code, action, causes, hint) = (fault.code, fault.action, fault.causes(), fault.hint.clone());
-                (&fault.message, Verdict::Fault { code, action, causes, hint })
+                let (code, action, causes, hint) = (fault.code, fault.action, fault.causes(), fault.advice.clone());
+                (Hint::from(&fault.message), Verdict::Fault { code, action, causes, hint })
             }
         };
-        Self { end, check: check.name.clone(), message: message.clone(), verdict, proposal: None }
+        Self { end, check: check.name.clone(), message, verdict, proposal: None }
     }
 }
 
@@ -130,7 +134,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let mut results: Vec<_> = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Box::pin(propose_columns(config, &mut results)).await;
         let summary =
-            preflight.summary(runs, |name| if name == "run" { StartRelay.to_string() } else { with.command(name) });
+            preflight.summary(runs, |name| if name == "run" { Hint::from(StartRelay) } else { with.command(name) });
         Ok(Outcome::of(Checks { results, summary }).shows_fault(preflight.has_fault()))
     })
 }

@@ -32,7 +32,8 @@ use waljet_dispatch::backfill::backfill_command;
 use waljet_dispatch::store::{Backlog, TypesAtRewind};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
-use waljet_fault::{command, plain_text};
+use waljet_fault::hint::command;
+use waljet_fault::{hint, plain_text};
 use waljet_job::{Reporter, halt};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
@@ -150,7 +151,7 @@ impl Consumers {
             {
                 if found.is_empty() && fault.is_none() {
                     let database = plain_text(&database_name(database));
-                    remarks.push(format!(
+                    remarks.push(hint!(
                         "{database} has no consumers of the crate waljet-consumer; --database URL names another \
                          database"
                     ));
@@ -162,7 +163,7 @@ impl Consumers {
                 }
                 all.extend(found);
             }
-            remarks.extend(all.iter().flat_map(of_consumer).map(|problem| problem.to_string()));
+            remarks.extend(all.iter().flat_map(of_consumer).map(|problem| problem.line()));
             Ok(Outcome::of(all).remarks(remarks).missing(faults))
         })
     }
@@ -200,11 +201,11 @@ impl Consumers {
             }
             let after = stream.last_before(since).await?;
             let expired = (after > 0 && after < stream.first).then(|| {
-                format!(
+                hint!(
                     "the stream has no messages before sequence {}; {} publishes older events. If more messages \
                      expire before the consumer has read them again, it stops at a gap, and its waiting events and \
                      dead letters among them are lost",
-                    stream.first,
+                    stream.first.to_string(),
                     command("replay")
                 )
             });
@@ -214,11 +215,12 @@ impl Consumers {
             let (from, to) = (consumer.position, after.min(consumer.position));
             let skipped = later.iter().filter(|_| !before_declaration).map(|(pattern, declared_at)| {
                 let declared_at = commit_time(*declared_at).unwrap_or_default();
-                plain_text(&format!(
+                hint!(
                     "events of {pattern} from before {declared_at} do not come, because the type was declared only \
                      then; to get them, too, add --before-declaration; to get only them, and repeat nothing: {}",
                     backfill_command(name, pattern, "")
-                ))
+                )
+                .escaped()
             });
             let later_types = later.iter().map(|(pattern, _)| pattern.clone()).collect();
             let (stream, messages) = (consumer.stream, from - to);
@@ -272,7 +274,7 @@ impl Consumers {
                  {loss} from the stream",
                 waiting + dead_letters
             );
-            Ok(Outcome::of(report).remarks(uncounted).remark(again).and(effect.confirm(&what)))
+            Ok(Outcome::of(report).remarks(uncounted).remarks(loss.remark()).remark(again).and(effect.confirm(&what)))
         })
     }
 }

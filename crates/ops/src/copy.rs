@@ -7,7 +7,8 @@ mod report;
 mod stream;
 
 use waljet_config::Config;
-use waljet_fault::{Action, Code, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Code, Fault, hint};
 use waljet_job::{Failure, Job, halt};
 use waljet_pipeline::error as gap;
 use waljet_postgres::ConnectOptions;
@@ -106,12 +107,11 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
 pub fn add_to_hint(fault: &mut Fault) {
     if fault.action == Action::Gap
         && SIGNS_OF_A_COPY.contains(&fault.code)
-        && let Some(hint) = &mut fault.hint
+        && let Some(hint) = &fault.advice
     {
-        hint.push_str(&format!(
-            "; but if this database is a copy, such as for staging, run only this: {}",
-            command("copy")
-        ));
+        let hint =
+            hint!("{}; but if this database is a copy, such as for staging, run only this: {}", hint, command("copy"));
+        fault.set_advice(Some(hint));
     }
 }
 

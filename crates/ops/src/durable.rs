@@ -2,7 +2,7 @@
 
 use waljet_config::Config;
 use waljet_event::filter::{covers, overlap};
-use waljet_fault::{Check, shell_word};
+use waljet_fault::{Check, Hint, hint, shell_word};
 use waljet_jetstream::DurableConsumer;
 
 use crate::consumers::ConsumerState;
@@ -31,11 +31,11 @@ pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Opera
     Box::pin(async move {
         let read = durable_consumers(config).await.map(|stream| (stream.consumers, stream.last_sequence));
         let (consumers, last_sequence) = read.unwrap_or_else(|why| {
-            listed.remarks.extend(listed.faults.is_empty().then(|| format!("durable consumers cannot be read: {why}")));
+            listed.remarks.extend(listed.faults.is_empty().then(|| hint!("durable consumers cannot be read: {}", why)));
             (Vec::new(), 0)
         });
         for consumer in consumers {
-            listed.remarks.extend(of_durable(&consumer, last_sequence).map(|problem| problem.to_string()));
+            listed.remarks.extend(of_durable(&consumer, last_sequence).map(|problem| problem.line()));
             listed.report.push(ConsumerState {
                 name: consumer.name.clone(),
                 stream: config.relay.stream.stream.clone(),
@@ -75,7 +75,7 @@ pub(crate) fn checks(config: &Config, stream: &DurableConsumers) -> Vec<Check> {
     let mut checks = Vec::new();
     for consumer in &stream.consumers {
         let warning =
-            |what: String, hint: String| Check::warning("consumer", format!("{:?}: {what}", consumer.name), hint);
+            |what: String, hint: Hint| Check::warning("consumer", format!("{:?}: {what}", consumer.name), hint);
         let matches = |filter: &String| {
             written.iter().any(|subject| overlap(filter, subject))
                 || !covers(own, filter) && foreign.clone().any(|subject| overlap(filter, subject))
@@ -85,12 +85,12 @@ pub(crate) fn checks(config: &Config, stream: &DurableConsumers) -> Vec<Check> {
                 format!("its filter {filter} matches no subject of the relay, which writes {}", written.join(", "));
             let command =
                 format!("nats consumer edit {} {} --filter FILTER", shell_word(name), shell_word(&consumer.name));
-            checks.push(warning(what, format!("change route.subject, or the filter: {command}")));
+            checks.push(warning(what, hint!("change route.subject, or the filter: {command}")));
         }
         if let Some(problem) =
             of_durable(consumer, stream.last_sequence).filter(|problem| problem.condition == Condition::Stuck)
         {
-            checks.push(warning(problem.what, problem.hint.unwrap_or_default()));
+            checks.push(warning(problem.what.plain(), problem.hint.unwrap_or_default()));
         }
     }
     checks

@@ -14,7 +14,7 @@ use std::fmt;
 
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_config::{Config, has_pghost_beside_url};
-use waljet_fault::{Action, Fault, shell_option};
+use waljet_fault::{Action, Fault, Hint, hint, shell_option};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::error::PUBLICATION_MISSING;
@@ -70,6 +70,8 @@ pub enum Step<'a> {
     Created(&'a str),
     /// Nothing had to be done.
     Exists(&'a str),
+    /// It exists in an older form, which this role may not replace.
+    Outdated(&'a str, &'a Hint),
     /// It was of an earlier release.
     Replaced(&'a str),
     /// A role has got a privilege.
@@ -80,9 +82,10 @@ pub enum Step<'a> {
 
 impl<'a> From<&'a Done> for Step<'a> {
     fn from(done: &'a Done) -> Self {
-        match done.outcome {
+        match &done.outcome {
             Outcome::Created => Self::Created(&done.what),
             Outcome::Existed => Self::Exists(&done.what),
+            Outcome::Outdated(hint) => Self::Outdated(&done.what, hint),
             Outcome::Replaced => Self::Replaced(&done.what),
         }
     }
@@ -93,6 +96,7 @@ impl fmt::Display for Step<'_> {
         match self {
             Self::Created(what) => write!(f, "created  {what}"),
             Self::Exists(what) => write!(f, "exists   {what}"),
+            Self::Outdated(what, hint) => write!(f, "exists   {what}, {}", hint.printed()),
             Self::Replaced(what) => write!(f, "replaced  {what}"),
             Self::Granted(what) => write!(f, "granted  {what}"),
             Self::Revoked(what) => write!(f, "revoked  {what}"),
@@ -112,7 +116,7 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         }
         if is_new_slot && request.has_sent_rows {
             for ExistingRows { table, .. } in unsent.drain(..) {
-                reporter.warn(&format!("the rows that {table} has now count as sent, and will not be published"));
+                reporter.warn(&hint!("the rows that {table} has now count as sent, and will not be published"));
             }
         }
         let unsent = is_new_slot.then_some(unsent);
@@ -125,7 +129,7 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         if !request.backfill {
             let other = roles.grant_to.as_ref().filter(|role| *role != options.connect.user());
             let who = other.map(|role| format!(", as role {role:?}")).unwrap_or_default();
-            reporter.remark(&format!("next{who}: {}", request.with.command("check")));
+            reporter.advise(&hint!("next{who}: {}", request.with.command("check")));
         }
         Ok(())
     })
@@ -145,7 +149,7 @@ async fn check_and_create(
     let options = &request.options_for_now(relay)?;
     let flags = request.superuser_flags(options.connect.user());
     for Proposal { table, section } in Box::pin(proposed_columns::of_unfit_tables(relay)).await {
-        reporter.warn(&format!(
+        reporter.warn(&hint!(
             "the relay will not start, because table {table} lacks configured columns; compare this section with \
              the table, and put it into waljet.toml:\n\n{section}"
         ));

@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_job::error::CONFIRMATION;
 use waljet_job::{Exit, Failure, halt};
 
@@ -57,7 +57,7 @@ pub struct Outcome<R> {
     /// What it has found or done.
     pub report: R,
     /// What a person should know besides, such as the next command.
-    pub remarks: Vec<String>,
+    pub remarks: Vec<Hint>,
     /// What a script learns from it.
     pub exit: Exit,
     /// Why it could not do everything.
@@ -80,12 +80,12 @@ impl<R> Outcome<R> {
         if does { Self { exit: Exit::CheckFault, ..self } } else { self }
     }
 
-    pub(crate) fn remark(self, text: impl Into<String>) -> Self {
+    pub(crate) fn remark(self, text: impl Into<Hint>) -> Self {
         self.remarks([text])
     }
 
     /// Adds any number of remarks, such as one that is optional.
-    pub(crate) fn remarks(mut self, texts: impl IntoIterator<Item = impl Into<String>>) -> Self {
+    pub(crate) fn remarks(mut self, texts: impl IntoIterator<Item = impl Into<Hint>>) -> Self {
         self.remarks.extend(texts.into_iter().map(Into::into));
         self
     }

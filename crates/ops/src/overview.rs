@@ -10,7 +10,6 @@ use std::sync::Arc;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
-use waljet_fault::Invocation;
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 use waljet_relay::assemble::RelayStatus;
@@ -104,7 +103,7 @@ impl Readings {
         let (count, lag_seconds) = relay.map_or((None, None), |relay| (relay.settled, relay.lag_seconds));
         let figures = Figures { count, backlog: judge::lag(lag_seconds), lag_seconds };
         let outbox = Stage { figures, ..Stage::of(Part::Outbox, &config.relay.table_names(), &problems) };
-        overview.command_flags = Invocation::current().flags();
+        overview.command_flags = config.relay.invocation.flags();
         overview.stages.insert(0, outbox);
         overview.problems.splice(0..0, problems);
         overview.problems.sort_by_key(|problem| problem.condition);

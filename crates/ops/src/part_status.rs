@@ -1,6 +1,7 @@
 //! What the status of a relay says about the other parts of its process.
 
 use serde::{Deserialize, Serialize};
+use waljet_fault::Hint;
 
 /// The health of a part beside a relay.
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -13,7 +14,7 @@ pub struct PartStatus {
     /// Whether another process does its work.
     pub standby: bool,
     /// Why it does not work.
-    pub reason: Option<String>,
+    pub reason: Option<Hint>,
     /// The code of that fault.
     pub code: Option<String>,
 }

@@ -1,10 +1,10 @@
 //! Something that needs attention, and the words that all parts use for it.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
-use waljet_fault::{Fault, command, plain_text};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, plain_text};
 use waljet_jetstream::error::{PERMISSION, TIMEOUT};
 use waljet_job::units::format_duration;
 use waljet_pipeline::error::DEAD_LETTERS_UNAVAILABLE;
@@ -55,9 +55,9 @@ pub struct Problem {
     /// How bad it is.
     pub condition: Condition,
     /// What is wrong.
-    pub what: String,
+    pub what: Hint,
     /// A command that helps.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
     /// Whether `waljet dead-letters list` shows the events.
     pub has_events: bool,
     /// The condition in a word or two.
@@ -65,28 +65,27 @@ pub struct Problem {
     pub(crate) state: &'static str,
 }
 
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Problem {
+    /// Says on one line whose problem it is, what is wrong, and what helps.
+    pub fn line(&self) -> Hint {
         let part = serde_json::json!(self.part);
         let owner = format!("{} {}", part.as_str().unwrap_or_default(), self.name);
-        write!(f, "{}: {}", plain_text(owner.trim_end()), plain_text(&self.what))?;
-        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, "; {hint}"))
+        let helps = self.hint.as_ref().map(|hint| hint!("; {}", hint)).unwrap_or_default();
+        hint!("{}: {}{}", plain_text(owner.trim_end()), self.what.escaped(), helps)
     }
-}
 
-impl Problem {
     pub(crate) fn new(
         part: Part,
         name: &str,
         condition: Condition,
         state: &'static str,
-        what: impl Into<String>,
+        what: impl Into<Hint>,
     ) -> Self {
         let (name, what) = (name.to_owned(), what.into());
         Self { part, name, database: None, condition, what, hint: None, has_events: false, state }
     }
 
-    pub(crate) fn hint(self, hint: impl Into<String>) -> Self {
+    pub(crate) fn hint(self, hint: impl Into<Hint>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
 
@@ -97,10 +96,10 @@ impl Problem {
 
 /// Says why something cannot be read. A refusal does not pass by itself, so its hint with the grant is added.
 /// NATS refuses a request by giving no answer.
-pub(crate) fn why_unread(fault: &Fault) -> String {
+pub(crate) fn why_unread(fault: &Fault) -> Hint {
     let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION, TIMEOUT].contains(&fault.code);
-    let hint = fault.hint.as_ref().filter(|_| is_refusal).map(|hint| format!("; {hint}"));
-    fault.summary() + &hint.unwrap_or_default()
+    let hint = fault.advice.as_ref().filter(|_| is_refusal).map(|hint| hint!("; {}", hint));
+    hint!("{}{}", fault.summary(), hint.unwrap_or_default())
 }
 
 /// Says for how long the oldest event has waited, if it is late.

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp, headers};
-use waljet_fault::command;
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::Survey;
 use waljet_postgres::error::REPLAY_WINDOW;
@@ -107,7 +108,7 @@ impl Replay {
             return Outcome::of(self.plan).remark(format!("there is nothing to publish{why}")).remarks(how_to_ask);
         }
         let conflict = self.prepared.conflict.map(|fault| {
-            format!("not possible while the relay runs: {}; {}", fault.message, fault.hint.unwrap_or_default())
+            hint!("not possible while the relay runs: {}; {}", fault.message, fault.advice.unwrap_or_default())
         });
         let what = format!("{} would be published to stream {stream:?} once more", counted(*events, "event"));
         Outcome::of(self.plan).remarks(conflict).and(Effect::DryRun.confirm(&what))
@@ -118,7 +119,7 @@ impl Replay {
         Box::pin(async move {
             let Self { mut plan, prepared, .. } = self;
             let to_continue =
-                format!("to continue without duplicates: {}", command(format!("replay {} --yes", plan.again)));
+                hint!("to continue without duplicates: {}", command(format!("replay {} --yes", plan.again)));
             let (events, began, mut progress) = (plan.events, Instant::now(), reporter.begin("replay"));
             let mut show = |views: &Views| {
                 progress.show(views.settled().min(events), events);
@@ -126,14 +127,14 @@ impl Replay {
             };
             let published = prepared.publish(shutdown, &mut show).await;
             let Published { ended, views, gone } =
-                published.inspect_err(|_: &Failure| reporter.remark(&to_continue))?;
+                published.inspect_err(|_: &Failure| reporter.advise(&to_continue))?;
             // The plan has counted these events, since it has not read their rows, or they were there at that time.
             let newly_gone = gone.saturating_sub(plan.removed.unwrap_or(0));
             if newly_gone > 0 {
                 (plan.events, plan.removed, plan.rows_removed) = (events.saturating_sub(newly_gone), Some(gone), true);
             }
             let omissions = if plan.from == From::Journal { plan.omissions() } else { Vec::new() };
-            let omissions = omissions.into_iter().map(|what| format!("not included: {what}"));
+            let omissions = omissions.into_iter().map(|what| hint!("not included: {}", what));
             let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
             let (published, there) = (counts.stored, counts.duplicate + counts.skipped);
             let done = format!(
@@ -145,10 +146,10 @@ impl Replay {
             plan.result = Some(Counts { published, already_published: there, seconds });
             let unfinished = match (ended, plan.events.saturating_sub(views.settled())) {
                 (Ended::Done, 0) => None,
-                (Ended::Done, left) if plan.from == From::Journal => Some(format!(
+                (Ended::Done, left) if plan.from == From::Journal => Some(hint!(
                     "{left} events could not be published: they have expired meanwhile, or the stream does not take them"
                 )),
-                (Ended::Done, left) => Some(format!("{left} events could not be published; the log says why")),
+                (Ended::Done, left) => Some(hint!("{left} events could not be published; the log says why")),
                 (Ended::Stopped, _) => Some(to_continue),
             };
             let exit = if unfinished.is_some() { Exit::Failed } else { Exit::Done };
@@ -159,36 +160,36 @@ impl Replay {
 
 impl Plan {
     /// Says which events of the range are not included, and how to get them.
-    pub fn omissions(&self) -> Vec<String> {
+    pub fn omissions(&self) -> Vec<Hint> {
         let Omitted { expired, unknown, gaps, gaps_since, dead_letters, relay_at, .. } = self.omitted;
         let mut all = Vec::from_iter(self.rows_removed.then(|| self.without_rows()));
         all.extend((expired > 0).then(|| {
             let (messages, hint) = (counted(expired, "message"), self.for_expired());
-            format!("any events among the first {messages}, which have expired from the stream and the journal; {hint}")
+            hint!("any events among the first {messages}, which have expired from the stream and the journal; {}", hint)
         }));
         all.extend((unknown > 0).then(|| {
             let messages = counted(unknown, "message");
-            format!(
+            hint!(
                 "{messages} that neither the journal nor the stream has; {} reads the table",
                 command("replay --since TIME")
             )
         }));
         all.extend(gaps_since.and_then(headers::commit_time).map(|since| {
-            format!(
+            hint!(
                 "any events of {} that the relay has continued without; the table may have their rows: {}",
                 counted(gaps, "accepted gap"),
                 command(format!("replay --since {since} --from table"))
             )
         }));
         all.extend((dead_letters > 0).then(|| {
-            format!(
+            hint!(
                 "{} that the relay could not publish: {}",
                 counted(dead_letters, "event"),
                 command("dead-letters list")
             )
         }));
         all.extend(relay_at.map(|lsn| {
-            format!(
+            hint!(
                 "any events after {lsn} that the relay has not published yet, since it is stopped or behind: {}",
                 command("status")
             )
@@ -196,16 +197,16 @@ impl Plan {
         all
     }
 
-    fn without_rows(&self) -> String {
+    fn without_rows(&self) -> Hint {
         match (self.from, self.removed) {
             (From::Journal, Some(gone)) => {
                 let events = if gone == 1 { "event whose row is" } else { "events whose rows are" };
-                format!(
+                hint!(
                     "{gone} {events} gone; a consumer can read what the stream still has: {}",
                     command("seek --lsn LSN --consumer NAME")
                 )
             }
-            (_, removed) => format!(
+            (_, removed) => hint!(
                 "{} events of that time: their rows were removed, and only the stream has them; a consumer can read \
                  them again: {}",
                 removed.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}")),
@@ -214,10 +215,10 @@ impl Plan {
         }
     }
 
-    fn for_expired(&self) -> String {
+    fn for_expired(&self) -> Hint {
         let until = self.omitted.expired_before.unwrap_or_else(waljet_job::now);
         let until = headers::commit_time(until).unwrap_or_default();
-        format!("the table may still have their rows: {}", command(format!("replay --until {until}")))
+        hint!("the table may still have their rows: {}", command(format!("replay --until {until}")))
     }
 
     fn of(prepared: &Prepared) -> Self {

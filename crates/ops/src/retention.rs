@@ -4,7 +4,8 @@ use serde::Serialize;
 use tokio::time::Instant;
 use waljet_event::{History, Lsn};
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_job::halt;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
@@ -71,7 +72,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         };
         let lock = match checked.await {
             Err(fault) if !effect.is_confirmed() => {
-                remarks.push(format!("--yes would remove nothing now: {}", fault.summary()));
+                remarks.push(hint!("--yes would remove nothing now: {}", fault.summary()));
                 CleanUpLock::default()
             }
             checked => checked?,
@@ -80,7 +81,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             // As in the relay's rounds, events expire first, and the kept ones keep their rows.
             let until = if effect.is_confirmed() {
                 if let Err(fault) = journal::expire(relay, last).await {
-                    remarks.push(format!("warning: old events stay in the stream: {}", why_unread(&fault)));
+                    remarks.push(hint!("warning: old events stay in the stream: {}", why_unread(&fault)));
                 }
                 journal::before_kept_rows(relay, last).await?
             } else {
@@ -88,7 +89,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             };
             for (index, (table, name)) in tables.into_iter().enumerate() {
                 let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead) else {
-                    remarks.push(format!(
+                    remarks.push(hint!(
                         "{name} has no column with the time of the insert: only a running relay can clean it up"
                     ));
                     continue;
@@ -122,7 +123,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             if effect.is_confirmed()
                 && let Err(fault) = journal::trim(relay, last).await
             {
-                remarks.push(format!("warning: the journal is not trimmed: {}", why_unread(&fault)));
+                remarks.push(hint!("warning: the journal is not trimmed: {}", why_unread(&fault)));
             }
             Ok(())
         };
@@ -153,7 +154,7 @@ async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault>
     }
     let busy = || {
         halt(RETENTION, "the running relay cleans up by itself (retention.mode)")
-            .hint(format!("{}, without --yes, shows the remaining rows", command("retention")))
+            .hint(hint!("{}, without --yes, shows the remaining rows", command("retention")))
     };
     if relay.polls() && relay.retention.mode.is_some() && is_read(relay).await? {
         return Err(busy());
@@ -173,7 +174,7 @@ async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Resul
         .ok_or_else(missing)?;
     if let Some(gap) = &checkpoint.gap {
         let what = format!("no row is removed, since a catch-up may need it: {gap}");
-        return Err(halt(RETENTION, what).hint(format!("close the gap first: {CatchUp}")));
+        return Err(halt(RETENTION, what).hint(hint!("close the gap first: {}", CatchUp)));
     }
     if effect.is_confirmed() && relay.checkpoint.store == CheckpointStore::Nats {
         let connect = &relay.source.connect;

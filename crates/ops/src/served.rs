@@ -1,7 +1,8 @@
 //! What other commands know about `waljet serve`.
 
 use waljet_config::Config;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_job::{Failure, halt};
 use waljet_postgres::installation::{Installation, Leader};
 use waljet_relay::source::is_read;
@@ -18,7 +19,7 @@ pub async fn has_used(config: &Config) -> Result<bool, Failure> {
 
 /// Returns the fault of a command that needs the NATS server of `waljet serve`, and has not found it.
 pub(crate) fn not_found() -> Fault {
-    halt(SERVE, "the database belongs to waljet serve, but no such process and no NATS server answers").hint(format!(
+    halt(SERVE, "the database belongs to waljet serve, but no such process and no NATS server answers").hint(hint!(
         "start it: {}; if it runs, repeat this command on its machine, as its user and in its folder",
         command("serve")
     ))
@@ -38,7 +39,7 @@ async fn has_other_relay(config: &Config) -> bool {
 
 /// Returns the fault of a status for which no process has given its state.
 pub(crate) fn without_state(why: &str) -> Fault {
-    let hint = format!("start it: {}; if it runs, its log says what it waits for", command("serve"));
+    let hint = hint!("start it: {}; if it runs, its log says what it waits for", command("serve"));
     halt(SERVE, why.to_owned()).hint(hint)
 }
 
@@ -49,7 +50,7 @@ pub async fn require_store(config: &Config, name: &str) -> Result<(), Failure> {
     }
     let what =
         format!("waljet {name} needs the built-in NATS server of waljet serve, which cannot be reached from here");
-    let hint = format!(
+    let hint = hint!(
         "repeat it on the machine of the running process, as its user and in its folder; to see events from here: {}",
         command("trace AGGREGATE")
     );

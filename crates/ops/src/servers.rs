@@ -86,7 +86,7 @@ impl Choice {
                 warnings.extend(Box::pin(database::settle(self, access, load)).await?);
                 warnings.extend(Box::pin(nats::settle(self, access, load)).await?);
             }
-            warnings.iter().for_each(|warning| reporter.warn(warning));
+            warnings.iter().for_each(|warning| reporter.warn(&warning.into()));
             Ok(())
         })
     }

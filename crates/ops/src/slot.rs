@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde::Serialize;
 use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init, StartRelay};
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
 use waljet_pipeline::Confirmed;
@@ -75,7 +76,7 @@ pub fn create(relay: &RelayOptions, failover: Failover) -> Operation<'_, SlotSta
         let before = Box::pin(BeforeNewSlot::read(relay)).await;
         let state = slot::create(&relay.source.connect, &relay.source.slot, failover, DEFAULT_CREATE_WAIT).await?;
         let warning = Box::pin(before.compare(relay)).await;
-        Ok(Outcome::of(state).remarks(warning.map(|warning| format!("warning: {warning}"))))
+        Ok(Outcome::of(state).remarks(warning.map(|warning| hint!("warning: {}", warning))))
     })
 }
 
@@ -124,11 +125,11 @@ async fn with_unread(relay: &RelayOptions, state: SlotState, up_to: Option<Lsn>)
         Box::pin(count_unread(relay, up_to)).await.map_err(|fault| fault.summary())
     };
     let remark = match &counted {
-        Ok(0) => "unread events: 0".to_owned(),
+        Ok(0) => "unread events: 0".into(),
         Ok(events) => {
-            format!("unread events: {events}; to publish them first, let {StartRelay} work until its lag is 0")
+            hint!("unread events: {events}; to publish them first, let {} work until its lag is 0", StartRelay)
         }
-        Err(why) => format!("unread events: not counted ({why})"),
+        Err(why) => hint!("unread events: not counted ({why})"),
     };
     Outcome::of(SlotBefore { state, unread_events: counted.ok() }).remark(remark)
 }
@@ -155,9 +156,11 @@ async fn existing(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> 
         );
     }
     found.ok_or_else(|| {
-        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(format!(
-            "if the relay has run before, {CatchUp} creates it and publishes the missing events; otherwise {Init} or \
+        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(hint!(
+            "if the relay has run before, {} creates it and publishes the missing events; otherwise {} or \
              {} creates it",
+            CatchUp,
+            Init,
             command("slot create")
         ))
     })

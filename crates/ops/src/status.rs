@@ -131,7 +131,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         relay.report.problems.extend(problems.into_iter().filter(is_news));
         // All other problems follow from this one, and their hints would start the parts in a copy.
         if let Some(objection) = objection {
-            let Fault { message, code, hint, .. } = &objection;
+            let Fault { message, code, advice: hint, .. } = &objection;
             let problem = Problem::new(Part::Outbox, "", Condition::Stuck, "refused", format!("{message} [{code}]"));
             relay.report.problems = vec![Problem { hint: hint.clone(), ..problem }];
             if !relay.faults.is_empty() {
@@ -221,7 +221,7 @@ async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
     let ((answer, mut faults), stopped) =
         (ask_servers(&config.relay, kept_state(config)).await, served::without_state(why));
     let problems = vec![Problem {
-        hint: stopped.hint.clone(),
+        hint: stopped.advice.clone(),
         ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
     }];
     faults.push(stopped);
@@ -266,7 +266,7 @@ async fn ask_servers(
 
 fn gap_problem(fault: Fault) -> Problem {
     let what = format!("events may be missing: {} [{}]", fault.summary(), fault.code);
-    Problem { hint: fault.hint, ..Problem::new(Part::Relay, "", Condition::Stuck, "gap", what) }
+    Problem { hint: fault.advice, ..Problem::new(Part::Relay, "", Condition::Stuck, "gap", what) }
 }
 
 /// Asks the running relay the question of a path such as `/livez`, and reports the text of its answer.

@@ -10,8 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use tokio::time::sleep;
 use waljet_event::{headers, pasted};
-use waljet_fault::Action;
 use waljet_fault::Remedy::StartRelay;
+use waljet_fault::{Action, hint};
 use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower};
 use waljet_job::{Failure, Job, Reporter, Shutdown};
 use waljet_relay::RelayOptions;
@@ -84,9 +84,10 @@ pub fn tail<'a>(
         let mut follower =
             Follower::open(&client, &relay.nats, FollowOptions { stream, space, filter, begin: request.begin }).await?;
         if follower.was_empty {
-            reporter.remark(&format!(
-                "stream {stream:?} is empty: waiting for the first event; it arrives when {StartRelay} is running and a \
-                 transaction with an event is committed"
+            reporter.advise(&hint!(
+                "stream {stream:?} is empty: waiting for the first event; it arrives when {} is running and a \
+                 transaction with an event is committed",
+                StartRelay
             ));
         }
         let (mut passed, mut is_lost, mut has_warned) = (0, false, false);

@@ -14,7 +14,8 @@ use waljet_deliver::{Attempt, Prepared, Source, TargetOptions, TargetRow, Target
 pub use waljet_deliver::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
-use waljet_fault::{Fault, command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_operand, shell_option};
 use waljet_job::{Failure, halt};
 use waljet_stream::{Event, Message};
 
@@ -164,7 +165,7 @@ impl<'a> Targets<'a> {
             let mut all = Vec::new();
             let mut problems = Vec::new();
             let add = |row: TargetRow, status| {
-                problems.extend(of_patterns(&row).map(|problem| problem.to_string()));
+                problems.extend(of_patterns(&row).map(|problem| problem.line()));
                 all.push(Target::new(row.with(&self.config.deliver.options), status));
             };
             self.store.each(add).await?;
@@ -189,12 +190,12 @@ impl<'a> Targets<'a> {
                 .then(|| format!("{more_attempts} older attempts; --limit {} shows them, too", attempts.len()));
             let attempts = attempts[more_attempts..].iter().map(|one| self.shown(one)).collect();
             let dead = (status.dead_letters > 0).then(|| {
-                format!(
+                hint!(
                     "to see the dead letters: {}",
                     command(format!("dead-letters list {}", shell_option("--target", name)))
                 )
             });
-            let problem = of_patterns(&row).map(|problem| problem.to_string());
+            let problem = of_patterns(&row).map(|problem| problem.line());
             let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts, more_attempts })
                 .remarks(more)
                 .remarks(problem);
@@ -236,7 +237,7 @@ impl<'a> Targets<'a> {
             if accepted {
                 self.store.record_key(&prepared).await?;
             }
-            let next = format!(
+            let next = hint!(
                 "give each receiver its new secret ({}), and set stored credentials again",
                 command("targets secret NAME")
             );
@@ -261,8 +262,7 @@ impl<'a> Targets<'a> {
     pub fn pause(&'a self, name: &'a str) -> Operation<'a, Pause> {
         Box::pin(async move {
             self.store.pause(&self.find(name).await?.0).await?;
-            let until =
-                format!("its events wait until: {}", command(format!("targets resume {}", shell_operand(name))));
+            let until = hint!("its events wait until: {}", command(format!("targets resume {}", shell_operand(name))));
             Ok(Outcome::of(Pause { name: name.to_owned(), paused: true, waiting: None }).remark(until))
         })
     }
@@ -313,6 +313,7 @@ impl<'a> Targets<'a> {
                 waiting + dead_letters
             );
             Ok(Outcome::of(Removal { name, waiting, unread: loss.events(), dead_letters, removed })
+                .remarks(loss.remark())
                 .and(effect.confirm(&what)))
         })
     }
@@ -371,8 +372,8 @@ impl<'a> Targets<'a> {
     }
 
     /// Returns a remark if no deliverer runs.
-    async fn without_deliverer(&self) -> Result<Option<String>, Fault> {
+    async fn without_deliverer(&self) -> Result<Option<Hint>, Fault> {
         let owner = self.store.overview().await?.owner;
-        Ok(owner.is_none().then(|| format!("no deliverer runs, so all events wait; start one: {StartDeliverer}")))
+        Ok(owner.is_none().then(|| hint!("no deliverer runs, so all events wait; start one: {}", StartDeliverer)))
     }
 }

@@ -8,7 +8,8 @@ mod resume;
 use std::time::Duration;
 
 use waljet_config::Config;
-use waljet_fault::{Check, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Hint, hint};
 use waljet_job::units::format_duration;
 use waljet_postgres::error::PRIVILEGE;
 pub use waljet_postgres::timers::{Filter, Timer};
@@ -47,7 +48,7 @@ struct Reading {
     /// `None` if the role may not read the timers.
     late: Option<Late>,
     /// Why the role cannot move timers, and what helps. It is only looked for if something is wrong.
-    obstacle: Option<(String, String)>,
+    obstacle: Option<(String, Hint)>,
 }
 
 struct TimerReader {
@@ -64,7 +65,7 @@ impl TimerMonitor {
 
     /// Returns what needs attention.
     pub(crate) async fn problems(&self) -> Vec<Problem> {
-        self.0.read().await.map_or_else(|why| vec![unread(&why)], judge)
+        self.0.read().await.map_or_else(|why| vec![unread(why)], judge)
     }
 
     /// Appends the metrics. They have values only if the relay has seen a timer, so that a scrape opens no connection
@@ -107,7 +108,7 @@ async fn read(timers: &Timers) -> Result<Reading, Fault> {
     if reading.late.as_ref().is_none_or(|late| late.overdue_seconds >= OVERDUE)
         && let Plan::Blocked(fault) = timers.plan().await?
     {
-        reading.obstacle = Some((fault.message, fault.hint.unwrap_or_default()));
+        reading.obstacle = Some((fault.message, fault.advice.unwrap_or_default()));
     }
     Ok(reading)
 }
@@ -117,7 +118,7 @@ fn judge(Reading { late, obstacle }: Reading) -> Vec<Problem> {
     let problem = |condition, state, what: String| Problem::new(Part::Timers, "", condition, state, what);
     let Some(Late { overdue, overdue_seconds, refused, refused_id, paused }) = late else {
         return vec![match obstacle {
-            Some((why, hint)) => unread(&why).hint(format!("if the relay has this role, {hint}")),
+            Some((why, hint)) => unread(why).hint(hint!("if the relay has this role, {}", hint)),
             None => unread("the role may not read waljet.timer"),
         }];
     };
@@ -145,8 +146,8 @@ fn judge(Reading { late, obstacle }: Reading) -> Vec<Problem> {
     overdue.into_iter().chain(refused).chain(paused).collect()
 }
 
-fn unread(why: &str) -> Problem {
-    Problem::new(Part::Timers, "", Condition::Unknown, "not seen", format!("cannot be read from here: {why}"))
+fn unread(why: impl Into<Hint>) -> Problem {
+    Problem::new(Part::Timers, "", Condition::Unknown, "not seen", hint!("cannot be read from here: {}", why.into()))
 }
 
 fn count(timers: u64) -> String {
@@ -197,7 +198,7 @@ mod tests {
     fn a_timer_is_late_after_some_seconds_and_stuck_after_a_minute_or_if_nothing_can_move_it() {
         let conditions = |overdue_seconds, obstacle: Option<&str>| {
             let late = Some(Late { overdue: 1, overdue_seconds, ..Late::default() });
-            let obstacle = obstacle.map(|why| (why.to_owned(), String::new()));
+            let obstacle = obstacle.map(|why| (why.to_owned(), Hint::default()));
             judge(Reading { late, obstacle }).iter().map(|problem| problem.condition).collect::<Vec<_>>()
         };
         assert_eq!(conditions(0.2, None), []);

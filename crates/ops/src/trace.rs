@@ -21,7 +21,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_config::Config;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, Silent};
 
 pub use self::content::Content;
@@ -87,9 +88,8 @@ pub fn look_up<'a>(
             Some(id) if results.has_the_id() || is_unknown_id || request.wanted.aggregate().is_none() => {
                 // Events and aggregates that are numbered share their ids.
                 let is_ambiguous = results.has_the_id() && id.bytes().all(|byte| byte.is_ascii_digit());
-                let other = is_ambiguous.then(|| {
-                    format!("for the aggregates with this id: {}", command(format!("trace --aggregate {id}")))
-                });
+                let other = is_ambiguous
+                    .then(|| hint!("for the aggregates with this id: {}", command(format!("trace --aggregate {id}"))));
                 Box::pin(one(config, id, results))
                     .await
                     .remarks(other)
@@ -149,7 +149,7 @@ async fn one(config: &Config, id: &str, mut results: Results) -> Outcome<Trace> 
     (event.names.id, event.effects) = (id.to_owned(), followed.effects.into_iter().next().unwrap_or_default());
     let is_refused = timer.as_ref().is_some_and(|timer| timer.refusal.is_some());
     let is_fine = matches!(state, State::Stored | State::Replayed | State::Pending | State::Scheduled) && !is_refused;
-    results.warnings.extend(Box::pin(gaps_of_its_time(config, &finding)).await);
+    results.warnings.extend(Box::pin(gaps_of_its_time(config, &finding)).await.into_iter().map(Hint::from));
     let remarks = remarks(&followed.unread, &results.warnings);
     let trace = Trace {
         event,
@@ -186,11 +186,11 @@ async fn all(config: &Config, results: Results) -> Outcome<Listing> {
     Outcome::of(listing).remarks(remarks).shows_fault(is_empty)
 }
 
-fn outbox_unread(fault: &Fault) -> String {
-    format!("the outbox could not be read: {}", why_unread(fault))
+fn outbox_unread(fault: &Fault) -> Hint {
+    hint!("the outbox could not be read: {}", why_unread(fault))
 }
 
-fn remarks(unread: &[String], warnings: &[String]) -> Vec<String> {
-    let unread = unread.iter().map(|why| format!("warning: not every consumer and target could be read: {why}"));
-    unread.chain(warnings.iter().map(|warning| format!("warning: {warning}"))).collect()
+fn remarks(unread: &[Hint], warnings: &[Hint]) -> Vec<Hint> {
+    let unread = unread.iter().map(|why| hint!("warning: not every consumer and target could be read: {}", why));
+    unread.chain(warnings.iter().map(|warning| hint!("warning: {}", warning))).collect()
 }

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_config::Config;
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::{Job, Progress, Reporter};
 use waljet_postgres::SqlSession;
@@ -113,7 +114,7 @@ impl Parts<'_> {
             }
             if before.replace(ends).is_some() && patience.is_over() {
                 let what = "the earlier events are finished, but new events keep arriving";
-                let hint = format!(
+                let hint = hint!(
                     "stop the services that publish, or wait only for earlier events: {}",
                     command("wait --no-follow")
                 );
@@ -159,10 +160,10 @@ impl Patience {
         loop {
             let (reason, ended) = match look().await {
                 Ok(found) => match found.iter().find(|one| one.state == State::Waiting) {
-                    Some(first) => (first.to_string(), Ended::TimedOut(found)),
+                    Some(first) => (first.line(), Ended::TimedOut(found)),
                     None => return Ok(found),
                 },
-                Err(fault) if fault.action == Action::Retry => (fault.summary(), Ended::Failed(fault)),
+                Err(fault) if fault.action == Action::Retry => (fault.summary().into(), Ended::Failed(fault)),
                 Err(fault) => return Err(Ended::Failed(fault)),
             };
             if self.is_over() {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use waljet_event::{History, Lsn};
-use waljet_fault::Fault;
 use waljet_fault::Remedy::StartRelay;
+use waljet_fault::{Fault, hint};
 
 use crate::broker_view::Comparison;
 use crate::error::RETENTION;
@@ -109,7 +109,7 @@ pub fn check_history(checkpoint: &Checkpoint, server: ServerHistory) -> Result<(
 pub async fn check_broker(broker: &impl BrokerView, stream: &str, checkpoint: &Checkpoint) -> Result<(), Fault> {
     let Some(seen) = checkpoint.stream.as_ref().filter(|seen| seen.stream == stream) else {
         let what = format!("the stored checkpoint does not show which rows are in stream {stream:?}");
-        return Err(Fault::new(RETENTION, what).hint(format!("let the relay run for some seconds first: {StartRelay}")));
+        return Err(Fault::new(RETENTION, what).hint(hint!("let the relay run for some seconds first: {}", StartRelay)));
     };
     let seen = StreamMark::latest(Some(seen), broker.dead_letters().published().await?.as_ref());
     let Some(loss) = Comparison::of(broker, seen.as_ref()).await?.loss else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! The codes of the faults that the pipeline detects itself.
 
-use waljet_fault::Code;
 use waljet_fault::Remedy::AcceptGap;
+use waljet_fault::{Code, Hint, hint};
 
 /// A replication message is not what the protocol describes.
 pub const UNDECODABLE: Code = Code::retry("undecodable-message");
@@ -381,6 +381,6 @@ pub const CODES: &[(Code, &str)] = &[
 
 /// Returns the hint for a stream that contains events of another database.
 #[must_use]
-pub fn other_databases_stream() -> String {
-    format!("use another stream for this database, or continue with this one: {AcceptGap}")
+pub fn other_databases_stream() -> Hint {
+    hint!("use another stream for this database, or continue with this one: {}", AcceptGap)
 }

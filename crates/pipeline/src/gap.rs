@@ -1,8 +1,8 @@
 //! Gaps between the checkpoint and the slot or the publication.
 
 use waljet_event::{History, Lsn, headers};
-use waljet_fault::Fault;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, StartRelay};
+use waljet_fault::{Fault, hint};
 
 use crate::error::{GAP_PENDING, OTHER_CLUSTER, PUBLICATION_CHANGED, SLOT_MOVED};
 use crate::{Checkpoint, pending_gap};
@@ -54,8 +54,11 @@ pub(crate) fn publication_changed(confirmed: Lsn) -> Fault {
     let what = format!(
         "the publication was changed: rows that were committed after {confirmed} may have been skipped by the server"
     );
-    Fault::new(PUBLICATION_CHANGED, what)
-        .hint(format!("{StartRelay} publishes from the table what is missing; {AcceptGap} continues without it"))
+    Fault::new(PUBLICATION_CHANGED, what).hint(hint!(
+        "{} publishes from the table what is missing; {} continues without it",
+        StartRelay,
+        AcceptGap
+    ))
 }
 
 /// Creates the fault for a slot whose position is after the one that its relay confirmed.
@@ -65,9 +68,11 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
         "slot {slot:?} is at {found}, but its relay confirmed only {confirmed}: another program read or moved the \
          slot, or it was created again; events between these positions may not be published"
     );
-    Fault::new(SLOT_MOVED, message).hint(format!(
+    Fault::new(SLOT_MOVED, message).hint(hint!(
         "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events \
-         from the table: {CatchUp}; or compare the table with the stream yourself and continue: {AcceptGap}"
+         from the table: {}; or compare the table with the stream yourself and continue: {}",
+        CatchUp,
+        AcceptGap
     ))
 }
 
@@ -75,8 +80,10 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
 #[must_use]
 pub fn other_cluster(before: u64, now: u64) -> Fault {
     let message = format!("expected the cluster of system identifier {before}, found {now}");
-    Fault::new(OTHER_CLUSTER, message).hint(format!(
+    Fault::new(OTHER_CLUSTER, message).hint(hint!(
         "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \
-         {CatchUp}; or continue without them: {AcceptGap}"
+         {}; or continue without them: {}",
+        CatchUp,
+        AcceptGap
     ))
 }

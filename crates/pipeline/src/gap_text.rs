@@ -1,7 +1,7 @@
 //! The form in which a checkpoint stores a gap: what happened, and the code in brackets.
 
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, hint};
 
 use crate::error::{DATABASE_CHANGED, GAP_PENDING};
 
@@ -41,8 +41,11 @@ pub(crate) fn follows_loss(text: &str) -> bool {
 /// Creates the fault for a gap that was detected before and is not accepted.
 #[must_use]
 pub fn pending_gap(text: &str) -> Fault {
-    Fault::new(GAP_PENDING, format!("a gap was detected before: {text}"))
-        .hint(format!("{CatchUp} publishes from the table what the stream lacks; {AcceptGap} continues without it"))
+    Fault::new(GAP_PENDING, format!("a gap was detected before: {text}")).hint(hint!(
+        "{} publishes from the table what the stream lacks; {} continues without it",
+        CatchUp,
+        AcceptGap
+    ))
 }
 
 #[cfg(test)]

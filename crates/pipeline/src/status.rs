@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use waljet_event::{History, Lsn, Position, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 
 use self::lag::Lag;
 use crate::error::{CONNECTING, STALLED};
@@ -34,7 +34,7 @@ pub struct Status {
     /// The reason's code, which has a section in `docs/reference/errors.md`.
     pub code: Option<String>,
     /// How to fix it.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
     /// Whether the loop is running.
     pub live: bool,
     /// The connection to the database.
@@ -157,7 +157,7 @@ pub struct FaultReport {
     /// What is wrong, with the causes.
     pub message: String,
     /// How to fix it.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
     /// How many attempts in a row have failed.
     pub attempts: u32,
     /// For how long, in seconds.
@@ -531,7 +531,7 @@ impl Monitor {
 struct NotReady {
     code: &'static str,
     reason: String,
-    hint: Option<String>,
+    hint: Option<Hint>,
 }
 
 impl NotReady {
@@ -586,7 +586,7 @@ fn report(slot: &mut Option<FaultReport>, fault: &Fault) {
     *slot = Some(FaultReport {
         code: fault.code.name(),
         message: fault.summary(),
-        hint: fault.hint.clone(),
+        hint: fault.advice.clone(),
         attempts: before.map_or(0, |old| old.attempts) + 1,
         seconds: 0.0,
         next_attempt_seconds: None,

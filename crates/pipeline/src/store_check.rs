@@ -10,7 +10,7 @@ pub fn store_check(name: &str, found: Result<String, Fault>) -> Check {
     match found {
         Ok(found) => Check::good(name, found),
         Err(fault) if [CHECKPOINT_MISSING, DEAD_LETTERS_MISSING].contains(&fault.code) => {
-            Check::warning(name, fault.summary(), fault.hint.unwrap_or_default()).asking_for(fault.remedy)
+            Check::warning(name, fault.summary(), fault.advice.unwrap_or_default()).asking_for(fault.remedy)
         }
         Err(fault) => Check::fault(name, fault),
     }

@@ -8,8 +8,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use waljet_event::Position;
-use waljet_fault::Fault;
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::{Fault, hint};
 
 use crate::error::STREAM_WENT_BACK;
 
@@ -133,8 +133,11 @@ impl StreamMark {
 
 /// Creates the fault for a stream that lost acknowledged messages.
 pub(crate) fn stream_went_back(message: String) -> Fault {
-    Fault::new(STREAM_WENT_BACK, message)
-        .hint(format!("{CatchUp} publishes from the table what the stream lost; {AcceptGap} continues without it"))
+    Fault::new(STREAM_WENT_BACK, message).hint(hint!(
+        "{} publishes from the table what the stream lost; {} continues without it",
+        CatchUp,
+        AcceptGap
+    ))
 }
 
 impl fmt::Display for StreamMark {

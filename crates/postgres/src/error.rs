@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use waljet_event::History;
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, Hint, hint};
 pub use waljet_pipeline::error::{
     CATCH_UP, PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
 };
@@ -418,8 +418,10 @@ pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
          restored, or lost WAL in a failover",
         history.timeline
     );
-    Fault::new(WAL_BEHIND, message).hint(format!(
-        "{CatchUp} publishes the events that the server has and the stream lacks; {AcceptGap} continues without them"
+    Fault::new(WAL_BEHIND, message).hint(hint!(
+        "{} publishes the events that the server has and the stream lacks; {} continues without them",
+        CatchUp,
+        AcceptGap
     ))
 }
 
@@ -429,7 +431,7 @@ pub(crate) fn invalid(message: impl Into<String>) -> Fault {
 }
 
 /// Sets the hint of a fault, if it has this code.
-pub(crate) fn hint_for(code: Code, fault: Fault, hint: impl Into<String>) -> Fault {
+pub(crate) fn hint_for(code: Code, fault: Fault, hint: impl Into<Hint>) -> Fault {
     if fault.code == code { fault.hint(hint) } else { fault }
 }
 

@@ -9,7 +9,7 @@ use prometheus::Registry;
 use serde::Serialize;
 use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, Hint, hint};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
@@ -258,7 +258,7 @@ impl RelayStatus {
     }
 
     /// Says why the relay is not ready, and how to fix it.
-    pub fn not_ready(&self) -> Option<String> {
+    pub fn not_ready(&self) -> Option<Hint> {
         not_ready(&self.pipeline)
     }
 
@@ -268,9 +268,9 @@ impl RelayStatus {
     }
 }
 
-fn not_ready(status: &Status) -> Option<String> {
-    let hint = status.hint.as_ref().map(|hint| format!("; hint: {hint}")).unwrap_or_default();
-    status.reason.as_ref().map(|reason| format!("{reason}{hint}"))
+fn not_ready(status: &Status) -> Option<Hint> {
+    let hint = status.hint.as_ref().map(|hint| hint!("; hint: {}", hint)).unwrap_or_default();
+    status.reason.as_ref().map(|reason| hint!("{reason}{}", hint))
 }
 
 /// Events that are missing in the stream and come from the table. Only the commit time of the first one is known.
@@ -303,7 +303,7 @@ pub(crate) struct Refilling {
     /// The fault after which it is tried again.
     pub(crate) waits_for: Option<(Code, String)>,
     /// What fixes that fault.
-    pub(crate) hint: Option<String>,
+    pub(crate) hint: Option<Hint>,
 }
 
 impl Refilling {
@@ -335,13 +335,13 @@ pub enum Idle {
         /// What is wrong.
         reason: String,
         /// What fixes it.
-        hint: Option<String>,
+        hint: Option<Hint>,
     },
 }
 
 impl From<&Fault> for Idle {
     fn from(fault: &Fault) -> Self {
-        Self::Stopped { code: fault.code, reason: fault.summary(), hint: fault.hint.clone() }
+        Self::Stopped { code: fault.code, reason: fault.summary(), hint: fault.advice.clone() }
     }
 }
 
@@ -381,7 +381,7 @@ impl Views {
     pub(crate) fn show_hold(&self, hold: Option<Hold>) {
         let mut shown = self.hold.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(hold) = hold.as_ref().filter(|_| shown.is_none()) {
-            tracing::warn!(code = %RETENTION, hint = hold.hint(), "{}", hold.describe());
+            tracing::warn!(code = %RETENTION, hint = %hold.hint().printed(), "{}", hold.describe());
             self.process.changes.note(Part::Relay, Some(RETENTION.name()), hold.describe());
         }
         *shown = hold;
@@ -423,7 +423,7 @@ impl Views {
     }
 
     /// Why the relay is not ready, and how to fix it.
-    pub fn reason(&self) -> Option<String> {
+    pub fn reason(&self) -> Option<Hint> {
         not_ready(&self.monitor.status())
     }
 
@@ -552,13 +552,13 @@ impl Views {
 }
 
 /// Says who has paused the relay, how much WAL waits, and how to resume it.
-fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Option<String>) {
+fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Option<Hint>) {
     let since = headers::commit_time(paused.at).map(|at| format!(" since {}Z", at.split('.').next().unwrap_or(&at)));
     let why = paused.reason.as_ref().map(|why| format!(": {why}"));
     let (by, since, why, waits) = (&paused.by, since.unwrap_or_default(), why.unwrap_or_default(), human_bytes(waits));
     let hint = "resume it on the status page (admin.listen), or restart the relay";
     let reason = format!("relay: paused by {by}{since}{why}; {waits} of WAL wait meanwhile");
-    (Some(reason), Some(hint.to_owned()))
+    (Some(reason), Some(hint.into()))
 }
 
 /// The database is queried about once a second. After this time without an answer it counts as silent. Readiness must
@@ -570,7 +570,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(8);
 struct Stall {
     code: String,
     message: String,
-    hint: Option<String>,
+    hint: Option<Hint>,
 }
 
 /// Says why nothing comes from the source although it is connected, and what fixes it.
@@ -580,7 +580,7 @@ fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<St
         return Some(Stall { code, message, hint });
     }
     if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up) {
-        return Some(Stall { code: fault.code.to_string(), message: fault.message, hint: fault.hint });
+        return Some(Stall { code: fault.code.to_string(), message: fault.message, hint: fault.advice });
     }
     let silent = now.saturating_duration_since(source.refreshed?);
     (silent >= SILENT_AFTER).then(|| {
@@ -608,8 +608,8 @@ mod tests {
         let what = "the database at b:5432 has not answered for 8 s: connection closed".to_owned();
         assert_eq!(why(&silent, 8), Some(("postgres-silent".to_owned(), what, None)));
         let publication =
-            PublicationState::Fault { code: "c".to_owned(), message: "m".to_owned(), hint: Some("h".to_owned()) };
+            PublicationState::Fault { code: "c".to_owned(), message: "m".to_owned(), hint: Some("h".into()) };
         let skips = SourceState { publication, ..watch };
-        assert_eq!(why(&skips, 0), Some(("c".to_owned(), "m".to_owned(), Some("h".to_owned()))));
+        assert_eq!(why(&skips, 0), Some(("c".to_owned(), "m".to_owned(), Some("h".into()))));
     }
 }

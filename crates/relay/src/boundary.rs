@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
+use tracing::field::display;
 use tracing::warn;
 use waljet_fault::Fault;
 use waljet_pipeline::error::JOURNAL;
@@ -64,7 +65,7 @@ pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views:
             Err(fault) if !views.is_reading() || fault.code == JOURNAL || logged == Some(fault.code) => {}
             Err(fault) => {
                 logged = Some(fault.code);
-                let (code, error, hint) = (fault.code, fault.summary(), fault.hint);
+                let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
                 warn!(%code, error, hint, "the boundary is not drawn, so the journal keeps its expired entries");
             }
         }

@@ -11,8 +11,8 @@ mod site;
 use std::sync::Arc;
 
 use tracing::info;
-use waljet_fault::Fault;
 use waljet_fault::Remedy::AcceptGap;
+use waljet_fault::{Fault, hint};
 use waljet_job::{Job, Progress, Shutdown, halt};
 pub use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::recovery::{Recovered, Recovery, Terms};
@@ -59,7 +59,7 @@ pub fn prepare<'a>(
         if config.outbox.tables.is_empty() {
             let what =
                 "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered";
-            return Err(halt(CATCH_UP, what).hint(format!("to continue without them: {AcceptGap}")));
+            return Err(halt(CATCH_UP, what).hint(hint!("to continue without them: {}", AcceptGap)));
         }
         let config = config.fitted().await?;
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;

@@ -2,7 +2,8 @@
 
 use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init};
-use waljet_fault::{Check, Fault, Finding, Invocation, Remedy, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Finding, Hint, Remedy, hint};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::existing_slot::{Configured, ExistingSlot, inspect};
@@ -11,9 +12,9 @@ use waljet_postgres::{SourceOptions, unread_events};
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
 
 /// Returns the way out if a slot cannot send its events.
-pub fn start_anew() -> String {
+pub fn start_anew() -> Hint {
     let [drop, init] = ["slot drop --yes", "init --backfill"].map(command);
-    format!("replace the slot, and publish all rows of the outbox: {drop}, then {init}")
+    hint!("replace the slot, and publish all rows of the outbox: {}, then {}", drop, init)
 }
 
 /// What `waljet init` does about the slot.
@@ -22,7 +23,7 @@ pub enum Verdict {
     /// Nothing.
     Ready,
     /// It continues with this warning.
-    Warn(String),
+    Warn(Hint),
     /// It creates the publication, and moves the slot there. The slot has no event to lose.
     Skip,
     /// It stops, since the slot needs the publication with this name.
@@ -52,11 +53,14 @@ pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
         let earlier = found.others.into_iter().find(|other| Some(&other.fingerprint) == known.as_ref());
         Ok(match (found.configured, earlier) {
             (Configured::Missing, Some(earlier)) => Verdict::Use(earlier.name),
-            (Configured::Missing, None) => Verdict::Warn(format!(
-                "slot {:?} cannot send what was written while its publication was missing; start the relay once \
-                 with: {CatchUp}",
-                relay.source.slot
-            )),
+            (Configured::Missing, None) => {
+                let slot = &relay.source.slot;
+                Verdict::Warn(hint!(
+                    "slot {slot:?} cannot send what was written while its publication was missing; start the relay once \
+                 with: {}",
+                    CatchUp
+                ))
+            }
             _ => Verdict::Ready,
         })
     })
@@ -81,7 +85,7 @@ async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> Verdict
     match found.configured {
         Configured::Missing if may_have_events || may_serve_another => Verdict::Refuse(no_publication(relay, found)),
         Configured::Missing => Verdict::Skip,
-        Configured::MaybeNewer if may_have_events && sent.unwrap_or(0) == 0 => Verdict::Warn(format!(
+        Configured::MaybeNewer if may_have_events && sent.unwrap_or(0) == 0 => Verdict::Warn(hint!(
             "slot {slot:?} sends no events through publication {publication:?}, which may be newer than they are; if \
              events are unread, {}",
             start_anew()
@@ -100,10 +104,8 @@ fn no_publication(relay: &RelayOptions, found: &ExistingSlot) -> Fault {
     } else {
         format!("if one of the publications {:?} has your outbox, set outbox.table to that table; ", found.unrelated)
     };
-    Fault::new(PUBLICATION_MISSING, what).hint(format!(
-        "{other_table}if another program needs the slot, choose another name; otherwise {}",
-        start_anew()
-    ))
+    Fault::new(PUBLICATION_MISSING, what)
+        .hint(hint!("{other_table}if another program needs the slot, choose another name; otherwise {}", start_anew()))
 }
 
 /// Returns the publication with which the slot sends the most events, if these are more than `most`. The catalogue does
@@ -130,16 +132,15 @@ async fn count(relay: &RelayOptions, publication: &str) -> Result<Option<u64>, F
 }
 
 /// Returns the fault for [`Verdict::Use`]. `command` makes a command line with the flags that it gets.
-pub fn needs_publication(relay: &RelayOptions, name: &str, command: impl Fn(&Invocation) -> String) -> Fault {
+pub fn needs_publication(relay: &RelayOptions, name: &str, command: Hint) -> Fault {
     let SourceOptions { slot, publication, .. } = &relay.source;
     let what = format!(
         "slot {slot:?} needs publication {name:?} to send its unread events, but \
          postgres.publication is {publication:?}"
     );
-    let command =
-        command(&Invocation { slot: Some(slot.clone()), publication: Some(name.to_owned()), ..Invocation::current() });
+    let command = command.with_slot(slot, Some(name));
     Fault::new(PUBLICATION_MISSING, what)
-        .hint(format!("name that publication for this and each later command: {command}"))
+        .hint(hint!("name that publication for this and each later command: {}", command))
 }
 
 /// Replaces the advice to create a missing publication, if the slot could not use that.
@@ -150,11 +151,18 @@ pub(crate) async fn correct_advice(relay: &RelayOptions, checks: &mut [Check]) {
     });
     let Some(fault) = missing else { return };
     match judge(relay).await {
-        Ok(Verdict::Use(name)) => *fault = needs_publication(relay, &name, |named| named.remedy(Init)),
-        Ok(Verdict::Refuse(refusal)) => (fault.message, fault.hint) = (refusal.message, refusal.hint),
+        Ok(Verdict::Use(name)) => *fault = needs_publication(relay, &name, Init.into()),
+        Ok(Verdict::Refuse(refusal)) => {
+            fault.message = refusal.message;
+            fault.set_advice(refusal.advice);
+        }
         Ok(Verdict::Skip) => {
-            let statement = fault.hint.take().unwrap_or_default();
-            fault.hint = Some(format!("use {Init}, which moves the empty slot past this statement: {statement}"));
+            let statement = fault.advice.take().unwrap_or_default();
+            fault.set_advice(Some(hint!(
+                "use {}, which moves the empty slot past this statement: {}",
+                Init,
+                statement
+            )));
         }
         _ => {}
     }

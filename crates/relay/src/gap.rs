@@ -2,7 +2,8 @@
 
 use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
-use waljet_fault::{Action, Check, Fault, Finding, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Check, Fault, Finding, hint};
 use waljet_pipeline::error::{CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream};
 use waljet_pipeline::gap::{self, SlotView};
 use waljet_pipeline::{Checkpoint, Checkpoints, compare_stream, pending_gap};
@@ -36,7 +37,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
             fault
                 .message
                 .push_str(&format!("; stream {:?} already has events, the last one at {last}", config.stream.stream));
-            fault.hint = Some(format!("{} publishes the rows that the stream lacks", command("init --backfill")));
+            fault.set_advice(Some(hint!("{} publishes the rows that the stream lacks", command("init --backfill"))));
             return;
         }
         describe_loss(fault, &config.source.slot, &config.stream.stream, &last);
@@ -51,7 +52,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         fault.message.push_str(&format!("; events that were committed after {} are in no slot", stored.confirmed.lsn));
         gap::add_time(fault, &stored);
         if fault.code == SLOT_MISSING {
-            fault.hint = Some(format!("{CatchUp} publishes what is missing from the table"));
+            fault.set_advice(Some(hint!("{} publishes what is missing from the table", CatchUp)));
         }
     }
 }
@@ -59,12 +60,14 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
 /// Names the repair in the fault of a slot that lacks WAL. The source only knows that the slot is useless.
 pub(crate) fn hint_at_catch_up(fault: &mut Fault) {
     if [SLOT_INVALIDATED, WAL_REMOVED].contains(&fault.code) {
-        let hint = format!(
-            "{CatchUp} publishes what is missing from the table; to continue without it: {}, {}, and {AcceptGap}",
+        let hint = hint!(
+            "{} publishes what is missing from the table; to continue without it: {}, {}, and {}",
+            CatchUp,
             command("slot drop --yes"),
-            command("slot create")
+            command("slot create"),
+            AcceptGap
         );
-        fault.hint = Some(hint);
+        fault.set_advice(Some(hint));
     }
 }
 
@@ -122,7 +125,7 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
     let hint = if history.system_id != last.position.history.system_id {
         other_databases_stream()
     } else if !config.polls() && last.position.commit_lsn > wal_end(config).await? {
-        format!("{CatchUp} publishes what this database has and the stream lacks")
+        hint!("{} publishes what this database has and the stream lacks", CatchUp)
     } else {
         return None;
     };
@@ -172,21 +175,23 @@ pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
 
 /// Adds to the fault from which position events may be missing, and how to continue.
 fn describe_loss(fault: &mut Fault, slot: &str, stream: &str, last: &Position) {
-    let remedy = format!("{}, and {AcceptGap}", command("slot create"));
+    let remedy = hint!("{}, and {}", command("slot create"), AcceptGap);
     let (what, remedy) = if fault.code == SLOT_MISSING {
         (format!("slot {slot:?} does not exist"), remedy)
     } else {
-        (fault.message.clone(), format!("{}, {remedy}", command("slot drop --yes")))
+        (fault.message.clone(), hint!("{}, {}", command("slot drop --yes"), remedy))
     };
     fault.action = Action::Gap;
     fault.message = format!(
         "{what}; the last event in stream {stream:?} is at {last}, and events that were committed later are in \
          no slot"
     );
-    fault.hint = Some(format!(
-        "{CatchUp} publishes what is missing from the table; or compare the ids in the table with Nats-Msg-Id in \
-         the stream from there on, and publish what is missing yourself; then {remedy}"
-    ));
+    fault.set_advice(Some(hint!(
+        "{} publishes what is missing from the table; or compare the ids in the table with Nats-Msg-Id in \
+         the stream from there on, and publish what is missing yourself; then {}",
+        CatchUp,
+        remedy
+    )));
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //! back.
 
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_pipeline::recovery::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{SharedControl, identify, slot};
@@ -30,13 +31,14 @@ impl BeforeNewSlot {
     }
 
     /// Stores a gap if the new slot shows one. That needs NATS, which the user may not have: then it returns a warning.
-    pub fn compare(self, config: &RelayOptions) -> Call<'_, Option<String>> {
+    pub fn compare(self, config: &RelayOptions) -> Call<'_, Option<Hint>> {
         Box::pin(async move {
             let fault = self.store_gap(config).await.err()?;
-            Some(format!(
-                "the checkpoint could not be compared ({}); if the database was restored, run {}, then {CatchUp}",
+            Some(hint!(
+                "the checkpoint could not be compared ({}); if the database was restored, run {}, then {}",
                 fault.summary(),
-                command("slot drop --yes")
+                command("slot drop --yes"),
+                CatchUp
             ))
         })
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, Uri};
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Invocation};
 use waljet_jetstream::{LaneOptions, ModeChoice, NatsOptions, StreamOptions};
 use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::recovery::InDoubt;
@@ -22,6 +22,8 @@ use crate::Call;
 /// Everything that a relay needs to know.
 #[derive(Clone, Debug)]
 pub struct RelayOptions {
+    /// How the commands of this installation are typed. No key sets this, only the command line.
+    pub invocation: Invocation,
     /// `[postgres]`, and the table and columns of `[outbox]`.
     pub source: SourceOptions,
     /// `[poll]`.

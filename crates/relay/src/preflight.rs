@@ -1,6 +1,6 @@
 //! The checks of both servers: made by `check`, and by `run` before it starts.
 
-use waljet_fault::{Action, Check, Code, Fault, Finding, Remedy};
+use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
 use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SLOT_MISSING, TABLE_MISSING};
@@ -111,7 +111,7 @@ impl Preflight {
 
     /// Says how many faults there are, and what to type next; `runs` says whether a relay is running.
     /// `command` makes the command line of `init`, `check` or `run` for the parts that were checked.
-    pub fn summary(&self, runs: bool, command: impl Fn(&str) -> String) -> String {
+    pub fn summary(&self, runs: bool, command: impl Fn(&str) -> Hint) -> Hint {
         let (mut faults, mut made_by_init, mut warnings, mut init) = (0, 0, 0, false);
         for (_, check) in self.checks() {
             match &check.finding {
@@ -134,12 +134,12 @@ impl Preflight {
         };
         let next = match faults {
             0 if init => command("init"),
-            0 if runs => waljet_fault::command("status"),
+            0 if runs => hint::command("status"),
             0 => command("run"),
             _ if made_by_init == faults => command("init"),
-            _ => format!("do what the hints say, then type: {}", command("check")),
+            _ => hint!("do what the hints say, then type: {}", command("check")),
         };
-        format!("\n{}, {}; next: {next}\n", count(faults, "fault"), count(warnings, "warning"))
+        hint!("\n{}, {}; next: {}\n", count(faults, "fault"), count(warnings, "warning"), next)
     }
 }
 
@@ -153,7 +153,7 @@ fn hint_at_init(checks: &mut [Check]) {
         if let Finding::Fault(fault) = &mut check.finding
             && fault.code == PUBLICATION_MISSING
         {
-            fault.hint = Some(Remedy::Init.to_string());
+            fault.set_advice(Some(Hint::from(Remedy::Init)));
         }
     }
 }
@@ -166,7 +166,7 @@ fn soften(checks: &mut [Check]) -> Vec<Check> {
         if let Finding::Fault(fault) = &check.finding
             && (fault.code == SAME_ID || check.name == CLEAN_UP && fault.code == PRIVILEGE)
         {
-            let hint = fault.hint.clone().unwrap_or_default();
+            let hint = fault.advice.clone().unwrap_or_default();
             let warning = Check::warning(check.name.clone(), fault.message.clone(), hint);
             strict.push(std::mem::replace(check, warning));
         }
@@ -201,19 +201,22 @@ mod tests {
             let nats = remedy.map(|remedy| Check::warning("y", "y", "z").asking_for(remedy)).into_iter().collect();
             Preflight { postgres, nats, deliver: Vec::new(), strict: Vec::new() }
         };
-        let command = |name: &str| format!("waljet {name}");
-        assert_eq!(of(&[], None).summary(false, command), "\nno faults, no warnings; next: waljet run\n");
+        let command = |name: &str| hint!("waljet {name}");
+        assert_eq!(of(&[], None).summary(false, command).plain(), "\nno faults, no warnings; next: waljet run\n");
         assert_eq!(
-            of(&[], Some(Remedy::Other)).summary(true, command),
+            of(&[], Some(Remedy::Other)).summary(true, command).plain(),
             "\nno faults, 1 warning; next: waljet status\n"
         );
-        assert_eq!(of(&[], Some(Remedy::Init)).summary(false, command), "\nno faults, 1 warning; next: waljet init\n");
         assert_eq!(
-            of(&[SLOT_MISSING, STREAM_MISSING], None).summary(false, command),
+            of(&[], Some(Remedy::Init)).summary(false, command).plain(),
+            "\nno faults, 1 warning; next: waljet init\n"
+        );
+        assert_eq!(
+            of(&[SLOT_MISSING, STREAM_MISSING], None).summary(false, command).plain(),
             "\n2 faults, no warnings; next: waljet init\n"
         );
         let then = "\n2 faults, no warnings; next: do what the hints say, then type: waljet check\n";
-        assert_eq!(of(&[SLOT_MISSING, PRIVILEGE], None).summary(false, command), then);
+        assert_eq!(of(&[SLOT_MISSING, PRIVILEGE], None).summary(false, command).plain(), then.into());
     }
 
     #[test]

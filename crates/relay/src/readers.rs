@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_operand};
 use waljet_job::units::format_duration;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::journal::ReaderPosition;
@@ -35,10 +36,10 @@ impl Hold {
 
     /// Says how to end that.
     #[must_use]
-    pub fn hint(&self) -> String {
+    pub fn hint(&self) -> Hint {
         let (kind, name) = (&self.kind, shell_operand(&self.name));
         let (show, remove) = (command(format!("{kind}s")), command(format!("{kind}s remove {name}")));
-        format!("{show} shows why it is behind; if nobody needs it: {remove}")
+        hint!("{} shows why it is behind; if nobody needs it: {}", show, remove)
     }
 }
 

@@ -19,7 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 use waljet_event::{Timestamp, headers, pasted};
-use waljet_fault::{Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_jetstream::{ModeChoice, SeekResult, SeekTarget};
 use waljet_job::{Job, Reporter, Shutdown, halt};
 use waljet_pipeline::locate::Bound;
@@ -360,10 +361,16 @@ impl Search<'_> {
 }
 
 fn no_journal(relay: &RelayOptions) -> Fault {
-    let why = relay.against_journal().map_or_else(|| format!("{} says why", command("check")), str::to_owned);
+    let (why, check) = match relay.against_journal() {
+        Some(why) => (format!(": {why}"), Hint::default()),
+        None => (String::new(), hint!("{} says why; ", command("check"))),
+    };
     let (slot, stream) = (&relay.source.slot, &relay.stream.stream);
-    halt(REPLAY, format!("there is no journal of slot {slot:?} and stream {stream:?} to replay from: {why}"))
-        .hint(format!("select the rows of the table instead: {}", command("replay --since TIME")))
+    halt(REPLAY, format!("there is no journal of slot {slot:?} and stream {stream:?} to replay from{why}")).hint(hint!(
+        "{}select the rows of the table instead: {}",
+        check,
+        command("replay --since TIME")
+    ))
 }
 
 /// Finds a place in the relay's stream.
@@ -379,7 +386,7 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
     if config.outbox.tables.is_empty() {
         let what = "there is no table to read from: events are logical messages";
         return Err(halt(REPLAY, what)
-            .hint(format!("use {}; replay.window sets how long WAL is kept", command("replay --from wal"))));
+            .hint(hint!("use {}; replay.window sets how long WAL is kept", command("replay --from wal"))));
     }
     let read = |(table, name): (&OutboxTable, &TableName)| {
         let Columns { id, aggregate_type, aggregate_id, event_type, sequence, created_at, .. } = table.columns.clone();

@@ -8,6 +8,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tracing::field::display;
 use tracing::{debug, info, warn};
 use waljet_fault::{Action, Code, Fault};
 use waljet_job::halt;
@@ -76,7 +77,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
                 schedule.repeat();
                 // The clean-up is retried at each interval, but the same fault is logged only once.
                 if logged.replace(fault.code) != Some(fault.code) {
-                    let hint = fault.hint.as_deref().unwrap_or_default();
+                    let hint = fault.printed_hint().map(display);
                     warn!(code = %fault.code, error = fault.summary(), hint, "the outbox is not cleaned up");
                 }
                 if fault.code == STANDBY {
@@ -183,7 +184,12 @@ async fn trim(config: &RelayOptions, last: u64, next_trim: &mut Instant) {
         return;
     }
     let pauses = journal::trim(config, last).await.unwrap_or_else(|fault| {
-        warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the journal is not trimmed");
+        warn!(
+            code = %fault.code,
+            error = fault.summary(),
+            hint = fault.printed_hint().map(display),
+            "the journal is not trimmed"
+        );
         fault.action != Action::Retry
     });
     if pauses {

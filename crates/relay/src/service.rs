@@ -83,7 +83,7 @@ impl<'a> Service<'a> {
     pub async fn idle<T>(&self, other: impl AsyncFnOnce(&Views) -> T) -> Result<T, Fault> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         self.handle.show(&views);
-        let _notifier = notify::start(&self.handle);
+        let _notifier = notify::start(&self.handle, &self.config.invocation);
         Ok(staying_alive(&views, other(&views)).await)
     }
 
@@ -100,7 +100,7 @@ impl<'a> Service<'a> {
         reporter: &'b dyn Reporter,
     ) -> Job<'b, ()> {
         Box::pin(async move {
-            let _notifier = notify::start(&self.handle);
+            let _notifier = notify::start(&self.handle, &self.config.invocation);
             tokio::select! {
                 ended = self.publish_and_catch_up(&mut shutdown, traces, reporter) => ended,
                 never = self.handle.take_samples() => match never {},

@@ -10,8 +10,10 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
+use tracing::field::display;
 use tracing::{info, warn};
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, Repeats, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, Repeats, hint};
 use waljet_job::Shutdown;
 use waljet_postgres::error::TIMER_REFUSED;
 use waljet_postgres::timers::{MoveStatement, Plan, Timers};
@@ -108,7 +110,7 @@ impl Mover<'_> {
             match self.drain(timers, statement).await {
                 // The table may have changed.
                 Ok(Drained { refused: 1.., .. }) => {
-                    let hint = format!("{} names one, and {} shows the error", command("status"), command("trace ID"));
+                    let hint = hint!("{} names one, and {} shows the error", command("status"), command("trace ID"));
                     self.log(&Fault::new(TIMER_REFUSED, "the outbox has refused timers").hint(hint));
                     break;
                 }
@@ -157,7 +159,7 @@ impl Mover<'_> {
 
     fn log(&mut self, fault: &Fault) {
         if self.repeats.should_log(fault.code, Instant::now()) {
-            let hint = fault.hint.as_deref();
+            let hint = fault.printed_hint().map(display);
             warn!(code = %fault.code, error = fault.summary(), hint, "timers are not moved");
         }
     }

@@ -25,7 +25,7 @@ async fn a_relay_that_has_not_run_yet_is_not_ready_and_says_so_in_all_views() {
     let snapshot = relay.views.snapshot();
     assert_eq!(snapshot.dead(), None);
     assert_eq!(
-        snapshot.not_ready().as_deref(),
+        snapshot.not_ready().map(|reason| reason.plain()).as_deref(),
         Some("source: connecting to b:5432 and nats://127.0.0.1:4222 [connecting]")
     );
     assert_eq!(json!(snapshot)["ready"], false);
@@ -40,7 +40,7 @@ fn a_catch_up_is_as_far_behind_as_the_last_position_before_it() {
     let since = Some(Timestamp(now().0 - 60_000_000));
     relay.views.catches_up(CatchingUp { first: Some("looking"), bytes: Some(9), since });
     let snapshot = relay.views.snapshot();
-    assert_eq!(snapshot.not_ready().as_deref(), Some("source: looking"));
+    assert_eq!(snapshot.not_ready().map(|reason| reason.plain()).as_deref(), Some("source: looking"));
     assert_eq!(json!(snapshot)["lag_bytes"], 9);
     assert!(json!(snapshot)["lag_seconds"].as_f64().is_some_and(|seconds| seconds >= 60.0));
 }
@@ -51,13 +51,13 @@ async fn a_pause_is_the_reason_whatever_else_there_is() {
     let relay = assemble(&options(), Gap::Refuse, &process).unwrap();
     let at = Timestamp::from_unix_micros(1_700_000_000_500_000);
     process.pause.begin(Paused { by: "anna".to_owned(), reason: Some("a test".to_owned()), at });
-    let reason = relay.views.snapshot().not_ready().unwrap();
+    let reason = relay.views.snapshot().not_ready().unwrap().plain();
     let expected = "relay: paused by anna since 2023-11-14T22:13:20Z: a test; 0 B of WAL wait meanwhile; hint: ";
     assert!(reason.starts_with(expected), "{reason}");
     assert!(json!(relay.views.snapshot())["lag_seconds"].as_f64().unwrap() > 1000.0);
     process.pause.end();
     assert_eq!(
-        relay.views.snapshot().not_ready().as_deref(),
+        relay.views.snapshot().not_ready().map(|reason| reason.plain()).as_deref(),
         Some("source: connecting to b:5432 and nats://127.0.0.1:4222 [connecting]")
     );
 }

@@ -14,8 +14,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use waljet_event::filter::{of_destination, overlap};
-use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, hint};
 
 use self::store::{EmptyStore, Store};
 use crate::archive::SharedArchive;
@@ -180,7 +180,7 @@ impl Broker {
         let info = match broker.info().await {
             Err(Refused::NotFound) => {
                 return Err(Fault::new(STREAM, format!("there is no stream {:?}", broker.stream))
-                    .hint(format!("create it with `{Init}`, or correct its name")));
+                    .hint(hint!("create it with `{}`, or correct its name", Init)));
             }
             info => info.map_err(|refused| refused.fault("look at the stream"))?,
         };
@@ -288,7 +288,8 @@ impl Broker {
     fn unless_it_comes_back(&self, refused: Refused) -> Refused {
         match refused {
             Refused::NotFound if self.can_be_refilled() => {
-                Refused::failed(format!("the stream does not exist; create it with `{Init}`, and follow its advice"))
+                let hint = hint!("create it with `{}`, and follow its advice", Init);
+                Refused::failed(Fault::new(STREAM, "the stream does not exist").hint(hint))
             }
             refused => refused,
         }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
+use tracing::field::display;
 use waljet_event::filter::covers;
 use waljet_fault::Repeats;
 
@@ -79,7 +80,7 @@ impl Broker {
                     let doing = format!("read stream {:?} after message {}", follower.broker.stream, follower.after);
                     let fault = refused.fault(&doing);
                     let (code, error, stream) = (fault.code, fault.summary(), &follower.broker.stream);
-                    let hint = fault.hint.as_deref();
+                    let hint = fault.printed_hint().map(display);
                     if failures.should_log(code, Instant::now()) {
                         tracing::warn!(%code, error, stream, hint, "reading the stream failed, trying again");
                     }

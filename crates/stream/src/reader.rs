@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, hint};
 
 use crate::absences::within;
 pub use crate::gap::Gap;
 use crate::gap::{Reading, Seen, can_begin, same_stream};
 use crate::refill::may_be_older_than;
+use crate::requests::BROKER;
 use crate::{Archive, Broker, Event, Message, Part, Refused};
 pub use crate::{Requests, StreamPosition as Position};
 
@@ -193,9 +194,9 @@ fn known(position: Position) -> Position {
     if position.stored_at == 0 { Position::default() } else { position }
 }
 
-fn is_awaited(sequence: u64) -> String {
-    let status = waljet_fault::command("status");
-    format!("the stream lacks message {sequence}, which the relay may store again; {status} says what it needs")
+fn is_awaited(sequence: u64) -> Fault {
+    Fault::new(BROKER, format!("the stream lacks message {sequence}, which the relay may store again"))
+        .hint(hint!("{} says what it needs", hint::command("status")))
 }
 
 fn not_seen(refused: Refused) -> Fault {
@@ -322,7 +323,7 @@ impl Pages {
         let mut empty: Vec<_> = [(from, seen.first - 1)].into_iter().chain(singles).collect();
         let (broker, mut obstacle, mut waited) = (&self.stream.broker, None, 0_u64);
         loop {
-            let reason = match self.stream.first_awaited((from, to), &empty).await {
+            let fault = match self.stream.first_awaited((from, to), &empty).await {
                 Ok(None) => return Ok(false),
                 Ok(Some(sequence)) if matches!(self.stream.message(sequence).await, Ok(Some(_))) => return Ok(true),
                 Ok(Some(sequence)) => {
@@ -331,14 +332,19 @@ impl Pages {
                     is_awaited(sequence)
                 }
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
-                Err(refused) => not_seen(refused).summary(),
+                Err(refused) => not_seen(refused),
             };
             // The relay notes a deletion within seconds.
             waited += 1;
             if waited == LOOKS_UNTIL_WARNING {
-                tracing::warn!(stream = broker.stream, error = reason, "waiting at a hole in the stream");
+                tracing::warn!(
+                    stream = broker.stream,
+                    error = fault.summary(),
+                    hint = fault.printed_hint().map(display),
+                    "waiting at a hole in the stream"
+                );
             }
-            obstacle.replace(broker.report(reason));
+            obstacle.replace(broker.report(fault.summary()));
             sleep(LOOK_AGAIN).await;
         }
     }

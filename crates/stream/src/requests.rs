@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use waljet_event::headers::parse_commit_time;
-use waljet_fault::{Code, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Code, Fault, hint};
 
 use crate::answer::{self, AnswerError, NO_STREAM};
 use crate::archive::SharedArchive;
@@ -48,12 +49,12 @@ impl Refused {
                 .cause(format!(
                     "NATS has lost messages, and the relay has not yet refilled the stream up to message {sequence}"
                 ))
-                .hint(format!(
-                    "{} shows the progress of the refill, or what the relay needs for it",
-                    command("status")
-                )),
+                .hint(hint!("{} shows the progress of the refill, or what the relay needs for it", command("status"))),
             Self::Answered(code, text) => fault.cause(format!("{text} (error code {code})")),
-            Self::Failed(cause) => fault.cause(cause),
+            Self::Failed(cause) => {
+                let advice = cause.downcast_ref::<Fault>().and_then(|cause| cause.advice.clone());
+                fault.with_advice(advice).cause(cause)
+            }
         }
     }
 
@@ -63,7 +64,7 @@ impl Refused {
 
     pub(crate) fn of_archive(fault: Fault) -> Self {
         let what = format!("could not read kept events from PostgreSQL: {}", fault.summary());
-        Self::failed(fault.hint.into_iter().fold(what, |what, hint| format!("{what}; {hint}")))
+        Self::failed(Fault::new(fault.code, what).with_advice(fault.advice))
     }
 }
 

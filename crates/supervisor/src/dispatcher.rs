@@ -65,7 +65,7 @@ pub(crate) fn health(monitor: &Monitor) -> Health {
     let status = monitor.status();
     let of_consumers = status.consumers.iter().filter_map(|consumer| consumer.problem.as_ref());
     let problem = status.problems.iter().chain(of_consumers).next();
-    let reason = problem.map_or("starting".to_owned(), |problem| with_hint(&problem.message, problem.hint.as_deref()));
+    let reason = problem.map_or("starting".into(), |problem| with_hint(&problem.message, problem.hint.as_ref()));
     Health {
         dead: (!monitor.is_alive()).then_some("the dispatcher does not respond"),
         not_ready: (!status.ready).then_some(reason),

@@ -1,6 +1,6 @@
 //! What a part says about itself.
 
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint, hint};
 
 /// The answers to probes.
 #[derive(Clone, Debug)]
@@ -8,7 +8,7 @@ pub struct Health {
     /// Why the process should be restarted, if it should.
     pub dead: Option<&'static str>,
     /// Why events do not flow, if they do not.
-    pub not_ready: Option<String>,
+    pub not_ready: Option<Hint>,
     /// The code of that fault.
     pub code: Option<String>,
     /// Whether the reason is that another process does the work.
@@ -35,12 +35,12 @@ impl Health {
 
 impl From<&Fault> for Health {
     fn from(fault: &Fault) -> Self {
-        let reason = with_hint(&format!("{} [{}]", fault.summary(), fault.code), fault.hint.as_deref());
+        let reason = with_hint(&format!("{} [{}]", fault.summary(), fault.code), fault.advice.as_ref());
         Self { dead: None, not_ready: Some(reason), code: Some(fault.code.to_string()), standby: false }
     }
 }
 
 /// Joins a reason and what helps.
-pub(crate) fn with_hint(reason: &str, hint: Option<&str>) -> String {
-    hint.map_or_else(|| reason.to_owned(), |hint| format!("{reason}; {hint}"))
+pub(crate) fn with_hint(reason: &str, hint: Option<&Hint>) -> Hint {
+    hint.map_or_else(|| reason.into(), |hint| hint!("{reason}; {}", hint))
 }

@@ -188,7 +188,12 @@ impl<'a> TurnParts<'a> {
             // The next process continues where the checkpoint is.
             faults.retain(|fault| fault.code != NOT_DRAINED);
             for fault in faults.iter().filter(|fault| !logged.contains(&fault.code)) {
-                error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the relay has stopped");
+                error!(
+                    code = %fault.code,
+                    error = fault.summary(),
+                    hint = fault.printed_hint().map(display),
+                    "the relay has stopped"
+                );
             }
             logged = faults.iter().map(|fault| fault.code).collect();
             let wait = relay.idle(async |views| {

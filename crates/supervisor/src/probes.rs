@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use tracing::field::display;
 use tracing::{error, warn};
 use waljet_config::{Config, Inputs};
 use waljet_dispatch::Monitor;
@@ -51,7 +52,12 @@ impl<'a> Probes<'a> {
         others: CompanionHandles,
     ) -> Option<Box<dyn Any>> {
         let log = |fault: &Fault| {
-            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "continuing without the page and the probes");
+            warn!(
+                code = %fault.code,
+                error = fault.summary(),
+                hint = fault.printed_hint().map(display),
+                "continuing without the page and the probes"
+            );
         };
         self.start(config, main, others).inspect_err(log).ok()
     }
@@ -146,7 +152,7 @@ async fn repeat<T>(
         let Some(fault) = worst.filter(|fault| waits_for(fault)) else { return Err(failure) };
         show(fault)?;
         if logged.replace(fault.code) != Some(fault.code) {
-            let (code, hint) = (fault.code, fault.hint.as_deref());
+            let (code, hint) = (fault.code, fault.printed_hint().map(display));
             if fault.action == Action::Retry {
                 warn!(%code, error = fault.summary(), hint, "waiting until this is fixed");
             } else {

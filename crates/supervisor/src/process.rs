@@ -10,7 +10,7 @@ use prometheus::TextEncoder;
 use serde::Serialize;
 use waljet_config::{Address, Config};
 use waljet_dispatch::Monitor;
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, Hint};
 use waljet_job::now;
 use waljet_ops::Caller;
 use waljet_ops::consumers::ConsumersStatus;
@@ -97,7 +97,7 @@ enum MainStatus {
     Dispatcher {
         version: &'static str,
         ready: bool,
-        reason: Option<String>,
+        reason: Option<Hint>,
         code: Option<String>,
         dispatch: waljet_dispatch::Status,
     },
@@ -105,7 +105,7 @@ enum MainStatus {
         version: &'static str,
         ready: bool,
         standby: bool,
-        reason: Option<String>,
+        reason: Option<Hint>,
         code: Option<String>,
         webhooks: Option<WebhooksStatus>,
     },

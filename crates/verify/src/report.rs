@@ -3,7 +3,8 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_event::{Timestamp, headers};
-use waljet_fault::command;
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint};
 
 use super::entry::Entry;
 use super::schemas::MAX_LEVELS;
@@ -53,7 +54,7 @@ pub struct Report {
     /// What the comparison could not check.
     pub(super) notes: Vec<String>,
     /// Why the comparison does not show that all is well, although it may have found no difference.
-    pub(super) doubts: Vec<String>,
+    pub(super) doubts: Vec<Hint>,
     /// The number of differences of each kind, and some of them.
     #[serde(skip)]
     found: [(u64, Vec<Finding>); Difference::ALL.len()],
@@ -210,32 +211,32 @@ impl Report {
         ];
         lines.extend(self.notes.iter().map(|note| ("note", note.clone())));
         let found = counts(Difference::ALL.map(|kind| (self.count(kind), kind.name())));
-        lines.extend(self.doubts.iter().map(|doubt| ("doubt", doubt.clone())));
+        lines.extend(self.doubts.iter().map(|doubt| ("doubt", doubt.printed().to_string())));
         let otherwise = if self.doubts.is_empty() { "no differences" } else { "not everything could be compared" };
         lines.push(("result", if found.is_empty() { otherwise.to_owned() } else { found }));
         lines
     }
 
     /// Returns what to do about the differences.
-    pub fn hints(&self) -> impl Iterator<Item = String> {
+    pub fn hints(&self) -> impl Iterator<Item = Hint> {
         let (lost, own) = (self.count(Difference::Missing) > self.overdue, !self.other_relay);
         let hints = [
-            (self.overdue > 0, format!("the relay is stopped or far behind; to see why: {}", command("status"))),
+            (self.overdue > 0, hint!("the relay is stopped or far behind; to see why: {}", command("status"))),
             (
                 lost && own,
-                format!(
+                hint!(
                     "to publish a missing event: {}; --since omits rows from before the relay's first start",
                     command("replay --id ID")
                 ),
             ),
             (
                 lost && !own,
-                "if the other output begins later or ends earlier than the table, set --since and --until".to_owned(),
+                "if the other output begins later or ends earlier than the table, set --since and --until".into(),
             ),
             (
                 self.count(Difference::Changed) > 0 && own,
                 "if you changed subjects or headers in the configuration, set --since to the time of that change"
-                    .to_owned(),
+                    .into(),
             ),
         ];
         hints.into_iter().filter_map(|(applies, hint)| applies.then_some(hint))

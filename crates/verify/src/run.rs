@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{BulkReader, StreamMessage};
 use waljet_job::{Failure, Job, Reporter, halt};
@@ -98,7 +99,7 @@ async fn read_and_compare(
     collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, collector.subjects, &limits, &mut report, reporter)?;
-    report.doubts.extend(report.schemas.as_ref().and_then(SchemaCounts::doubt));
+    report.doubts.extend(report.schemas.as_ref().and_then(SchemaCounts::doubt).map(Hint::from));
     let mut note = |text: &str| report.notes.push(text.to_owned());
     if report.other_relay && report.rows.dropped > 0 {
         note("rows that a rule drops are not compared: to check them, use a configuration without route.rules");
@@ -155,7 +156,7 @@ impl Run<'_> {
         if config.polls() {
             // The relay and this comparison take the order from the same column.
             let faults = Box::pin(polling_faults(&config.source, None)).await?;
-            let doubt = |fault: &Fault| format!("the order is not known: {}; see {}", fault.message, command("check"));
+            let doubt = |fault: &Fault| hint!("the order is not known: {}; see {}", fault.message, command("check"));
             self.report.doubts.extend(faults.iter().filter(|fault| fault.code == POLL_SEQUENCE).map(doubt));
         }
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;

@@ -31,11 +31,13 @@ mod trace;
 mod verify;
 mod wait;
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use serde::Serialize;
 use tokio::runtime::Runtime;
 use waljet_config::{Config, Inputs};
 use waljet_fault::{Fault, Invocation, Runner};
@@ -43,10 +45,10 @@ use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_ops::servers::{Access, Choice, with_settings_of_serve, with_source_of_serve};
-use waljet_ops::{Caller, Effect, runner, served};
+use waljet_ops::{Caller, Effect, Outcome, runner, served};
 
 use crate::progress::Terminal;
-use crate::render::data;
+use crate::render::{data, print};
 use crate::{signal, telemetry};
 
 /// Takes events from a PostgreSQL outbox table to a NATS JetStream stream, to your workers, and to webhooks.
@@ -97,6 +99,9 @@ pub(crate) struct Global {
     needs_runner: bool,
     #[arg(skip)]
     needs_of_serve: OfServe,
+    /// What runs the relay, as far as that is known by now.
+    #[arg(skip)]
+    runner: Cell<Runner>,
 }
 
 /// What a command needs of a `waljet serve` that does not run in its folder.
@@ -131,13 +136,32 @@ impl Global {
         let names =
             [("postgres.slot", "--slot", &self.slot), ("postgres.publication", "--publication", &self.publication)];
         let names = names.into_iter().filter_map(|(key, flag, value)| Some((key, flag, value.clone()?)));
-        Inputs { file: self.config.clone(), flags: format.into_iter().chain(names).collect(), ..Inputs::default() }
+        Inputs {
+            file: self.config.clone(),
+            flags: format.into_iter().chain(names).collect(),
+            invocation: self.invocation(),
+            ..Inputs::default()
+        }
     }
 
     /// Returns what the commands in hints have to repeat.
-    fn invocation(&self, runner: Runner) -> Invocation {
+    pub(crate) fn invocation(&self) -> Invocation {
         let config = self.config.as_ref().map(|file| file.to_string_lossy().into_owned());
-        Invocation { runner, config, slot: self.slot.clone(), publication: self.publication.clone() }
+        Invocation { runner: self.runner.get(), config, slot: self.slot.clone(), publication: self.publication.clone() }
+    }
+
+    fn terminal(&self) -> Terminal {
+        Terminal(self.invocation())
+    }
+
+    /// [Prints](print()) an outcome, with the flags of this installation in its hints.
+    fn print<R: Serialize>(
+        &self,
+        outcome: Outcome<R>,
+        json: bool,
+        text: impl FnOnce(&R) -> String,
+    ) -> Result<Exit, Failure> {
+        self.invocation().printing(|| print(outcome, json, text))
     }
 
     /// Reads the configuration for a command that ends by itself, and logs only errors.
@@ -147,11 +171,11 @@ impl Global {
 
     /// Makes the final choice of the servers.
     fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
-        wait(choice.settle(self.access, &load, &Terminal))?;
+        wait(choice.settle(self.access, &load, &self.terminal()))?;
         let Choice { config, inputs } = &choice;
         let find_runner = async {
             if self.needs_runner {
-                self.invocation(runner::find(config).await.unwrap_or_default()).make_current();
+                self.runner.set(runner::find(config).await.unwrap_or_default());
             }
         };
         let find_serve = async {
@@ -160,7 +184,7 @@ impl Global {
                 OfServe::Source => with_source_of_serve(config, inputs).await,
                 // The server that the user names may be the built-in one.
                 OfServe::Store(_) if choice.names_nats() => with_source_of_serve(config, inputs).await,
-                OfServe::Settings | OfServe::Store(_) => with_settings_of_serve(&choice, &Terminal).await,
+                OfServe::Settings | OfServe::Store(_) => with_settings_of_serve(&choice, &self.terminal()).await,
             }
         };
         let runtime = runtime()?;
@@ -168,12 +192,14 @@ impl Global {
         // A DNS lookup that hangs must not delay the command.
         runtime.shutdown_background();
         if let Some(Choice { config, .. }) = of_serve.as_ref().filter(|found| found.config.servers.is_store_elsewhere) {
-            self.invocation(Runner::Serve { has_command: false }).make_current();
+            self.runner.set(Runner::Serve { has_command: false });
             if let OfServe::Store(name) = self.needs_of_serve {
                 return wait(served::require_store(config, name)).map(|()| choice);
             }
         }
-        Ok(of_serve.unwrap_or(choice))
+        let mut choice = of_serve.unwrap_or(choice);
+        choice.config.relay.invocation = self.invocation();
+        Ok(choice)
     }
 }
 
@@ -186,7 +212,7 @@ fn load(inputs: &Inputs) -> Result<Config, Failure> {
 fn read_quietly(inputs: Inputs) -> Result<Choice, Failure> {
     let mut choice = Choice::preliminary(inputs, &load)?;
     QUIET.clone_into(&mut choice.config.log.level);
-    telemetry::start(&choice.config.log).map_err(|fault| Failure::usage([fault]))?;
+    telemetry::start(&choice.config).map_err(|fault| Failure::usage([fault]))?;
     Ok(choice)
 }
 
@@ -376,11 +402,11 @@ impl Command {
 }
 
 /// Runs the command.
-pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
+pub(crate) fn dispatch(cli: &mut Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
     cli.global.needs_runner = cli.command.needs_runner();
     cli.global.needs_of_serve = cli.command.needs_of_serve();
-    cli.global.invocation(cli.command.runner()).make_current();
+    cli.global.runner.set(cli.command.runner());
     if matches!(cli.command, Command::Serve(_)) {
         cli.global.repeated_sigterm = signal::RepeatedSigterm::IsIgnored;
     }

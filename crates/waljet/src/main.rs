@@ -26,7 +26,7 @@ use crate::render::{note, outcome, plain_text};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match cli::Cli::try_parse() {
+    let mut cli = match cli::Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
             // The error repeats arguments, and an id may have been pasted from anywhere.
@@ -44,5 +44,6 @@ fn main() -> ExitCode {
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         return outcome(Err(halt(START, "could not install the TLS provider").into()));
     }
-    outcome(cli::dispatch(cli))
+    let result = cli::dispatch(&mut cli);
+    cli.global.invocation().printing(|| outcome(result))
 }

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use waljet_fault::{Hint, Invocation};
 use waljet_job::Reporter;
 use waljet_ops::init::{Step, StepReporter};
 
@@ -21,22 +22,22 @@ const BAR: &str = "{msg} [{bar:30}] {percent}%, {human_pos} of {human_len}, {per
 
 /// Reports to the person who has typed a command.
 #[derive(Debug)]
-pub(crate) struct Terminal;
+pub(crate) struct Terminal(pub(crate) Invocation);
 
 impl Reporter for Terminal {
     fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
-        Box::new(Progress::new(step, false))
+        Box::new(Progress { invocation: self.0.clone(), ..Progress::new(step, false) })
     }
 
-    fn remark(&self, text: &str) {
-        note(text);
+    fn advise(&self, text: &Hint) {
+        note(&text.text(&self.0));
     }
 }
 
 impl StepReporter for Terminal {
     fn step(&self, step: Step<'_>) {
         // The work goes on if nobody reads about it.
-        let _ = data(&format!("{step}\n"));
+        let _ = data(&self.0.printing(|| format!("{step}\n")));
     }
 }
 
@@ -49,12 +50,12 @@ impl Reporter for Log {
         Box::new(Progress::new(step, true))
     }
 
-    fn remark(&self, text: &str) {
-        tracing::info!("{text}");
+    fn advise(&self, text: &Hint) {
+        tracing::info!("{}", text.printed());
     }
 
-    fn warn(&self, text: &str) {
-        tracing::warn!("{text}");
+    fn warn(&self, text: &Hint) {
+        tracing::warn!("{}", text.printed());
     }
 }
 
@@ -76,12 +77,21 @@ struct Progress {
     bar: Option<ProgressBar>,
     written: Instant,
     /// What it waits for, since when, and whether that was reported.
-    waits: Option<(String, Instant, bool)>,
+    waits: Option<(Hint, Instant, bool)>,
+    invocation: Invocation,
 }
 
 impl Progress {
     fn new(what: &'static str, logs: bool) -> Self {
-        Self { what, logs, draws: io::stderr().is_terminal(), bar: None, written: Instant::now(), waits: None }
+        Self {
+            what,
+            logs,
+            draws: io::stderr().is_terminal(),
+            bar: None,
+            written: Instant::now(),
+            waits: None,
+            invocation: Invocation::default(),
+        }
     }
 
     fn write_line(&self, done: u64, of: u64) {
@@ -131,7 +141,7 @@ impl waljet_job::Progress for Progress {
         }
     }
 
-    fn waits_for(&mut self, reason: Option<String>) {
+    fn waits_for(&mut self, reason: Option<Hint>) {
         let Some(reason) = reason.filter(|_| !self.logs) else {
             self.waits = None;
             return;
@@ -140,7 +150,7 @@ impl waljet_job::Progress for Progress {
             Some((known, since, reported)) if *known == reason => {
                 if !*reported && since.elapsed() >= REPORT_WAIT_AFTER {
                     *reported = true;
-                    note(&format!("{}: waiting: {reason}", self.what));
+                    note(&format!("{}: waiting: {}", self.what, reason.text(&self.invocation)));
                 }
             }
             _ => self.waits = Some((reason, Instant::now(), false)),

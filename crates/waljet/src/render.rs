@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use serde::Serialize;
 pub(crate) use waljet_fault::plain_text;
-use waljet_fault::{Fault, plain_output};
+use waljet_fault::{Fault, Hint, hint, plain_output};
 use waljet_job::{Exit, Failure, halt};
 use waljet_ops::{ExactJson, Outcome, json_text};
 
@@ -31,9 +31,19 @@ pub(crate) fn print<R: Serialize>(
     match verbatim(&if json { json_text(&report) } else { text(&report) }) {
         Err(failure) if failure.exit != Exit::Done => return Err(failure),
         // A closed pipe must not hide a fault.
-        _ => remarks.iter().for_each(|remark| note(remark)),
+        _ => remarks.iter().for_each(|remark| note(&printed(remark))),
     }
     if faults.is_empty() { Ok(exit) } else { Err(Failure { exit, faults }) }
+}
+
+/// Writes a hint of the outcome that is being printed.
+pub(crate) fn printed(hint: &Hint) -> String {
+    hint.printed().to_string()
+}
+
+/// Does the same with a command that the text of a report names.
+pub(crate) fn command(arguments: impl Into<String>) -> String {
+    printed(&hint::command(arguments))
 }
 
 /// Writes data to standard output. A closed pipe counts as success.
@@ -83,8 +93,8 @@ pub(crate) fn fault_text(fault: &Fault, style: Style) -> String {
     for cause in fault.causes() {
         let _ = writeln!(text, "{} {}", style.bold("cause:"), plain_text(&cause));
     }
-    if let Some(hint) = &fault.hint {
-        let _ = writeln!(text, "{} {}", style.green("hint:"), plain_text(hint));
+    if let Some(hint) = &fault.advice {
+        let _ = writeln!(text, "{} {}", style.green("hint:"), plain_text(&printed(hint)));
     }
     text
 }

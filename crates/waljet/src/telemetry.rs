@@ -1,23 +1,26 @@
 //! The log: lines for a person or for a machine, on standard error.
 
+mod hints;
+
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 
-use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::field::{RecordFields, VisitOutput};
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::format::{DefaultVisitor, FormatFields, Writer};
 use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
-use waljet_config::Log;
 use waljet_config::error::CONFIG_VALUE;
+use waljet_config::{Config, Log};
 use waljet_fault::{Fault, plain_output, plain_text};
 use waljet_job::error::START;
 use waljet_job::{Exit, halt};
 use waljet_ops::Redaction;
 
+use self::hints::{QuotedHint, WithHints};
 use crate::error::PANIC;
 use crate::render::Style;
 use crate::stderr::Stderr;
@@ -27,8 +30,8 @@ use crate::stderr::Stderr;
 /// # Errors
 ///
 /// `RUST_LOG` is not a filter, or a log has been started already.
-pub(crate) fn start(log: &Log) -> Result<(), Fault> {
-    install(lines(log)?)
+pub(crate) fn start(config: &Config) -> Result<(), Fault> {
+    install(lines(config)?)
 }
 
 /// Where the results of workers and webhooks are printed.
@@ -41,25 +44,36 @@ pub(crate) enum Results {
 }
 
 /// Starts the log of `waljet dev`, and prints the results of workers and webhooks.
-pub(crate) fn start_with_results(log: &Log, redaction: Redaction, place: Results) -> Result<(), Fault> {
+pub(crate) fn start_with_results(config: &Config, place: Results) -> Result<(), Fault> {
     let writer = match place {
         Results::ToStdout => BoxMakeWriter::new(io::stdout),
         Results::ToStderr => BoxMakeWriter::new(Stderr::default),
     };
     let results = tracing_subscriber::fmt::layer().without_time().with_level(false).with_target(false);
     let results = results.with_writer(writer);
-    let results = results.with_ansi(false).fmt_fields(PlainFields(redaction)).log_internal_errors(false);
+    let results = results.with_ansi(false).fmt_fields(PlainFields(Redaction::of(config))).log_internal_errors(false);
     let results = results.with_filter(Targets::new().with_target(waljet_ops::RESULTS, LevelFilter::DEBUG));
-    install(lines(log)?.and_then(results))
+    install(lines(config)?.and_then(results))
 }
 
-fn lines(log: &Log) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault> {
+fn lines(config: &Config) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault> {
+    let (log, invocation) = (&config.log, config.relay.invocation.clone());
     let layer = tracing_subscriber::fmt::layer().with_timer(Utc);
     let layer = if is_for_machines(log) {
-        layer.with_writer(|| JsonLines).json().flatten_event(true).with_span_list(false).boxed()
+        layer
+            .with_writer(|| JsonLines)
+            .json()
+            .flatten_event(true)
+            .with_span_list(false)
+            .map_event_format(|format| WithHints(format, invocation))
+            .boxed()
     } else {
         let layer = layer.with_writer(Stderr::default).fmt_fields(PlainFields::default());
-        layer.with_target(false).with_ansi(Style::of(&io::stderr()) == Style::Colour).boxed()
+        layer
+            .with_target(false)
+            .with_ansi(Style::of(&io::stderr()) == Style::Colour)
+            .map_event_format(|format| WithHints(format, invocation))
+            .boxed()
     };
     Ok(layer.with_filter(filter(log, std::env::var("RUST_LOG").ok())?))
 }
@@ -131,7 +145,9 @@ struct PlainFields(Redaction);
 impl<'writer> FormatFields<'writer> for PlainFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        let mut visitor = QuotedHint(DefaultVisitor::new(Writer::new(&mut text), true));
+        fields.record(&mut visitor);
+        visitor.0.finish()?;
         writer.write_str(&plain_text(&self.0.text(&text)))
     }
 }

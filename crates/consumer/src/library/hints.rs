@@ -1,31 +1,32 @@
 //! Advice for the developer of a service that reads the stream itself.
 
 use waljet_engine::hints::Situation;
+use waljet_fault::{Hint, hint};
 
 /// The hint if the consumer's tables cannot be created.
 pub(super) const PREPARE: &str =
     "check its URL; a role that may not create schema waljet needs the grants in waljet_consumer::SCHEMA";
 
 /// Returns what to change in the service. Such a consumer has its settings in its code.
-pub(super) fn for_service(_consumer: &str, situation: Situation<'_>) -> String {
+pub(super) fn for_service(_consumer: &str, situation: Situation<'_>) -> Hint {
     match situation {
         Situation::Gap { id } => {
             let then = match id {
                 Some(id) => format!("continue with `.accept_gap({id:?}).replay(\"RUN\")`"),
                 None => "start the consumer again".to_owned(),
             };
-            format!(
+            hint!(
                 "publish them again with `waljet replay`, and {then}; an event that a replay or a catch-up publishes \
                  again has its effect again, after later events"
             )
         }
         Situation::StreamIsMissing => {
-            "create it with `waljet init`, and start the consumer again: it then reports the gap".to_owned()
+            "create it with `waljet init`, and start the consumer again: it then reports the gap".into()
         }
-        Situation::StreamIsAnother => "give the consumer of the other stream another name".to_owned(),
+        Situation::StreamIsAnother => "give the consumer of the other stream another name".into(),
         Situation::Removed => {
-            "if you start it again, it is a new consumer and processes the events of the stream again".to_owned()
+            "if you start it again, it is a new consumer and processes the events of the stream again".into()
         }
-        Situation::CopiesAreIgnored => "`.replay(\"RUN\")` processes them".to_owned(),
+        Situation::CopiesAreIgnored => "`.replay(\"RUN\")` processes them".into(),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use waljet_fault::command;
+use waljet_fault::hint::command;
 
 use crate::attempts::Attempt;
 use crate::rules::TargetId;
@@ -58,7 +58,7 @@ impl AttemptLines {
         }
         if self.left_out > 0 {
             let hint = command("targets attempts NAME");
-            warn!(attempts = self.left_out, hint, "further attempts have failed, and have no line");
+            warn!(attempts = self.left_out, hint = %hint.printed(), "further attempts have failed, and have no line");
         }
         *self = Self::new(now);
     }

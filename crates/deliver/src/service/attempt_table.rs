@@ -87,7 +87,12 @@ async fn write(database: Database, shared: Arc<Shared>, keep: Duration) {
         if let Err(fault) = step.await
             && !std::mem::replace(&mut has_failed, true)
         {
-            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "attempts may not be logged; events are still delivered");
+            warn!(
+                code = %fault.code,
+                error = fault.summary(),
+                hint = fault.printed_hint().map(display),
+                "attempts may not be logged; events are still delivered"
+            );
         }
     }
 }

@@ -151,6 +151,6 @@ async fn copy_failed(sender: Arc<Sender>, wake: Arc<Notify>) {
 /// Logs the first failure of a series.
 fn report(result: Result<(), Fault>, has_failed: &mut bool, consequence: &str) {
     if let (false, Err(fault)) = (std::mem::replace(has_failed, result.is_err()), result) {
-        warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "{consequence}");
+        warn!(code = %fault.code, error = fault.summary(), hint = fault.printed_hint().map(display), "{consequence}");
     }
 }

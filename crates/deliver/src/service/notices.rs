@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use tracing::{error, info, warn};
-use waljet_fault::{command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{shell_operand, shell_option};
 
 use super::observer::Observer;
 use crate::error::{EXPIRED, PAUSED, REFUSED, UNHEALTHY};
@@ -27,13 +28,28 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
                     "it has failed for deliver.max_outage"
                 };
                 let hint = command(format!("targets resume {}", shell_operand(name)));
-                error!(code = %PAUSED, name, host, error, hint, "a target is paused; its events wait");
+                error!(
+                    code = %PAUSED,
+                    name,
+                    host,
+                    error,
+                    hint = %hint.printed(),
+                    "a target is paused; its events wait"
+                );
             }
             Notice::DeadLetter(sequence, failure) => {
                 observer.dead_letter();
                 let error = failure.reason.explain(failure.status);
                 let hint = command(format!("dead-letters list {}", shell_option("--target", name)));
-                error!(code = %REFUSED, name, host, sequence, error, hint, "an event is a dead letter of a target");
+                error!(
+                    code = %REFUSED,
+                    name,
+                    host,
+                    sequence,
+                    error,
+                    hint = %hint.printed(),
+                    "an event is a dead letter of a target"
+                );
             }
             Notice::Expired(events) => *expired.entry(name).or_default() += events,
             Notice::MaybeExpired => {

@@ -1,6 +1,6 @@
 //! What the deliverer reports for metrics, traces and readiness.
 
-use waljet_fault::{Action, Code, Fault};
+use waljet_fault::{Action, Code, Fault, Hint};
 
 use crate::attempts::Attempt;
 use crate::store::TargetRow;
@@ -26,7 +26,7 @@ pub enum State {
         /// Its message and causes.
         reason: String,
         /// What helps.
-        hint: Option<String>,
+        hint: Option<Hint>,
     },
 }
 
@@ -43,7 +43,7 @@ impl State {
         if fault.action == Action::Retry {
             return fault.into();
         }
-        Self::Stopped { code: fault.code, reason: fault.summary(), hint: fault.hint.clone() }
+        Self::Stopped { code: fault.code, reason: fault.summary(), hint: fault.advice.clone() }
     }
 
     /// Returns whether it is worth a line in the log after an earlier state. The numbers in the message of a gap may
@@ -65,7 +65,12 @@ impl State {
                 tracing::warn!(%code, error = reason, "a server is unavailable; retrying");
             }
             Self::Stopped { code, reason, hint } => {
-                tracing::error!(%code, error = reason, hint, "the deliverer has stopped, until this is corrected");
+                tracing::error!(
+                    %code,
+                    error = reason,
+                    hint = hint.as_ref().map(Hint::printed).map(display),
+                    "the deliverer has stopped, until this is corrected"
+                );
             }
         }
     }

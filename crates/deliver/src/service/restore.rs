@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use tracing::warn;
 use waljet_event::{Position, headers};
 use waljet_fault::Remedy::AcceptWebhookGap;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, hint};
 use waljet_stream::Event;
 use waljet_stream::reader::Stream;
 
@@ -68,9 +68,10 @@ impl Restore {
             }
             Self::Event(lost) => format!("its WAL ends before the event at {lost}, which is in the stream"),
         };
-        Fault::new(GAP, format!("the database went back to an earlier time: {what}")).hint(format!(
+        Fault::new(GAP, format!("the database went back to an earlier time: {what}")).hint(hint!(
             "rotations of secrets and deletions of targets since then may be undone: repeat them in waljet.target, \
-             then send the events since then again: {AcceptWebhookGap}"
+             then send the events since then again: {}",
+            AcceptWebhookGap
         ))
     }
 }

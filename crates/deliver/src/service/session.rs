@@ -10,7 +10,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use waljet_fault::{Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_option};
 use waljet_stream::reader::{Gap, Position, Stream};
 
 use self::intake::{Held, Scanner};
@@ -82,8 +83,12 @@ impl Session {
         let table = database.can_keep_attempts().await?.then(|| AttemptTable::start(sender.database.clone(), keep));
         if keep.is_some() && table.is_none() {
             let grant = shell_option("--grant-to", deliverer.database.user());
-            let hint = format!("as the owner of the tables: {}", command(format!("init --deliver {grant}")));
-            tracing::warn!(code = %ATTEMPTS, hint, "waljet.target_attempt cannot be written, so the log of attempts ends with this process");
+            let hint = hint!("as the owner of the tables: {}", command(format!("init --deliver {grant}")));
+            tracing::warn!(
+                code = %ATTEMPTS,
+                hint = %hint.printed(),
+                "waljet.target_attempt cannot be written, so the log of attempts ends with this process"
+            );
         }
         let log = if keep.is_some() && table.is_some() { log.only_for_marks() } else { log };
         let journaled = lease.journaled().unwrap_or(head);

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, hint, shell_option};
 use waljet_postgres::sql::{push_literal, quote_literal};
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
@@ -101,11 +102,11 @@ fn explained(fault: Fault, role: &str) -> Fault {
     }
     if ServerError::is_behind(&fault, UNDEFINED_COLUMN) {
         return Fault::new(TABLES, "the tables of webhooks have an older version, which does not offer this")
-            .hint(format!("as their owner: {}", command("init --deliver")));
+            .hint(hint!("as their owner: {}", command("init --deliver")));
     }
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.code != waljet_postgres::error::ROW_SECURITY {
         let grant = shell_option("--grant-to", role);
-        return fault.hint(format!(
+        return fault.hint(hint!(
             "connect with the role of the deliverer; or let the owner of the tables give role {role:?} the \
              deliverer's privileges: {}",
             command(format!("init --deliver {grant}"))

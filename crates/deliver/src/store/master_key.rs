@@ -1,6 +1,7 @@
 //! Remembers which master key the receivers have their secrets from. With another one, they refuse every signature.
 
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_postgres::sql::quote_literal;
 
 use super::lease::CREATE_ROW;
@@ -31,7 +32,7 @@ impl Targets {
         Ok(is_other.then(|| {
             let what = "deliver.master_key_file has another master key than before: the secrets of all targets differ \
                         from those that receivers have, and stored credentials cannot be decrypted";
-            Fault::new(MASTER_KEY, what).hint(format!(
+            Fault::new(MASTER_KEY, what).hint(hint!(
                 "put the earlier key back; if the change is intended: {}",
                 command("targets accept-key --yes")
             ))

@@ -3,7 +3,8 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_event::check_pattern;
-use waljet_fault::{Fault, command};
+use waljet_fault::Fault;
+use waljet_fault::hint::command;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError};

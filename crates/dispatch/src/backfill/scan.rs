@@ -8,7 +8,8 @@ use waljet_engine::database::{EarlierEvent, TypeRange};
 use waljet_engine::error::STREAM;
 use waljet_engine::rules::{Position, REMEMBERED};
 use waljet_event::matches_pattern;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_job::Progress;
 use waljet_stream::Event;
 use waljet_stream::reader::{Gap, Pages, Stream};
@@ -75,7 +76,7 @@ impl Scan {
             Ok(Err(Gap::Expired { from, to })) => (Vec::new(), to, Some((from, to))),
             Ok(Err(_)) | Err(_) => {
                 let what = format!("could not read the stream after sequence {}", self.read_to());
-                return Err(Fault::new(STREAM, what).hint(format!("see whether it has a gap: {}", command("status"))));
+                return Err(Fault::new(STREAM, what).hint(hint!("see whether it has a gap: {}", command("status"))));
             }
         };
         self.positions.start = to;

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use waljet_engine::database::{Backfill, Coverage, CoverageChange, SkippedEvents};
 use waljet_engine::ready;
 use waljet_engine::service::Service;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, hint};
 use waljet_stream::Event;
 use waljet_stream::reader::Stream;
 
@@ -76,8 +76,13 @@ impl EarlierEvents {
         }
         for pattern in late_types {
             let consumer = &self.source.consumer;
-            let hint = format!("to count them: {}", backfill_command(consumer, &pattern, ""));
-            tracing::info!(consumer, pattern, hint, "skipping events that are older than their type's declaration");
+            let hint = hint!("to count them: {}", backfill_command(consumer, &pattern, ""));
+            tracing::info!(
+                consumer,
+                pattern,
+                hint = %hint.printed(),
+                "skipping events that are older than their type's declaration"
+            );
             self.to_check_again.extend(coverage.map(|_| pattern));
         }
     }
@@ -154,7 +159,7 @@ impl EarlierEvents {
             tracing::warn!(
                 consumer,
                 pattern,
-                hint,
+                hint = %hint.printed(),
                 "the first events of a type came before its handler, and were skipped"
             );
         }

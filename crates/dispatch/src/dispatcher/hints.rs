@@ -5,27 +5,28 @@ use waljet_engine::error::TYPE_UNSURE;
 use waljet_engine::hints::Situation;
 use waljet_engine::lifecycle::Halt;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_operand};
 
 /// The beginning of the id of a gap that is about a type, and not about the stream.
 pub const UNSURE_TYPE_GAP: &str = "unsure-type-";
 
 /// Returns what to run or to set. The dispatcher starts a stopped consumer again by itself.
-pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> String {
+pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> Hint {
     let name = shell_operand(consumer);
     match situation {
         // The command finds the gap's id in the database.
         Situation::Gap { .. } => {
-            format!(
+            hint!(
                 "to see how to fill the gap, or to continue without its events: {}",
                 command(format!("consumers accept-gap {name}"))
             )
         }
-        Situation::StreamIsMissing => format!("create it with `{Init}`; the dispatcher then reports the gap"),
-        Situation::StreamIsAnother => "somebody has just moved the consumer; the dispatcher follows".to_owned(),
-        Situation::Removed => "a worker that is still running declares it again, as a new consumer".to_owned(),
+        Situation::StreamIsMissing => hint!("create it with `{}`; the dispatcher then reports the gap", Init),
+        Situation::StreamIsAnother => "somebody has just moved the consumer; the dispatcher follows".into(),
+        Situation::Removed => "a worker that is still running declares it again, as a new consumer".into(),
         // `accept-gap --replay` would be refused here, because the consumer has not stopped at a gap.
-        Situation::CopiesAreIgnored => format!(
+        Situation::CopiesAreIgnored => hint!(
             "workers take copies only to fill a gap; to repeat events that the stream still has: {}",
             command(format!("consumers rewind {name} --since 10m"))
         ),
@@ -39,7 +40,7 @@ pub(super) fn unsure_type(consumer: &str, declared: &DeclaredType) -> Halt {
          the stream has earlier events of that type",
         declared.pattern
     );
-    let hint = format!(
+    let hint = hint!(
         "to say whether the database was restored: {}",
         command(format!("consumers accept-gap {}", shell_operand(consumer)))
     );

@@ -14,7 +14,8 @@ use waljet_engine::ownership::Ownership;
 use waljet_engine::rules::{Arrived, Failure, Flow, Position, Read};
 use waljet_engine::service::Service;
 use waljet_engine::ticks;
-use waljet_fault::{Repeats, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Repeats, hint};
 use waljet_stream::{Broker, Event};
 
 use super::earlier_events::EarlierEvents;
@@ -361,8 +362,11 @@ impl Outlet for &mut RemoteWorkers {
             Reply::Jobs(table) => {
                 if table.is_none() {
                     let init = command("init --consumer --dispatcher ROLE");
-                    let hint = format!("as the owner of schema waljet: {init}");
-                    tracing::warn!(hint, "long jobs cannot be handed over without the table waljet.consumer_job");
+                    let hint = hint!("as the owner of schema waljet: {}", init);
+                    tracing::warn!(
+                        hint = %hint.printed(),
+                        "long jobs cannot be handed over without the table waljet.consumer_job"
+                    );
                 }
                 self.rules.finish_job_sync(flow, table);
             }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use waljet_event::filter::covers;
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, command, process_name};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, hint, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::NO_FULL_SCAN;
@@ -130,8 +131,12 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
         let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, WITHOUT_WORKERS)));
         tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
     } else if state.is_older() && !upgrade(tx, &state).await? {
-        let hint = format!("as their owner: {}", command("init --consumer"));
-        tracing::info!(target: LOG, hint, "the consumer's tables have an older version, which still works");
+        let hint = hint!("as their owner: {}", command("init --consumer"));
+        tracing::info!(
+            target: LOG,
+            hint = %hint.printed(),
+            "the consumer's tables have an older version, which still works"
+        );
     }
     Ok(state.refusal())
 }

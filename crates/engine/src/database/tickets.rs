@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::fmt::Display;
 use std::time::Duration;
 
-use waljet_fault::{INSUFFICIENT_PRIVILEGE, command};
+use waljet_fault::hint::command;
+use waljet_fault::{INSUFFICIENT_PRIVILEGE, hint};
 use waljet_schema::LOCK;
 use waljet_stream::Event;
 
@@ -89,13 +90,13 @@ pub(super) async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Re
             Ok(())
         }
         Err(error) if error.state.as_deref() == Some(INSUFFICIENT_PRIVILEGE) => {
-            let hint = format!(
+            let hint = hint!(
                 "{}; only a superuser can end a superuser's transaction",
                 command("init --consumer --dispatcher ROLE")
             );
             tracing::warn!(
                 target: LOG,
-                hint,
+                hint = %hint.printed(),
                 "may not end a worker's transaction, so its events wait for its time limit"
             );
             tx.rows("ROLLBACK TO running", &[]).await.map(drop)

@@ -21,8 +21,7 @@ impl ApiError {
     pub(crate) fn fault(self, what: &str, stream: &str) -> Fault {
         match self {
             Self::Broker { err_code: NO_STREAM, .. } => {
-                Fault::new(error::STREAM_MISSING, format!("could not {what}: there is no stream {stream:?}"))
-                    .hint(Init.to_string())
+                Fault::new(error::STREAM_MISSING, format!("could not {what}: there is no stream {stream:?}")).hint(Init)
             }
             Self::Broker { err_code, description } => error::broker_fault(err_code, &description, what, stream),
             Self::Other(mut fault) => {

@@ -12,7 +12,8 @@
 
 use std::fmt::{Display, Write as _};
 
-use waljet_fault::{Action, Code, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Code, Fault, hint};
 use waljet_pipeline::OutboundMessage;
 use waljet_pipeline::error::HEADER_INVALID;
 
@@ -45,7 +46,7 @@ pub(crate) fn header(added: &mut String, name: &str, value: impl Display) {
 pub(crate) fn check(message: &OutboundMessage, added: usize, reply_len: usize, limits: Limits) -> Result<(), Fault> {
     if message.id.is_empty() {
         let fault = Fault::new(HEADER_INVALID, "the event has no id, so the broker could not detect duplicates of it");
-        return Err(fault.hint(format!(
+        return Err(fault.hint(hint!(
             "fix the service that writes the row, and correct this event with: {}",
             command("dead-letters edit")
         )));

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use waljet_fault::{Action, Fault, shell_word};
+use waljet_fault::{Action, Fault, Hint, shell_word};
 use waljet_stream::answer::NO_STREAM;
 
 use crate::connect::api::Api;
@@ -65,7 +65,7 @@ async fn explain(api: &Api, Unanswered { event, stream, space, silence }: &Unans
     };
     let fault = |code, why: String| {
         let hint = error::remedy(code, stream);
-        Fault { hint, ..Fault::acting(code, Action::Retry, format!("could not {what}; {why}")) }
+        Fault::acting(code, Action::Retry, format!("could not {what}; {why}")).with_advice(hint.map(Hint::from))
     };
     let info = match api.stream_info(stream).await {
         Ok(info) => info,

@@ -7,7 +7,8 @@ use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
-use waljet_fault::{Fault, command, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_word};
 use waljet_pipeline::IdDigest;
 use waljet_pipeline::locate::{Bound, Locator, Sample};
 
@@ -212,7 +213,7 @@ pub async fn seek_event(
     };
     Scan::new(&api, stream, space, &info).read_from(1, &mut take).await?;
     let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else {
-        let hint = format!(
+        let hint = hint!(
             "if it has only later events, begin with the first one: {}",
             command("seek --lsn 0/0 --consumer NAME")
         );
@@ -324,7 +325,7 @@ pub async fn place_consumer(
             info.config.retention
         );
         return Err(Fault::new(CONSUMER_RETENTION, what)
-            .hint(format!("publish the events again instead: {}", command("replay --since TIME"))));
+            .hint(hint!("publish the events again instead: {}", command("replay --since TIME"))));
     }
     if before.is_some_and(|before| before.config["durable_name"].as_str().is_none()) {
         let what = format!("consumer {name:?} is not durable, and could not be created again as it is");

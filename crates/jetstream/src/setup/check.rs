@@ -2,7 +2,8 @@
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Check, Fault, command, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Check, Fault, Hint, hint, shell_word};
 
 use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
@@ -105,8 +106,9 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         // The command replaces the list, and the other subjects may be those of another relay.
         let kept = filters.iter().filter(|filter| !subject::covers(space, filter));
         let all = kept.chain([space]).map(String::as_str).collect::<Vec<_>>().join(",");
-        let hint = format!(
-            "if another relay uses this stream, set nats.stream to a new name and run {Init}; otherwise: {}",
+        let hint = hint!(
+            "if another relay uses this stream, set nats.stream to a new name and run {}; otherwise: {}",
+            Init,
             set_subjects(stream, &all)
         );
         checks.push(Check::fault("stream subjects", fault.hint(hint)));
@@ -177,7 +179,7 @@ fn fullness(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Opti
         let what =
             format!("stream {stream:?} is at its limit with {} messages and {} bytes", state.messages, state.bytes);
         let fault = Fault::acting(error::STREAM_FULL, Action::Retry, what);
-        Check::fault("stream limits", Fault { hint: error::remedy(error::STREAM_FULL, stream), ..fault })
+        Check::fault("stream limits", fault.with_advice(error::remedy(error::STREAM_FULL, stream).map(Hint::from)))
     })
 }
 
@@ -201,12 +203,12 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         let hint = "set nats.stream to the mirror's origin";
         halt("stream mirror", error::STREAM_MIRROR, "is a mirror and accepts no messages", hint);
     }
-    let mut warn = |name: &str, what: String, hint: String| checks.push(Check::warning(name, what, hint));
+    let mut warn = |name: &str, what: String, hint: Hint| checks.push(Check::warning(name, what, hint));
     if config.retention == "interest" && info.state.consumer_count == 0 {
         warn(
             "stream retention",
             "retention is interest, and there is no consumer: events are acknowledged and removed at once".into(),
-            format!(
+            hint!(
                 "create the consumers first, or create stream {stream:?} with retention limits ({})",
                 command("init --print")
             ),
@@ -218,7 +220,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
                 "retention is {}: consumed events are removed, but a restart needs to read them back",
                 config.retention
             ),
-            format!("create stream {stream:?} with retention limits ({})", command("init --print")),
+            hint!("create stream {stream:?} with retention limits ({})", command("init --print")),
         );
     }
     if config.storage == "memory" {
@@ -240,14 +242,14 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "duplicate window",
             format!("the broker remembers message ids for {window:?}, which is shorter than a restart may take"),
-            edit("--dupe-window=2m"),
+            edit("--dupe-window=2m").into(),
         );
     }
     if config.max_age > 0 && nanos(config.max_age) < options.duplicate_window {
         warn(
             "stream age",
             format!("messages are kept for {:?} only, and their ids with them", nanos(config.max_age)),
-            edit("--max-age=TIME"),
+            edit("--max-age=TIME").into(),
         );
     }
     let limited = config.max_bytes > 0 || config.max_msgs > 0;
@@ -255,7 +257,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "stream discard",
             "at its limit, the stream removes its oldest events, even if nobody has read them".into(),
-            edit("--discard=new, which makes new events wait in the database"),
+            edit("--discard=new, which makes new events wait in the database").into(),
         );
     }
     if config.max_msgs_per_subject > 0 {
@@ -267,7 +269,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             } else {
                 format!("only the last {most} events of each subject are kept")
             },
-            edit("--max-msgs-per-subject=-1"),
+            edit("--max-msgs-per-subject=-1").into(),
         );
     }
     if config.subject_transform.is_some() {
@@ -290,7 +292,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             "the stream allows rollup headers, which remove messages; waljet refuses them in rows, but other \
              publishers may send them"
                 .into(),
-            edit("--no-allow-rollup"),
+            edit("--no-allow-rollup").into(),
         );
     }
     let replicas = config.num_replicas.max(1);

@@ -3,7 +3,8 @@
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde_json::{Map, Value};
-use waljet_fault::{Action, Fault, command, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint, shell_word};
 use waljet_stream::{Copies, RefillNote, note_copies};
 
 use super::edits;
@@ -207,26 +208,26 @@ async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description:
                 "could not create stream {name:?} on {:?}: stream {others} already stores such subjects",
                 options.subject_space
             );
-            (error::STREAM_OVERLAP, format!("set nats.stream to {others}, or choose another prefix in route.subject"))
+            (error::STREAM_OVERLAP, hint!("set nats.stream to {others}, or choose another prefix in route.subject"))
         }
         10005 | 10074 => {
             let replicas = options.replicas;
             (
                 error::STREAM_CREATE,
-                format!("{replicas} replicas need as many JetStream servers in one cluster: set nats.replicas lower"),
+                hint!("{replicas} replicas need as many JetStream servers in one cluster: set nats.replicas lower"),
             )
         }
         10002 | 10023 | 10026 | 10027 | 10028 | 10047 | 10113 | 10122 => (
             error::RESOURCES,
             "raise the account's or the server's JetStream limits, or set nats.max_bytes; nats account info shows them"
-                .to_owned(),
+                .into(),
         ),
         10039 | 10076 | 10008 => {
-            (error::JETSTREAM_UNAVAILABLE, error::remedy(error::JETSTREAM_UNAVAILABLE, name).unwrap_or_default())
+            (error::JETSTREAM_UNAVAILABLE, error::remedy(error::JETSTREAM_UNAVAILABLE, name).unwrap_or_default().into())
         }
         _ => (
             error::STREAM_CREATE,
-            format!("{} shows the settings; correct the one in the broker's message", command("init --print")),
+            hint!("{} shows the settings; correct the one in the broker's message", command("init --print")),
         ),
     };
     Fault::acting(code, Action::Halt, message).hint(hint)

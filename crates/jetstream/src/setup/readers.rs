@@ -4,7 +4,7 @@
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use waljet_fault::{Check, Fault, shell_word};
+use waljet_fault::{Check, Fault, Hint, shell_word};
 
 use crate::Client;
 use crate::connect::api::{Api, StreamInfo};
@@ -19,16 +19,16 @@ pub fn check_for_readers<'a>(
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
     Box::pin(async move {
         let info = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT).state(stream).await?;
-        let warning = |what: String, hint: String| Check::warning(format!("stream {stream:?}"), what, hint);
+        let warning = |what: String, hint: Hint| Check::warning(format!("stream {stream:?}"), what, hint);
         let mut checks = Vec::new();
         if let Some((why, hint)) = skips_sequences(&info, stream) {
-            checks.push(warning(format!("{why}: workers and webhooks take that for a gap, and stop"), hint));
+            checks.push(warning(format!("{why}: workers and webhooks take that for a gap, and stop"), hint.into()));
         }
         let most = info.config.max_consumers;
         if (1..consumers).contains(&most) {
             let hint =
                 format!("create the stream with a max_consumers of {consumers} more than your own programs need");
-            checks.push(warning(format!("allows {most} consumers, and the deliverer needs {consumers}"), hint));
+            checks.push(warning(format!("allows {most} consumers, and the deliverer needs {consumers}"), hint.into()));
         }
         Ok(checks)
     })

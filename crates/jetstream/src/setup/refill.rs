@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, Fault, shell_word};
+use waljet_fault::{Check, Fault, hint, shell_word};
 
 use crate::connect::api::{Api, StreamConfig};
 use crate::connect::client::{Connection, Reconnect};
@@ -38,7 +38,7 @@ fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
         "stream {stream:?} has {settings}: a refill fails if it has to leave sequences empty, such as those of \
          expired events"
     );
-    let hint = format!("after a loss, let {Init} create the stream, which then gets {settings} only after the refill");
+    let hint = hint!("after a loss, let {} create the stream, which then gets {settings} only after the refill", Init);
     Some(Check::warning(NAME, what, hint))
 }
 

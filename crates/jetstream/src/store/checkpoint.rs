@@ -171,7 +171,7 @@ impl Record {
 
 fn missing() -> Fault {
     let what = format!("the bucket {CHECKPOINT_BUCKET:?} does not exist");
-    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init.to_string()).asking_for(Init)
+    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init).asking_for(Init)
 }
 
 #[cfg(test)]

@@ -327,7 +327,7 @@ fn random() -> String {
 
 fn missing() -> Fault {
     Fault::new(DEAD_LETTERS_MISSING, format!("the bucket {DEAD_LETTER_BUCKET:?} does not exist"))
-        .hint(Init.to_string())
+        .hint(Init)
         .asking_for(Init)
 }
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use waljet_config::Config;
 use waljet_deliver::{Prepared, Targets};
-use waljet_fault::{Check, Fault, command, shell_option, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, shell_option, shell_word};
 use waljet_job::units::format_duration;
 use waljet_postgres::{Duty, Holders, check_journal_reader, deliverer_grants};
 

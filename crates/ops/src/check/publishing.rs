@@ -23,6 +23,6 @@ pub(super) async fn check(config: &Config) -> Option<Check> {
     let why = details.sink.fault.map(|fault| fault.message).or(details.reason).unwrap_or_default();
     let fault =
         Fault::acting(code.unwrap_or(ACK_TIMEOUT), Action::Retry, format!("the running relay stores no events: {why}"));
-    let hint = details.hint.unwrap_or_else(|| "read the log of nats-server, whose disk may be full".to_owned());
+    let hint = details.hint.unwrap_or_else(|| "read the log of nats-server, whose disk may be full".into());
     Some(Check::fault("publishing", fault.hint(hint)))
 }

@@ -5,7 +5,7 @@ use waljet_config::Config;
 use waljet_dispatch::{Options, not_served, original_stream_hint};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, Fault};
+use waljet_fault::{Check, Fault, hint};
 use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
 use waljet_jetstream::{Client, NatsOptions, StreamTimes, check_for_readers};
 use waljet_postgres::installation::original_streams;
@@ -64,11 +64,11 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
                 let fault = Fault::new(STREAM, format!("stream {stream:?} of dispatch.streams does not exist"));
                 failed(
                     &name,
-                    fault.hint(format!("run {Init} for the service that publishes there, or correct the name")),
+                    fault.hint(hint!("run {} for the service that publishes there, or correct the name", Init)),
                     duty,
                 )
             }
-            Err(fault) if fault.hint.is_none() => failed(&name, fault.hint(SILENCE_HINT), duty),
+            Err(fault) if fault.advice.is_none() => failed(&name, fault.hint(SILENCE_HINT), duty),
             Err(fault) => failed(&name, fault, duty),
         });
         checks.extend(check_for_readers(&client, nats, stream, 1).await.unwrap_or_default());
@@ -112,6 +112,6 @@ fn failed(name: &str, fault: Fault, duty: Duty) -> Check {
     if duty == Duty::Certain {
         Check::fault(name, fault)
     } else {
-        Check::warning(name, fault.summary(), fault.hint.unwrap_or_default())
+        Check::warning(name, fault.summary(), fault.advice.unwrap_or_default())
     }
 }

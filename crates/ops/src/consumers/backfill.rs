@@ -10,7 +10,8 @@ use waljet_dispatch::store::{ConsumerTables, Crew, DeclarationRow};
 use waljet_dispatch::{Backfill, Coverage, TypeRange};
 use waljet_event::headers::commit_time;
 use waljet_event::{Timestamp, check_pattern, matches_pattern, patterns_overlap};
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, halt, now};
 
 use super::Consumers;
@@ -80,22 +81,21 @@ impl Consumers {
                 self.count_passed_over(&location, &coverage, &wanted, reporter).await?;
             let given = passed_over + if since.is_some() { in_doubt } else { 0 };
 
-            let mut remarks = Vec::from_iter(about_doubt(&coverage, in_doubt, since));
+            let mut remarks = Vec::from_iter(about_doubt(&coverage, in_doubt, since).map(Hint::from));
             let is_useful = |target: &&Target<'_>| !target.is_narrower() || given > 0;
             let requests: Vec<_> = targets.iter().filter(is_useful).map(|target| target.request(since)).collect();
             if given > 0 && targets.iter().any(Target::is_narrower) {
-                remarks.push(format!("the backfill adds {pattern:?} to the consumer's declared types"));
+                remarks.push(hint!("the backfill adds {pattern:?} to the consumer's declared types"));
             }
             let requested = effect.is_confirmed();
             if requested && location.tables.request_backfills(name, &requests).await? < requests.len() && given > 0 {
                 let what = format!("an earlier backfill of {pattern:?} for consumer {name:?} is not finished");
                 return Err(halt(CONSUMER_IN_USE, what)
-                    .hint(format!("repeat the command after: {}", command("wait")))
+                    .hint(hint!("repeat the command after: {}", command("wait")))
                     .into());
             }
             if requested && given > 0 {
-                remarks
-                    .push(format!("the dispatcher gives them to the workers; to wait for that: {}", command("wait")));
+                remarks.push(hint!("the dispatcher gives them to the workers; to wait for that: {}", command("wait")));
             }
             let what = format!("consumer {name:?} would get {} of {pattern:?}", events(given));
             let (name, pattern) = (name.to_owned(), pattern.to_owned());
@@ -144,7 +144,7 @@ async fn coverage_of(Location { name, tables, consumer, declaration }: &Location
     let Some(mut coverage) = tables.coverage(name).await? else {
         let what =
             format!("the tables of consumer {name:?} are too old for a backfill, expected those of waljet 0.5.0");
-        return Err(halt(CONSUMER, what).hint(format!("as the owner of schema waljet: {}", command("init --consumer"))));
+        return Err(halt(CONSUMER, what).hint(hint!("as the owner of schema waljet: {}", command("init --consumer"))));
     };
     if declaration.crew.is_none() {
         // The next dispatcher notices the drops at this position.
@@ -195,10 +195,8 @@ pub(super) fn check_drop(
     let what = format!(
         "the backfill of {pattern:?} for consumer {name:?} is not finished, and {other:?} would miss its events"
     );
-    let hint = format!(
-        "let a worker run, and repeat the command when this shows no backfill: {}",
-        command("consumers --json")
-    );
+    let hint =
+        hint!("let a worker run, and repeat the command when this shows no backfill: {}", command("consumers --json"));
     Err(halt(CONSUMER_IN_USE, what).hint(hint))
 }
 

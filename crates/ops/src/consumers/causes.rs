@@ -6,7 +6,8 @@ use waljet_dispatch::store::LateType;
 use waljet_dispatch::{Backfill, not_served_hint};
 use waljet_event::matches_pattern;
 use waljet_fault::Remedy::{CatchUp, Init, StartDispatcher};
-use waljet_fault::{command, shell_operand, shell_option, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint, shell_operand, shell_option, shell_word};
 
 use super::handlers::{Handler, HandlerState};
 use super::{ConsumerState, WorkersState};
@@ -36,7 +37,7 @@ pub struct Cause {
     /// The same in a sentence.
     pub what: String,
     /// What helps.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
     /// How bad it is. `None` if it is normal for as long as no event is late.
     #[serde(skip)]
     pub(crate) condition: Option<Condition>,
@@ -53,7 +54,7 @@ impl Cause {
         Self { cause, what: what.into(), hint: None, condition: None, has_events: false, types: Vec::new() }
     }
 
-    fn problem(condition: Condition, cause: &'static str, what: impl Into<String>, hint: impl Into<String>) -> Self {
+    fn problem(condition: Condition, cause: &'static str, what: impl Into<String>, hint: impl Into<Hint>) -> Self {
         Self { condition: Some(condition), hint: Some(hint.into()), ..Self::normal(cause, what) }
     }
 
@@ -96,13 +97,14 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
     let (cause, what, hint) = match (&consumer.of_workers, consumer.gap) {
         (workers, Some(code)) => {
             let first = if code == WENT_BACK {
-                format!("first let the relay repair the stream: {CatchUp}; if the gap stays: ")
+                hint!("first let the relay repair the stream: {}; if the gap stays: ", CatchUp)
             } else {
-                String::new()
+                String::new().into()
             };
             let accept =
-                format!("{first}{}", command(format!("consumers accept-gap {}", shell_operand(&consumer.name))));
-            let hint = if workers.is_some() { &accept } else { "start the service: its error says how to continue" };
+                hint!("{}{}", first, command(format!("consumers accept-gap {}", shell_operand(&consumer.name))));
+            let hint =
+                if workers.is_some() { accept } else { "start the service: its error says how to continue".into() };
             let what = match code {
                 TYPE_UNSURE => "a restore may have lost the declaration of a type",
                 _ => "events may be missing in the stream",
@@ -117,7 +119,7 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
                 Stuck,
                 "no dispatcher",
                 "no dispatcher serves it",
-                StartDispatcher.to_string(),
+                Hint::from(StartDispatcher),
             ));
         }
         (Some(WorkersState { workers: Some(0), .. }), _) => ("no worker", "it has no worker", "start a worker"),
@@ -129,16 +131,18 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
 
 fn unserved_stream(consumer: &str, stream: &str, is_missing: bool, is_in_copy: bool) -> Cause {
     if is_missing {
-        let hint = format!(
-            "run {Init} for the service that publishes there; if the name is wrong, correct it in the workers, and \
+        let hint = hint!(
+            "run {} for the service that publishes there; if the name is wrong, correct it in the workers, and \
              run: {}",
+            Init,
             command(format!("consumers move --stream STREAM {}", shell_operand(consumer)))
         );
         Cause::problem(Stuck, "no stream", format!("it names stream {stream:?}, which does not exist"), hint)
     } else {
-        let hint = format!(
-            "{}; if the configuration has the stream, start a dispatcher: {StartDispatcher}",
-            not_served_hint(consumer, is_in_copy)
+        let hint = hint!(
+            "{}; if the configuration has the stream, start a dispatcher: {}",
+            not_served_hint(consumer, is_in_copy),
+            StartDispatcher
         );
         Cause::problem(Stuck, "no dispatcher", format!("no dispatcher serves it with its stream {stream:?}"), hint)
     }
@@ -149,7 +153,7 @@ fn unnamed_stream(ConsumerState { name, stream, .. }: &ConsumerState, rival: &st
         "its workers name no stream; it reads {stream:?} only because that dispatcher saw it first, and another one \
          has {rival:?}"
     );
-    let hint = format!(
+    let hint = hint!(
         "name the right one in its workers, and with: {}",
         command(format!("consumers move --stream STREAM {}", shell_operand(name)))
     );
@@ -174,8 +178,7 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
     }
     if !workers.unserved_types.is_empty() {
         let what = format!("no worker has a handler for {}", workers.unserved_types.join(", "));
-        let hint =
-            format!("start one, or: {}", command(format!("consumers drop-type {} TYPE", shell_operand(consumer))));
+        let hint = hint!("start one, or: {}", command(format!("consumers drop-type {} TYPE", shell_operand(consumer))));
         causes.push(Cause::problem(Stuck, "no handler", what, hint).of_types(&workers.unserved_types));
     }
     causes.extend(workers.handlers.iter().filter_map(|handler| of_handler(consumer, handler)));
@@ -239,9 +242,14 @@ fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
     let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
     let list = list_command(&consumer.name);
     let causes = [
-        (dead > 0).then(|| Cause::problem(Stuck, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), &list)),
+        (dead > 0).then(|| Cause::problem(Stuck, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), list.clone())),
         (failing > 0).then(|| {
-            Cause::problem(Attention, RETRYING, format!("{} failed; more attempts follow", events(failing)), &list)
+            Cause::problem(
+                Attention,
+                RETRYING,
+                format!("{} failed; more attempts follow", events(failing)),
+                list.clone(),
+            )
         }),
         (postponed > 0).then(|| Cause {
             hint: Some(list.clone()),
@@ -252,7 +260,7 @@ fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
 }
 
 /// Returns the command that ends a pause.
-pub(super) fn resume_command(consumer: &str, pattern: &str) -> String {
+pub(super) fn resume_command(consumer: &str, pattern: &str) -> Hint {
     let pattern = match pattern {
         ALL_TYPES => String::new(),
         // A command can have only one `--`.
@@ -262,6 +270,6 @@ pub(super) fn resume_command(consumer: &str, pattern: &str) -> String {
     command(format!("consumers resume {} {pattern}", shell_operand(consumer)))
 }
 
-fn list_command(consumer: &str) -> String {
+fn list_command(consumer: &str) -> Hint {
     command(format!("dead-letters list {}", shell_option("--consumer", consumer)))
 }

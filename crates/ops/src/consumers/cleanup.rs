@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tracing::field::display;
 use waljet_config::Config;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
@@ -29,7 +30,8 @@ async fn keep_clean(database: ConnectOptions, keep: Duration) {
     loop {
         let fault = async { connect(&database).await?.forget_discarded(keep).await }.await.err();
         if let Some(fault) = fault.as_ref().filter(|fault| logged != Some(fault.code)) {
-            let (database, error, hint) = (database_name(&database), fault.summary(), fault.hint.as_deref());
+            let (database, error, hint) =
+                (database_name(&database), fault.summary(), fault.printed_hint().map(display));
             tracing::warn!(database, code = %fault.code, error, hint, "could not delete expired dead letters; retrying");
         }
         logged = fault.map(|fault| fault.code);

@@ -6,7 +6,8 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 use waljet_dispatch::store::ConsumerTables;
 use waljet_dispatch::{Monitor, UNSURE_TYPE_GAP};
-use waljet_fault::{Fault, command};
+use waljet_fault::Fault;
+use waljet_fault::hint::command;
 use waljet_postgres::ConnectOptions;
 
 use super::given_up;
@@ -29,7 +30,13 @@ pub async fn accept(database: &ConnectOptions, monitor: &Monitor) {
             && !std::mem::replace(&mut has_failed, true)
         {
             let (error, hint) = (fault.summary(), command("consumers accept-gap NAME"));
-            warn!(database = name, code = %fault.code, error, hint, "could not accept the gaps of consumers; retrying");
+            warn!(
+                database = name,
+                code = %fault.code,
+                error,
+                hint = %hint.printed(),
+                "could not accept the gaps of consumers; retrying"
+            );
         }
         sleep(LOOK).await;
     }

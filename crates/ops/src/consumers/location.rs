@@ -7,7 +7,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_fault::Remedy::StartDispatcher;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 
@@ -36,8 +37,7 @@ enum Answer {
 /// Finds the one consumer of this name, which must have a position.
 pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
     let Location { tables, consumer, .. } = locate(databases, name).await?;
-    let is_new =
-        || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint(StartDispatcher.to_string());
+    let is_new = || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint(StartDispatcher);
     Ok((tables, consumer.ok_or_else(is_new)?))
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn locate(databases: &[ConnectOptions], name: &str) -> Result<L
         others.sort();
         let databases = databases.iter().map(database_name).collect::<Vec<_>>().join(", ");
         let others = if others.is_empty() { "none".to_owned() } else { others.join(", ") };
-        halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}")).hint(format!(
+        halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}")).hint(hint!(
             "name the service's database with --database URL; {} moves a durable consumer of NATS",
             command("seek")
         ))

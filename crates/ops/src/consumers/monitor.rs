@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
+use tracing::field::display;
 use waljet_config::Config;
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, Hint, hint};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 
@@ -63,7 +64,7 @@ pub struct ConsumersStatus {
 struct DatabaseFault {
     database: String,
     code: Code,
-    message: String,
+    message: Hint,
 }
 
 /// The consumers of all databases, for the overview.
@@ -71,7 +72,7 @@ struct DatabaseFault {
 pub(crate) struct AllConsumers {
     pub(crate) consumers: Vec<ConsumerState>,
     /// For each database that could not be read completely: its name, and why.
-    pub(crate) unread: Vec<String>,
+    pub(crate) unread: Vec<Hint>,
 }
 
 /// Has the last reading of each database that `waljet consumers` lists.
@@ -143,7 +144,7 @@ impl ConsumerMonitor {
                 }
                 Err(why) => Some(why),
             };
-            all.unread.extend(why_unread.map(|why| format!("{}: {why}", database.name)));
+            all.unread.extend(why_unread.map(|why| hint!("{}: {}", database.name, why)));
         }
         all
     }
@@ -231,7 +232,7 @@ impl Reader for DatabaseReader {
             if self.interest.lasts() { self.reader.read_and_count().await } else { self.reader.read().await };
         let database = database_name(&self.reader.database);
         if let Some(fault) = fault.as_ref().filter(|fault| self.is_logged && self.last_code != Some(fault.code)) {
-            let (error, hint) = (fault.summary(), fault.hint.as_deref());
+            let (error, hint) = (fault.summary(), fault.printed_hint().map(display));
             tracing::warn!(database, code = %fault.code, error, hint, "consumers cannot be read; retrying");
         }
         self.last_code = fault.as_ref().map(|fault| fault.code);

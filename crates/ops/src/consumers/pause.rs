@@ -7,7 +7,8 @@ use std::time::Duration;
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
 use waljet_event::{check_pattern, matches_pattern, patterns_overlap};
-use waljet_fault::{Fault, command, plain_text, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_option};
 use waljet_job::{Failure, halt};
 
 use super::Consumers;
@@ -60,7 +61,7 @@ impl Consumers {
             }
             tables.pause(name, pattern).await?;
             let outcome = confirmation(&tables, request).await?;
-            let until = plain_text(&format!("the events wait until: {}", resume_command(name, pattern)));
+            let until = hint!("the events wait until: {}", resume_command(name, pattern)).escaped();
             let until = outcome.faults.is_empty().then_some(until);
             Ok(outcome.remarks(until))
         })
@@ -77,9 +78,7 @@ impl Consumers {
             let wider = others.into_iter().filter(|pause| patterns_overlap(pause, pattern)).map(|pause| {
                 let whole = if pause == ALL_TYPES { "the whole consumer" } else { pause };
                 let command = resume_command(name, pause);
-                plain_text(&format!(
-                    "events of {pattern} still wait, because {whole} is paused; to end that: {command}"
-                ))
+                hint!("events of {pattern} still wait, because {whole} is paused; to end that: {}", command).escaped()
             });
             Ok(confirmation(&tables, request).await?.remarks(wider))
         })
@@ -96,12 +95,12 @@ impl Consumers {
         let Some(DeclarationRow { types, pauses, .. }) = declaration else {
             let what = format!("no worker has declared consumer {name:?}, and only consumers of workers have pauses");
             let retry = command(format!("dead-letters retry --all --yes {}", shell_option("--consumer", name)));
-            let hint = format!("to pause a service with the crate, stop it; to try its failed events now: {retry}");
+            let hint = hint!("to pause a service with the crate, stop it; to try its failed events now: {}", retry);
             return Err(halt(CONSUMER, what).hint(hint));
         };
         let Some(pauses) = pauses else {
             let what = format!("the tables of consumer {name:?} are too old for pauses");
-            let hint = format!(
+            let hint = hint!(
                 "as the owner of schema waljet: {}, with --database URL if you name it here",
                 command("init --consumer")
             );

@@ -1,7 +1,8 @@
 //! When a consumer needs attention. These rules read nothing.
 
 use waljet_event::check_pattern;
-use waljet_fault::{command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{hint, shell_operand, shell_option};
 
 use super::{Cause, ConsumerState};
 use crate::problem::Condition::{Attention, Unknown};
@@ -40,7 +41,7 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
         if let Some(why) = check_pattern(pattern).err().filter(|why| why.is_refused()) {
             let what = format!("its type {pattern:?} {why}, so it probably misses events");
             let drop = command(format!("consumers drop-type {} TYPE", shell_operand(&consumer.name)));
-            problems.push(problem(Attention, "wrong type", what).hint(format!("{}; then: {drop}", why.hint())));
+            problems.push(problem(Attention, "wrong type", what).hint(hint!("{}; then: {}", why.hint(), drop)));
         }
     }
     if consumer.is_age_hidden {
@@ -122,11 +123,11 @@ mod tests {
         for (hindrance, why) in [("limited", "limited to 10/s"), ("paused", "for a pause"), ("conflicts", "conflict")] {
             let consumer = reported(&handler(hindrance));
             assert_eq!(states(&consumer), [""; 0]);
-            let late = &problems(&ConsumerState { lag_seconds: Some(LATE), ..consumer.clone() })[0].what;
+            let late = problems(&ConsumerState { lag_seconds: Some(LATE), ..consumer.clone() })[0].what.plain();
             assert!(late.contains("has waited for 1m") && late.contains(why), "{late}");
             let mut paused = ConsumerState { lag_seconds: Some(LATE), ..consumer };
             paused.of_workers.as_mut().unwrap().paused_types.push("c.d".to_owned());
-            assert!(problems(&paused).iter().all(|problem| !problem.what.contains(why)));
+            assert!(problems(&paused).iter().all(|problem| !problem.what.plain().contains(why)));
         }
     }
 }

@@ -6,7 +6,8 @@ use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, LateType, Settings};
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::Remedy::{CatchUp, Init};
-use waljet_fault::{Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{DurableConsumer, Gap};
 use waljet_job::now;
@@ -377,9 +378,11 @@ async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<Seen, Fault> {
 
 /// Reads the state of a consumer's stream, as far as it matters after a sequence.
 pub(crate) async fn stream_of(streams: &Streams, row: &ConsumerRow, after: u64) -> Result<StreamTimes, Fault> {
-    let hint = format!(
+    let hint = hint!(
         "check that nats.url names the consumer's server; if that server has lost the stream, run in the service that \
-         publishes to it: {Init}, and then {CatchUp}"
+         publishes to it: {}, and then {}",
+        Init,
+        CatchUp
     );
     let stream = streams.times_after(&row.stream, after).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
@@ -396,9 +399,9 @@ fn with_login_hint(fault: Fault) -> Fault {
 }
 
 /// Says how the role of a database gets the privileges to watch its consumers.
-fn watch_hint(database: &ConnectOptions) -> String {
+fn watch_hint(database: &ConnectOptions) -> Hint {
     let (name, flag) = (database.dbname(), shell_option("--watcher", database.user()));
-    format!("in database {name:?}, as the owner of schema waljet: {}", command(format!("init --consumer {flag}")))
+    hint!("in database {name:?}, as the owner of schema waljet: {}", command(format!("init --consumer {flag}")))
 }
 
 /// Names a database without its login.

@@ -3,7 +3,8 @@
 use serde::Serialize;
 use waljet_dispatch::store::ConsumerTables;
 use waljet_event::is_space;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::halt;
 
 use super::Consumers;
@@ -39,7 +40,7 @@ impl Consumers {
             if !tables.knows_aliases().await? {
                 let what = format!("the tables of consumer {name:?} are too old for a rename");
                 let init = command("init --consumer");
-                let hint = format!("as the owner of schema waljet: {init}, with --database URL if you name it here");
+                let hint = hint!("as the owner of schema waljet: {}, with --database URL if you name it here", init);
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             check_free(&tables, &name, new).await?;
@@ -59,7 +60,7 @@ pub(super) fn refuse_removal_of_alias(given: &str, present: &str) -> Result<(), 
     }
     let what = format!("{given:?} is a former name of consumer {present:?}, expected its present name");
     let remove = command(format!("consumers remove {}", shell_operand(present)));
-    Err(halt(CONSUMER, what).hint(format!("an alias needs no removal; to remove the consumer itself: {remove}")))
+    Err(halt(CONSUMER, what).hint(hint!("an alias needs no removal; to remove the consumer itself: {}", remove)))
 }
 
 fn check_form(old: &str, new: &str) -> Result<(), Fault> {
@@ -86,9 +87,10 @@ async fn check_free(tables: &ConsumerTables, name: &str, new: &str) -> Result<()
     let has_position = tables.consumers().await?.iter().any(|row| row.name == new);
     if has_position || tables.declarations().await?.iter().any(|row| row.name == new) {
         let remove = command(format!("consumers remove --yes {}", shell_operand(new)));
-        let hint = format!(
+        let hint = hint!(
             "choose another name. If its workers have already taken over from {name:?}, keep it: a rename would repeat \
-             their effects. If they have processed nothing, stop them, and run: {remove}"
+             their effects. If they have processed nothing, stop them, and run: {}",
+            remove
         );
         return Err(halt(CONSUMER, format!("consumer {new:?} exists, expected a free name")).hint(hint));
     }

@@ -3,7 +3,8 @@
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Reporter, halt};
 use waljet_stream::JournalEnd;
@@ -81,7 +82,7 @@ impl Consumers {
                     let what =
                         format!("consumer {name:?} has no position in another stream, so --since has no meaning");
                     return Err(halt(CONSUMER, what)
-                        .hint(format!("leave it out; {} moves a position", command("consumers rewind")))
+                        .hint(hint!("leave it out; {} moves a position", command("consumers rewind")))
                         .into());
                 }
                 if moved {
@@ -130,7 +131,7 @@ impl Consumers {
     async fn with_settings(&self, name: &str) -> Result<(ConsumerTables, String, Option<ConsumerRow>), Fault> {
         let (tables, DeclarationRow { name, settings: Some(_), .. }, consumer) = self.declared(name).await? else {
             let what = format!("the tables of consumer {name:?} are too old for this command");
-            let hint = format!(
+            let hint = hint!(
                 "as the owner of schema waljet: {}, with --database URL if you name it here",
                 command("init --consumer")
             );

@@ -10,7 +10,8 @@ use waljet_dispatch::Skip;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::{check_pattern, patterns_overlap};
 use waljet_fault::Remedy::StartDispatcher;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::{halt, now};
 use waljet_stream::{Event, JournalEnd};
 
@@ -73,14 +74,12 @@ impl Consumers {
             let (earlier, uncounted) = before.in_backfills(effect, pattern, &has_tenant).await;
             let Some(consumer) = consumer else {
                 let what = format!("no dispatcher has served consumer {name:?} yet, so it has no place in a stream");
-                return Err(halt(CONSUMER, what).hint(format!("start one: {StartDispatcher}")).into());
+                return Err(halt(CONSUMER, what).hint(hint!("start one: {}", StartDispatcher)).into());
             };
             if declaration.crew.is_some_and(|crew| report_of(&crew).is_none_or(|report| report.last_skip.is_none())) {
                 let what = format!("the dispatcher of consumer {name:?} cannot skip events, expected waljet 0.4.0");
-                let hint = format!(
-                    "upgrade all dispatchers, and as the owner of schema waljet: {}",
-                    command("init --consumer")
-                );
+                let hint =
+                    hint!("upgrade all dispatchers, and as the owner of schema waljet: {}", command("init --consumer"));
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             let mut skip = Skip {
@@ -108,7 +107,7 @@ impl Consumers {
             }
             let timers = self.waiting_timers(&[pattern], tenant).await;
             let later = timers.filter(|count| *count > 0).map(|_| {
-                format!(
+                hint!(
                     "the timers still fire; to see them: {}",
                     command(format!("timers list --type {}", shell_operand(pattern)))
                 )

@@ -6,7 +6,8 @@ use serde::Serialize;
 use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_event::matches_pattern;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
@@ -145,6 +146,7 @@ impl Consumers {
                 dropped,
             })
             .remarks(uncounted)
+            .remarks(loss.remark())
             .and(effect.confirm(&what)))
         })
     }
@@ -198,7 +200,7 @@ async fn decide_about_types(
     }
     let accept = |flag| command(format!("consumers accept-gap {flag}--yes {}", shell_operand(name)));
     let choice = (!accepted).then(|| {
-        format!(
+        hint!(
             "if the database was restored from a snapshot that lacked the type, let its events take effect:\n  {}\n\
              if the type is really new, skip its earlier events:\n  {}",
             accept("--restored "),
@@ -216,5 +218,5 @@ async fn decide_about_types(
         repeated: None,
         accepted,
     };
-    Ok(Outcome::of(report).remarks(choice).and(effect.confirm(&what)))
+    Ok(Outcome::of(report).remarks(earlier.remark()).remarks(choice).and(effect.confirm(&what)))
 }

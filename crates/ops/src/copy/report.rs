@@ -3,7 +3,8 @@
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint, shell_operand};
 use waljet_postgres::installation::{Contents, Unfinished};
 
 use super::Scope;
@@ -41,7 +42,7 @@ pub struct PausedConsumer {
     /// Its name.
     pub name: String,
     /// The command after which it gets the events of the copy.
-    pub resume: String,
+    pub resume: Hint,
 }
 
 impl Separation {
@@ -69,21 +70,20 @@ impl Separation {
 }
 
 /// Says what is left to do.
-pub(super) fn next_steps(config: &Config, scope: &Scope, contents: &Contents) -> Vec<String> {
+pub(super) fn next_steps(config: &Config, scope: &Scope, contents: &Contents) -> Vec<Hint> {
     let own = database_name(&config.relay.source.connect);
     let mut others: Vec<_> = Consumers::new(config, None).databases.iter().map(database_name).collect();
     others.retain(|name| *name != own && !matches!(scope, Scope::Database(_)));
-    let repeat =
-        |name| format!("{name} was not changed; if it is a copy, too: {}", command("copy --database URL --yes"));
+    let repeat = |name| hint!("{name} was not changed; if it is a copy, too: {}", command("copy --database URL --yes"));
     let next = match scope {
         Scope::Dev { .. } => {
-            format!("next: {}; while it runs, the other commands work in the same folder", command("dev"))
+            hint!("next: {}; while it runs, the other commands work in the same folder", command("dev"))
         }
-        Scope::Serve { .. } => format!("next: {}; if it is waiting already, it continues by itself", command("serve")),
-        Scope::Configured if contents.has_relay => format!("next: {}", command("check")),
-        Scope::Database(_) if contents.has_relay => format!("next, with a new stream for the copy: {Init}"),
+        Scope::Serve { .. } => hint!("next: {}; if it is waiting already, it continues by itself", command("serve")),
+        Scope::Configured if contents.has_relay => hint!("next: {}", command("check")),
+        Scope::Database(_) if contents.has_relay => hint!("next, with a new stream for the copy: {}", Init),
         Scope::Configured | Scope::Database(_) => {
-            format!("next, with the streams of the copies: {}", command("dispatch"))
+            hint!("next, with the streams of the copies: {}", command("dispatch"))
         }
     };
     others.into_iter().map(repeat).chain([next]).collect()

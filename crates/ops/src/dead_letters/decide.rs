@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use waljet_fault::{Fault, command, plain_text};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, plain_text};
 use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
@@ -50,7 +51,7 @@ pub struct LetterResult {
     /// Whether it went as requested.
     pub done: bool,
     /// The result for a person, such as "is discarded".
-    pub what: String,
+    pub what: Hint,
 }
 
 impl Decisions {
@@ -58,7 +59,7 @@ impl Decisions {
         Self { done: true, ..Self::default() }
     }
 
-    fn add(&mut self, letter: u64, (done, what): (bool, String)) {
+    fn add(&mut self, letter: u64, (done, what): (bool, Hint)) {
         self.done &= done;
         self.letters.push(LetterResult { letter, done, what });
     }
@@ -72,7 +73,7 @@ impl DeadLetters<'_> {
             let (entry, mut decisions) = (history_entry(caller, decision.name()), Decisions::new());
             for (number, record) in &found {
                 let Some(record) = record else {
-                    decisions.add(*number, (false, "is not there".to_owned()));
+                    decisions.add(*number, (false, "is not there".into()));
                     continue;
                 };
                 let (done, what) = match self.store.decide(record, decision, &entry).await {
@@ -86,18 +87,22 @@ impl DeadLetters<'_> {
             }
             let none = if found.is_empty() { Some(self.why_none(&selection).await?) } else { None };
             let is_by_name = matches!(&selection, Selection::Matching(filter, _) if filter.names_events());
-            let how_to_ask = (is_by_name && none == Some(self.store.none())).then_some(HOW_TO_ASK);
+            let how_to_ask = (is_by_name && none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
             Ok(Outcome::of(decisions).remarks(none).remarks(how_to_ask))
         })
     }
 
     /// Says why nothing was selected. An event that is named by its id may be there, in another state.
-    async fn why_none(&self, selection: &Selection) -> Result<String, Fault> {
-        let mut why = self.store.none();
+    async fn why_none(&self, selection: &Selection) -> Result<Hint, Fault> {
+        let mut why = Hint::from(self.store.none());
         if let Selection::Matching(filter @ Filter { id: Some(_), .. }, _) = selection {
             let each = |record: DeadLetterRecord| {
                 if filter.takes(&record) {
-                    why = format!("this event is number {}, which {}", record.number, self.store.why_not(&record));
+                    why = hint!(
+                        "this event is number {}, which {}",
+                        record.number.to_string(),
+                        self.store.why_not(&record)
+                    );
                 }
             };
             self.read(&Scope::Open, |_| true, usize::MAX, each).await?;
@@ -161,20 +166,17 @@ impl DeadLetters<'_> {
             Store::Relay(_) => (
                 "published",
                 "was refused",
-                format!("{} says whether the relay runs, and what it waits for", command("status")),
+                hint!("{} says whether the relay runs, and what it waits for", command("status")),
             ),
             Store::Consumer(..) => (
                 "processed",
                 "failed",
-                format!("check that the consumer runs and is not paused: {}", command("consumers")),
+                hint!("check that the consumer runs and is not paused: {}", command("consumers")),
             ),
             Store::Target(..) => (
                 "delivered",
                 "failed",
-                format!(
-                    "check that the deliverer runs; to try a failing event now: {}",
-                    command("targets resume NAME")
-                ),
+                hint!("check that the deliverer runs; to try a failing event now: {}", command("targets resume NAME")),
             ),
         };
         Box::pin(async move {
@@ -188,13 +190,13 @@ impl DeadLetters<'_> {
                     match records.get(&number).map(|record| (record.letter.state, record)) {
                         Some((state, record)) if state == DeadLetterState::Dead || is_too_late(number) => {
                             let error = plain_text(&self.summary(record).error);
-                            results.add(number, (false, format!("{failed} again: {error}")));
+                            results.add(number, (false, hint!("{failed} again: {error}")));
                         }
                         Some((DeadLetterState::Retry | DeadLetterState::Parked, _)) => pending.push(number),
                         None if next_tries.contains_key(&number) => pending.push(number),
                         Some((_, record)) => results.add(number, (true, self.store.why_not(record))),
                         // Consumers and the deliverer remove the row of an event that has succeeded.
-                        None => results.add(number, (true, format!("was {succeeded}"))),
+                        None => results.add(number, (true, hint!("was {succeeded}"))),
                     }
                 }
                 if pending.is_empty() {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Edit;
@@ -61,15 +61,15 @@ impl DeadLetters<'_> {
             if record.letter.state != DeadLetterState::Dead
                 || !self.store.edit(number, &edit, history_entry(caller, "edit")).await?
             {
-                let what = format!("dead letter {number} cannot be edited: it {}", self.store.why_not(&record));
-                return Err(halt(DEAD_LETTER, what).into());
+                let why = hint!("it {}", self.store.why_not(&record));
+                return Err(halt(DEAD_LETTER, format!("dead letter {number} cannot be edited")).hint(why).into());
             }
             let (may_succeed, what) = match self.store {
                 Store::Relay(_) => self.prospect(number).await?,
                 Store::Consumer(..) | Store::Target(..) => (true, "is changed".to_owned()),
             };
             remarks.extend(may_succeed.then(|| self.store.command(&format!("retry {number}"))));
-            Ok(Outcome::of(LetterResult { letter: number, done: true, what }).remarks(remarks))
+            Ok(Outcome::of(LetterResult { letter: number, done: true, what: what.into() }).remarks(remarks))
         })
     }
 
@@ -77,7 +77,7 @@ impl DeadLetters<'_> {
         &self,
         number: u64,
         wanted: &NewPayload,
-        remarks: &mut Vec<String>,
+        remarks: &mut Vec<Hint>,
     ) -> Result<Option<Option<Bytes>>, Failure> {
         let usage = |fault| Failure::usage([fault]);
         let file = match wanted {
@@ -94,7 +94,7 @@ impl DeadLetters<'_> {
         }
         let json = payload::json(file, &content).map_err(usage)?;
         if json.len() < content.len() {
-            remarks.push("the byte-order mark of the file is left out, because JSON has none".to_owned());
+            remarks.push("the byte-order mark of the file is left out, because JSON has none".into());
         }
         Ok(Some(Some(json)))
     }

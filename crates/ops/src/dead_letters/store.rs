@@ -8,7 +8,8 @@ use waljet_deliver::error::REFUSED;
 use waljet_deliver::{TargetRow, Targets};
 use waljet_dispatch::StoredTry;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
-use waljet_fault::{Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_job::halt;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
@@ -84,7 +85,7 @@ impl Store {
         record: &DeadLetterRecord,
         decision: Decision,
         entry: &HistoryEntry,
-    ) -> Result<(bool, String), Fault> {
+    ) -> Result<(bool, Hint), Fault> {
         let done = match self {
             Self::Relay(_) if decision.from(record.letter.state).is_none() => false,
             Self::Relay(store) => store.decide(record.number, decision, entry).await?,
@@ -96,7 +97,7 @@ impl Store {
             Decision::Retry => "will be retried",
             Decision::Discard => "is discarded",
         };
-        Ok((true, what.to_owned()))
+        Ok((true, what.into()))
     }
 
     /// Edits a dead letter. `false` if it is in another state by now.
@@ -119,7 +120,7 @@ impl Store {
     }
 
     /// Says why nothing can be decided about a dead letter.
-    pub(super) fn why_not(&self, record: &DeadLetterRecord) -> String {
+    pub(super) fn why_not(&self, record: &DeadLetterRecord) -> Hint {
         let why = match (record.letter.state, self) {
             (DeadLetterState::Dead, _) => "was changed by somebody else in the meantime: look at it again",
             (DeadLetterState::Parked, Self::Relay(_)) => {
@@ -128,15 +129,15 @@ impl Store {
             (DeadLetterState::Parked, _) => "waits for an earlier event of its aggregate",
             (DeadLetterState::Retry, _) => "is being retried already",
             (DeadLetterState::Stored, _) => match record.sequence {
-                Some(sequence) => return format!("is in the stream, at sequence {sequence}"),
+                Some(sequence) => return hint!("is in the stream, at sequence {sequence}"),
                 None => "is in the stream",
             },
             (DeadLetterState::Discarded, Self::Relay(_)) => {
-                &format!("was discarded; {} publishes an event once more", command("replay --id ID"))
+                return hint!("was discarded; {} publishes an event once more", command("replay --id ID"));
             }
             (DeadLetterState::Discarded, _) => "was discarded",
         };
-        why.to_owned()
+        why.into()
     }
 
     /// Says that nothing matches, so that nobody takes it for all parts.
@@ -148,11 +149,12 @@ impl Store {
     pub(super) fn missing(&self, number: u64) -> Fault {
         let others =
             if matches!(self, Self::Relay(_)) { "; for other parts, add --consumer NAME or --target NAME" } else { "" };
-        halt(DEAD_LETTER, format!("there is no dead letter {number}")).hint(self.command("list --all") + others)
+        halt(DEAD_LETTER, format!("there is no dead letter {number}"))
+            .hint(hint!("{}{others}", self.command("list --all")))
     }
 
     /// Returns a command for this store. Without `--consumer`, the same number would be a dead letter of the relay.
-    pub(super) fn command(&self, arguments: &str) -> String {
+    pub(super) fn command(&self, arguments: &str) -> Hint {
         let owner = match self {
             Self::Relay(_) => String::new(),
             Self::Consumer(_, consumer) => shell_option("--consumer", &consumer.name),

@@ -1,6 +1,7 @@
 //! Publishes the rows that a table has before its slot exists.
 
-use waljet_fault::command;
+use waljet_fault::hint;
+use waljet_fault::hint::command;
 use waljet_job::{Exit, Job, Shutdown, halt};
 use waljet_pipeline::recovery::{Compare, Terms};
 use waljet_postgres::error::CATCH_UP;
@@ -22,7 +23,7 @@ pub fn backfill<'a>(
     Box::pin(async move {
         // The other steps of `init` run as that owner. A backfill cannot: its transactions take several requests.
         if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
-            reporter.warn(&format!(
+            reporter.warn(&hint!(
                 "role {owner} owns schema waljet, or its tables, so it can run code as the superuser who runs \
                  a backfill or a relay; put the relay's role into postgres.url"
             ));
@@ -31,7 +32,7 @@ pub fn backfill<'a>(
         let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
         if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
             let what = format!("slot {name:?} exists: it sends what was committed since it was created");
-            let hint = format!(
+            let hint = hint!(
                 "if no relay has ever read from it: {}, then {}",
                 command("slot drop --yes"),
                 command("init --backfill")
@@ -46,7 +47,7 @@ pub fn backfill<'a>(
             return Ok(Exit::Done);
         };
         if prepared.run(&mut shutdown, reporter.begin("backfill")).await? == Ended::Stopped {
-            reporter.remark(&format!("stopped; {} continues, and publishes nothing twice", command("init --backfill")));
+            reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", command("init --backfill")));
             return Ok(Exit::Failed);
         }
         reporter.step(Step::Created(&format!("{} {name}", if relay.polls() { "checkpoint" } else { "slot" })));

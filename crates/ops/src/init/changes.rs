@@ -1,5 +1,6 @@
 //! The report of `init`, for a command that sets up at each of its starts.
 
+use waljet_fault::Hint;
 use waljet_job::{Progress, Reporter, Silent};
 
 use super::{Step, StepReporter};
@@ -13,16 +14,16 @@ impl Reporter for Changes<'_> {
         Silent.begin(step)
     }
 
-    fn remark(&self, _: &str) {}
+    fn advise(&self, _: &Hint) {}
 
-    fn warn(&self, text: &str) {
+    fn warn(&self, text: &Hint) {
         self.0.warn(text);
     }
 }
 
 impl StepReporter for Changes<'_> {
     fn step(&self, step: Step<'_>) {
-        if !matches!(step, Step::Exists(_)) {
+        if !matches!(step, Step::Exists(_) | Step::Outdated(..)) {
             self.0.step(step);
         }
     }

@@ -1,7 +1,7 @@
 //! Creates what the relay needs on both servers.
 
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Fault, Invocation, Runner};
+use waljet_fault::{Action, Fault, Runner, hint};
 use waljet_job::{Exit, Failure};
 use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl};
 use waljet_relay::checkpoint::Store;
@@ -55,16 +55,17 @@ pub(super) async fn create(
     let report = |done: &waljet_jetstream::Done| {
         let is_new = done.outcome == waljet_jetstream::Outcome::Created;
         reporter.step(if is_new { Step::Created(&done.what) } else { Step::Exists(&done.what) });
-        done.warning.iter().for_each(|warning| reporter.warn(warning));
+        done.warning.iter().for_each(|warning| reporter.warn(&warning.into()));
         is_new
     };
     let inherited = journal::for_new_stream(relay).await?;
     for done in waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await? {
         if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
-            if !relay.catches_up && !matches!(Invocation::current().runner, Runner::Dev) {
-                reporter.warn(&format!(
-                    "{} replaces a lost one; to refill it, start the relay once as: {CatchUp}",
-                    done.what
+            if !relay.catches_up && !matches!(relay.invocation.runner, Runner::Dev) {
+                reporter.warn(&hint!(
+                    "{} replaces a lost one; to refill it, start the relay once as: {}",
+                    done.what,
+                    CatchUp
                 ));
             }
             // The operator can still prevent what the refill would do to other streams.

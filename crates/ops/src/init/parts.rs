@@ -2,7 +2,8 @@
 
 use waljet_config::Config;
 use waljet_deliver::Targets;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_job::Job;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
@@ -33,7 +34,7 @@ impl Parts {
     }
 
     /// Returns the command line for these parts, such as `waljet run --with dispatch`.
-    pub(crate) fn command(self, name: &str) -> String {
+    pub(crate) fn command(self, name: &str) -> Hint {
         command(format!("{name} {}", self.flag().unwrap_or_default()))
     }
 }
@@ -137,8 +138,8 @@ async fn grant_if_allowed(
     match waljet_postgres::grant(database, role, &[grant]).await {
         Ok(granted) => granted.iter().for_each(|grant| reporter.step(Step::Granted(&format!("{grant} to {role}")))),
         Err(fault) if fault.code == PRIVILEGE => {
-            let (what, hint) = (fault.message, fault.hint.unwrap_or_default());
-            reporter.warn(&format!("{what}, so it cannot {cannot}; {hint}"));
+            let (what, hint) = (fault.message, fault.advice.unwrap_or_default());
+            reporter.warn(&hint!("{what}, so it cannot {cannot}; {}", hint));
         }
         Err(fault) => return Err(fault),
     }
@@ -158,7 +159,7 @@ async fn grant(
     if let Some(role) = of_service
         && let Some(warning) = ownership_warning(database, role).await?
     {
-        reporter.warn(&warning);
+        reporter.warn(&warning.into());
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Privileges for the role of the relay, and for that of a service.
 
-use waljet_fault::{Fault, Finding};
+use waljet_fault::{Fault, Finding, hint};
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::{
     CleansUp, ConnectOptions, Grant, Grantee, ProvisionOptions, RoleKind, TableName, check_clean_up, grant,
@@ -66,7 +66,7 @@ impl Roles {
             let tables: Vec<TableName> = relay.tables().map(|(_, name)| name.clone()).collect();
             let check = check_clean_up(connect, Some(role), &tables, CleansUp::Partitions).await;
             if let Some(Finding::Fault(fault)) = check.map(|check| check.finding) {
-                reporter.warn(&format!("{}: {}", fault.summary(), fault.hint.unwrap_or_default()));
+                reporter.warn(&hint!("{}: {}", fault.summary(), fault.advice.unwrap_or_default()));
             }
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use waljet_config::{Command, Config};
 use waljet_fault::Remedy::StartRelay;
-use waljet_fault::{Fault, Invocation};
+use waljet_fault::{Fault, hint};
 use waljet_postgres::existing_slot::skip_wal_without_events;
 use waljet_relay::RelayOptions;
 use waljet_relay::existing_slot::{Verdict, judge, needs_publication, start_anew};
@@ -12,9 +12,7 @@ use super::{InitRequest, StepReporter};
 /// Refuses a publication with which the slot would lose its unread events.
 pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Verdict, Fault> {
     let is_serve = config.servers.process == Some(Command::Serve) && config.servers.found.is_empty();
-    let command = |named: &Invocation| {
-        if is_serve { named.remedy(StartRelay) } else { named.command(&format!("init {}", request.flags(None))) }
-    };
+    let command = if is_serve { StartRelay.into() } else { hint::command(format!("init {}", request.flags(None))) };
     match judge(&config.relay).await? {
         Verdict::Use(name) => Err(needs_publication(&config.relay, &name, command)),
         Verdict::Refuse(fault) => Err(fault),
@@ -27,7 +25,7 @@ pub(super) async fn finish(relay: &RelayOptions, verdict: &Verdict, reporter: &d
     let slot = &relay.source.slot;
     let left = |why: &str| {
         reporter
-            .warn(&format!("slot {slot:?} is older than its publication, and was not moved ({why}); {}", start_anew()));
+            .warn(&hint!("slot {slot:?} is older than its publication, and was not moved ({why}); {}", start_anew()));
     };
     match verdict {
         Verdict::Warn(warning) => reporter.warn(warning),

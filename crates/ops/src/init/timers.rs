@@ -2,7 +2,8 @@
 //!
 //! A relay works without it. So a role that may not create or grant it gets a warning, and `init` goes on.
 
-use waljet_fault::{Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_option};
 use waljet_postgres::error::{PRIVILEGE, STANDBY};
 use waljet_postgres::{
     ConnectOptions, Grantee, Outcome, TableName, grant, has_insert_policy, init_timers, mover_grants,
@@ -18,8 +19,9 @@ pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn S
     let Some(outbox) = outbox(relay) else { return Ok(()) };
     match Box::pin(create_and_grant(&relay.source.connect, &outbox, roles, reporter)).await {
         Err(fault) if [PRIVILEGE, STANDBY].contains(&fault.code) => {
-            let hint = fault.hint.as_deref().unwrap_or("let the owner of the database repeat the command");
-            reporter.warn(&format!("timers are not set up: {}; to use them: {hint}", fault.summary()));
+            let hint =
+                fault.advice.clone().unwrap_or_else(|| "let the owner of the database repeat the command".into());
+            reporter.warn(&hint!("timers are not set up: {}; to use them: {}", fault.summary(), hint));
             Ok(())
         }
         done => done,
@@ -53,7 +55,7 @@ async fn create_and_grant(
         && has_insert_policy(connect, outbox, role).await?
     {
         let statements: Vec<_> = grants.iter().map(|grant| grant.statement(connect.dbname(), role)).collect();
-        reporter.warn(&format!(
+        reporter.warn(&hint!(
             "role {role:?} gets no privileges for timers, because the row-level security of table {outbox} \
              would not apply to them; to allow them anyway: {}",
             statements.join(" ")
@@ -69,7 +71,7 @@ async fn create_and_grant(
     if done.outcome == Outcome::Created && roles.producer.is_none() {
         for role in producers_without_timers(connect, outbox).await? {
             let flag = shell_option("--producer", &role);
-            reporter.remark(&format!(
+            reporter.advise(&hint!(
                 "role {role:?} may publish, but not set timers; to allow it: {}",
                 command(format!("init {flag}"))
             ));

@@ -2,7 +2,8 @@
 //!
 //! `unsent` is the rows that the tables had before, if the slot or the checkpoint is new.
 
-use waljet_fault::{Check, Fault, Finding, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::{Job, Reporter};
 use waljet_postgres::{
     ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
@@ -26,8 +27,8 @@ pub fn warn_of_subscribers<'a>(
 /// Prints the warnings among these checks.
 pub(super) fn warn_of(checks: Vec<Check>, reporter: &dyn Reporter) {
     for check in checks {
-        if let Finding::Warning { message, hint } = check.finding {
-            reporter.warn(&format!("{message}; {hint}"));
+        if let Finding::Warning { message, .. } = check.finding {
+            reporter.warn(&hint!("{message}; {}", check.advice.unwrap_or_default()));
         }
     }
 }
@@ -36,18 +37,18 @@ pub(super) async fn of_slot(
     relay: &RelayOptions,
     options: &ProvisionOptions,
     unsent: Option<Vec<ExistingRows>>,
-) -> Result<Vec<String>, Fault> {
+) -> Result<Vec<Hint>, Fault> {
     let (name, failover) = (&options.slot, options.failover == Failover::On);
     let Some(unsent) = unsent else {
         let slot = if failover { slot::show(&options.connect, name).await? } else { None };
-        let warn = |remedy| format!("slot {name:?} was created without --failover, so a failover loses it; {remedy}");
+        let warn = |remedy| hint!("slot {name:?} was created without --failover, so a failover loses it; {remedy}");
         return Ok(slot.and_then(|slot| slot.failover_remedy()).map(warn).into_iter().collect());
     };
     if let Ok(Some(last)) = gap::last_stored(relay).await {
-        return Ok(vec![format!(
-            "slot {name:?} is new, and the last event in stream {:?} is at {last}: events that were committed in \
-             between are in no slot; compare the ids in the table with Nats-Msg-Id in the stream",
-            relay.stream.stream
+        let stream = &relay.stream.stream;
+        return Ok(vec![hint!(
+            "slot {name:?} is new, and the last event in stream {stream:?} is at {last}: events that were committed in \
+             between are in no slot; compare the ids in the table with Nats-Msg-Id in the stream"
         )]);
     }
     let flags = if failover { "--backfill --failover" } else { "--backfill" };
@@ -57,7 +58,7 @@ pub(super) async fn of_slot(
             Ok(rows) => (format!("had {rows} or more rows"), String::new()),
             Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
         };
-        format!(
+        hint!(
             "{table} {rows} before slot {name:?} was created{why}: they will not be published; to publish them, \
              too: {}, then {}",
             command("slot drop --yes"),
@@ -72,18 +73,18 @@ pub(super) async fn of_polling(
     options: &ProvisionOptions,
     roles: &Roles,
     unsent: Option<Vec<ExistingRows>>,
-) -> Result<Vec<String>, Fault> {
+) -> Result<Vec<Hint>, Fault> {
     let gap = if options.create_slot { gap::find(relay).await } else { None };
     let unsent =
         unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
-            format!(
+            hint!(
                 "the rows that {table} has now will not be published; to publish them, too: {}",
                 command("init --backfill")
             )
         });
     let faults = waljet_postgres::polling_faults(&relay.source, roles.grant_to.as_deref()).await?;
-    let faults = faults.into_iter().chain(gap).map(|Fault { message, code, hint, .. }| {
-        format!("the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default())
+    let faults = faults.into_iter().chain(gap).map(|Fault { message, code, advice: hint, .. }| {
+        hint!("the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default())
     });
     Ok(faults.chain(unsent).collect())
 }

@@ -6,7 +6,8 @@ use waljet_config::Config;
 use waljet_deliver::{PauseCause, TargetStatus};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
-use waljet_fault::{Invocation, Runner, command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, Runner, hint, shell_operand, shell_option};
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 use waljet_job::units::format_duration;
@@ -28,8 +29,8 @@ const ABANDONED: f64 = 5.0;
 /// The event of a target is late after this many seconds, even if no request has failed.
 const WEBHOOK_LATE: f64 = 15.0;
 
-pub(super) fn unread(part: Part, name: &str, why: &str) -> Problem {
-    Problem::new(part, name, Unknown, "not seen", format!("cannot be read from here: {why}"))
+pub(super) fn unread(part: Part, name: &str, why: &Hint) -> Problem {
+    Problem::new(part, name, Unknown, "not seen", hint!("cannot be read from here: {}", why))
 }
 
 pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
@@ -60,7 +61,7 @@ pub(crate) fn of_companion(status: &PartStatus) -> Option<Problem> {
     let reason = status.reason.as_ref().filter(|_| !status.standby && status.code.is_some())?;
     let (part, name) =
         if status.name == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
-    Some(Problem::new(part, "", Stuck, "stopped", format!("the {name} beside the relay: {reason}")))
+    Some(Problem::new(part, "", Stuck, "stopped", hint!("the {name} beside the relay: {}", reason)))
 }
 
 pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Option<Problem> {
@@ -109,18 +110,19 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
 
 fn no_deliverer(config: &Config, webhooks: &Webhooks) -> Problem {
     let problem = |what: &str| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", what);
-    if config.deliver.is_used() || !matches!(Invocation::current().runner, Runner::Serve { .. }) {
-        return problem("no deliverer runs").hint(StartDeliverer.to_string());
+    if config.deliver.is_used() || !matches!(config.relay.invocation.runner, Runner::Serve { .. }) {
+        return problem("no deliverer runs").hint(StartDeliverer);
     }
     // A deliverer has run before, so a key exists.
     if webhooks.head.is_some() {
-        let hint = format!("{StartDeliverer}; if that runs already, it lacks your WALJET_DELIVER__MASTER_KEY");
+        let hint = hint!("{}; if that runs already, it lacks your WALJET_DELIVER__MASTER_KEY", StartDeliverer);
         return problem("no deliverer runs").hint(hint);
     }
     // A command does not see the secrets of the process, so it must not advise to replace the key.
-    problem("no deliverer runs, and waljet serve starts one only with a master key").hint(format!(
+    problem("no deliverer runs, and waljet serve starts one only with a master key").hint(hint!(
         "if you have no key yet, create one: openssl rand -hex 32; keep it in WALJET_DELIVER__MASTER_KEY, and start \
-         the process again: {StartDeliverer}"
+         the process again: {}",
+        StartDeliverer
     ))
 }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use waljet_config::Config;
-use waljet_fault::Fault;
 use waljet_fault::Remedy::StartRelay;
+use waljet_fault::{Fault, Hint};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::journal::Holes;
@@ -77,7 +77,7 @@ impl Readings {
 }
 
 /// Reads the durable consumers of the stream once, or says why that is not possible.
-pub(crate) async fn durable_consumers(config: &Config) -> Result<DurableConsumers, String> {
+pub(crate) async fn durable_consumers(config: &Config) -> Result<DurableConsumers, Hint> {
     DurableReader::cache(config).read().await
 }
 
@@ -85,7 +85,7 @@ pub(crate) async fn durable_consumers(config: &Config) -> Result<DurableConsumer
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RelayReading {
     pub(super) not_ready: Option<String>,
-    pub(super) hint: Option<String>,
+    pub(super) hint: Option<Hint>,
     pub(super) settled: Option<u64>,
     pub(super) lag_seconds: Option<f64>,
     pub(super) dead_letters: u64,
@@ -145,7 +145,7 @@ impl Reader for OtherRelay {
         let mut reading = RelayReading::default();
         if !is_read(&config.relay).await? {
             (reading.not_ready, reading.hint) =
-                (Some("no relay reads the outbox".into()), Some(StartRelay.to_string()));
+                (Some("no relay reads the outbox".into()), Some(Hint::from(StartRelay)));
         }
         let count = |record: DeadLetterRecord| match record.letter.state {
             DeadLetterState::Parked => reading.parked += 1,

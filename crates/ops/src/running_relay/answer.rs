@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
 use waljet_config::Address;
+use waljet_fault::Hint;
 use waljet_pipeline::EventCounts;
 use waljet_pipeline::journal::{Holder, Holes};
 use waljet_relay::readers::Hold;
@@ -55,7 +56,7 @@ macro_rules! lenient {
 
 lenient! {
     RelayDetails {
-        version: String, reason: Option<String>, hint: Option<String>, polling: bool, source: SourceEnd, sink: SinkEnd,
+        version: String, reason: Option<String>, hint: Option<Hint>, polling: bool, source: SourceEnd, sink: SinkEnd,
         window: Window, events: EventCounts, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
         dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<PartStatus>,
         consumers: Vec<Consumer>, stands_by: bool, clean_up_waits_for: Option<Hold>, holes: Option<Holes>,

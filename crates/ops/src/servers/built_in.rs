@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::timeout;
 use waljet_config::{Config, Inputs, StoredSettings};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, hint};
 use waljet_job::Reporter;
 use waljet_postgres::installation::{BuiltIn, Installation};
 
@@ -35,14 +35,13 @@ pub fn with_settings_of_serve<'a>(
             [only] => adopt(only, inputs, reporter),
             several => {
                 let slots: Vec<&str> = several.iter().map(|found| &*found.slot).collect();
-                reporter
-                    .warn(&format!("waljet serve uses this database with the slots {slots:?}; name one with --slot"));
+                reporter.warn(&hint!("waljet serve uses this database with the slots {slots:?}; name one with --slot"));
                 None
             }
         };
         let Choice { config, inputs } = chosen.as_ref().unwrap_or(choice);
-        if let Some(Fault { message, hint, .. }) = served::unseen_consumers(config) {
-            reporter.warn(&format!("{message}; {}", hint.unwrap_or_default()));
+        if let Some(Fault { message, advice: hint, .. }) = served::unseen_consumers(config) {
+            reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
         }
         if chosen.is_some() && found.iter().all(|found| found.settings.is_some()) {
             return chosen;
@@ -72,7 +71,7 @@ fn adopt(found: &BuiltIn, inputs: &Inputs, reporter: &dyn Reporter) -> Option<Ch
         Ok(config) => Some(Choice { inputs, config }),
         Err(faults) => {
             let why = faults.first().map(Fault::summary).unwrap_or_default();
-            reporter.warn(&format!("the settings of waljet serve are not used, since they do not fit yours: {why}"));
+            reporter.warn(&hint!("the settings of waljet serve are not used, since they do not fit yours: {why}"));
             None
         }
     }

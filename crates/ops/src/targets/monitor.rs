@@ -10,7 +10,7 @@ use waljet_deliver::error::TABLES;
 use waljet_deliver::{Overview, TargetRow, TargetStatus, Targets, Totals};
 use waljet_dispatch::Problem;
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 
 use super::Target;
 use crate::cache::{Cache, Reader, Schedule};
@@ -66,7 +66,7 @@ pub(crate) struct TargetMonitor {
 struct Snapshot {
     status: WebhooksStatus,
     /// `None` if nobody uses webhooks. It needs further queries, whose failure must not empty the status.
-    webhooks: Result<Option<Webhooks>, String>,
+    webhooks: Result<Option<Webhooks>, Hint>,
     /// The reader that has made it. A search uses its connection.
     reader: TargetReader,
 }
@@ -104,7 +104,7 @@ impl TargetMonitor {
     }
 
     /// Returns a fresh reading, or why there is none. `None` if nobody uses webhooks.
-    pub(crate) async fn read(&self) -> Result<Option<Webhooks>, String> {
+    pub(crate) async fn read(&self) -> Result<Option<Webhooks>, Hint> {
         self.cache.read().await?.webhooks
     }
 

@@ -10,6 +10,7 @@ use futures_util::future::{join, join_all};
 use serde::Serialize;
 use tokio::time::timeout;
 use waljet_config::Config;
+use waljet_fault::{Hint, hint};
 
 pub use self::step::{Step, StepState};
 use super::finding::Finding;
@@ -46,7 +47,7 @@ pub struct PassedOver {
     /// Its name.
     pub name: String,
     /// Such as the types that it takes.
-    pub why: String,
+    pub why: Hint,
     /// Whether it has the type of the event, but has declared it only later.
     #[serde(skip)]
     pub has_type: bool,
@@ -66,7 +67,7 @@ pub(super) struct Followed {
     /// One for each event.
     pub(super) effects: Vec<Effects>,
     /// Why some consumers or targets could not be read.
-    pub(super) unread: Vec<String>,
+    pub(super) unread: Vec<Hint>,
 }
 
 /// What some consumers or targets say, each about the event with an index.
@@ -81,7 +82,7 @@ enum Verdict {
 
 impl Verdict {
     fn passes_over(part: Part, name: &str, why: String) -> Self {
-        Self::PassesOver(PassedOver { part, name: name.to_owned(), why, has_type: false })
+        Self::PassesOver(PassedOver { part, name: name.to_owned(), why: why.into(), has_type: false })
     }
 }
 
@@ -106,9 +107,9 @@ pub(super) async fn follow(config: &Config, events: &[Finding], thoroughness: Th
     for (database, answer) in databases.iter().map(database_name).zip(answers) {
         let answer = match answer {
             Ok(answer) => answer.map_err(|fault| why_unread(&fault)),
-            Err(_) => Err(format!("no answer within {} s", limit.as_secs())),
+            Err(_) => Err(format!("no answer within {} s", limit.as_secs()).into()),
         };
-        followed.add(Part::Consumer, answer.map_err(|why| format!("{database}: {why}")));
+        followed.add(Part::Consumer, answer.map_err(|why| hint!("{database}: {}", why)));
     }
     if let Some((durable, of_targets)) = others {
         followed.add(Part::Consumer, durable.map(|stream| consumers::durable(&stream, events)));
@@ -137,7 +138,7 @@ fn unwanted(Names { event_type, tenant_id, .. }: Names, is_own: bool) -> String 
 }
 
 impl Followed {
-    fn add(&mut self, part: Part, answer: Result<Verdicts, String>) {
+    fn add(&mut self, part: Part, answer: Result<Verdicts, Hint>) {
         for (index, verdict) in answer.map_err(|why| self.unread.push(why)).unwrap_or_default() {
             let Effects { consumers, targets, passed_over, more_passed_over, .. } = &mut self.effects[index];
             match verdict {

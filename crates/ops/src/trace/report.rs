@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::{Timestamp, headers};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_relay::RelayOptions;
 use waljet_stream::Event;
 
@@ -37,9 +37,9 @@ pub struct Trace {
     /// How far back the stream was searched, if its message was not found.
     pub searched: Option<Searched>,
     /// Why some consumers or targets could not be read, and are not listed.
-    pub unread: Vec<String>,
+    pub unread: Vec<Hint>,
     /// Which other places could not be searched, and why.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Hint>,
     /// Its headers and its payload, if they were requested.
     #[serde(flatten)]
     pub content: Option<Content>,
@@ -57,9 +57,9 @@ pub struct Listing {
     /// How far back it has looked; `None` if it has found the wanted id.
     pub searched: Option<Searched>,
     /// Why some consumers or targets could not be read, and are not listed.
-    pub unread: Vec<String>,
+    pub unread: Vec<Hint>,
     /// Which other places could not be searched, and why.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Hint>,
 }
 
 /// An event, and what has become of it.
@@ -109,7 +109,7 @@ pub struct InTable {
     /// Why the table cannot be read.
     pub fault: Option<String>,
     /// How to fix that.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
 }
 
 /// What the stream has of an event. Without a message, only its name is known.
@@ -152,7 +152,7 @@ pub struct Readiness {
     /// Whether events flow.
     pub ready: bool,
     /// What to do if they do not.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
 }
 
 impl Summary {
@@ -192,7 +192,7 @@ impl InTable {
             committed: refusal.is_none().then_some(row.is_some()),
             written_at: row.as_ref().and_then(|found| found.row.created_at),
             fault: refusal.map(Fault::summary),
-            hint: refusal.and_then(|fault| fault.hint.clone()),
+            hint: refusal.and_then(|fault| fault.advice.clone()),
         }
     }
 }

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
@@ -80,7 +81,7 @@ pub(super) struct Results {
     /// `None` if it has found the wanted id.
     pub(super) searched: Option<Searched>,
     /// Which places could not be searched, and why.
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Hint>,
 }
 
 /// Searches all places. `known` is a message that the caller has already.
@@ -116,7 +117,7 @@ pub(super) async fn run(
     let unstored = results.findings.all.iter().filter(|found| found.row.is_some() && found.message.is_none()).count();
     // A search can be continued only in the stream.
     if !results.has_the_id() && unstored >= request.limit {
-        results.warnings.push(format!("only the newest {unstored} rows of the outbox are listed; it may have more"));
+        results.warnings.push(hint!("only the newest {unstored} rows of the outbox are listed; it may have more"));
     }
     results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
     let has_nothing = request.before.is_none() && results.is_empty();
@@ -174,12 +175,12 @@ impl Results {
             Ok((with_id, mut of_aggregate)) => {
                 if of_aggregate.len() > *limit {
                     of_aggregate.truncate(*limit);
-                    self.warnings.push(format!("only {limit} timers are listed; for all: {}", command("timers list")));
+                    self.warnings.push(hint!("only {limit} timers are listed; for all: {}", command("timers list")));
                 }
                 self.id = with_id.as_ref().map(|timer| timer.names.id.clone());
                 self.timers = with_id.into_iter().chain(of_aggregate).collect();
             }
-            Err(fault) => self.warnings.push(format!("the timers could not be read: {}", why_unread(&fault))),
+            Err(fault) => self.warnings.push(hint!("the timers could not be read: {}", why_unread(&fault))),
         }
     }
 
@@ -198,11 +199,11 @@ impl Results {
             rows.into_iter().for_each(|row| self.findings.add_row(row));
             self.has_searched_tables = missing_indexes.is_empty();
             self.warnings.extend(missing_indexes.iter().map(|index| {
-                format!(
+                hint!(
                     "the outbox could not be searched within {} s, so events that are not in the stream are not \
                      listed; an index helps, and costs each insert some time: {index}, with CONCURRENTLY unless the \
                      table is partitioned",
-                    time.as_secs()
+                    time.as_secs().to_string()
                 )
             }));
         }
@@ -240,11 +241,11 @@ impl Results {
         if let Err(fault) = RelayDeadLetters::new(relay).list(&Scope::All, each).await
             && fault.code != DEAD_LETTERS_MISSING
         {
-            self.warnings.push(format!("the dead letters could not be read: {}", why_unread(&fault)));
+            self.warnings.push(hint!("the dead letters could not be read: {}", why_unread(&fault)));
         }
         if left_out > 0 {
             self.warnings
-                .push(format!("{left_out} more dead letters are not listed: {}", command("dead-letters list --all")));
+                .push(hint!("{left_out} more dead letters are not listed: {}", command("dead-letters list --all")));
         }
     }
 

@@ -1,9 +1,8 @@
 //! What a wait reports. Scripts rely on the member names.
 
-use std::fmt;
-
 use serde::Serialize;
-use waljet_fault::command;
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint};
 
 use crate::consumers::FailedEvents;
 use crate::overview::Part;
@@ -32,7 +31,7 @@ pub struct Unfinished {
     /// The same for a person, with the reason.
     pub what: String,
     /// A command that helps.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
     /// The first events of a consumer that have failed.
     #[serde(flatten)]
     pub failed: FailedEvents,
@@ -60,16 +59,15 @@ impl Unfinished {
         dead.hint(command(format!("dead-letters list {flag}")))
     }
 
-    pub(super) fn hint(self, hint: impl Into<String>) -> Self {
+    pub(super) fn hint(self, hint: impl Into<Hint>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
-}
 
-impl fmt::Display for Unfinished {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Says on one line what is unfinished, and what helps.
+    pub fn line(&self) -> Hint {
         let part = serde_json::json!(self.part);
         let owner = format!("{} {}", part.as_str().unwrap_or_default(), self.name);
-        write!(f, "{}: {}", owner.trim_end(), self.what)?;
-        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, "; {hint}"))
+        let helps = self.hint.as_ref().map(|hint| hint!("; {}", hint)).unwrap_or_default();
+        hint!("{}: {}{}", owner.trim_end(), self.what, helps)
     }
 }

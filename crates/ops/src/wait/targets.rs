@@ -5,7 +5,8 @@ use waljet_config::Config;
 use waljet_deliver::AfterDeadLetter;
 use waljet_deliver::error::TABLES;
 use waljet_fault::Remedy::StartDeliverer;
-use waljet_fault::{Fault, command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_operand, shell_option};
 use waljet_job::halt;
 use waljet_postgres::SqlSession;
 use waljet_postgres::error::PRIVILEGE;
@@ -63,8 +64,7 @@ impl<'a> Targets<'a> {
         let mut unfinished = Vec::new();
         let is_behind = (saved.has_targets || is_configured) && end > 0 && (has_unread || saved.has_changes);
         if !saved.runs && (is_behind || saved.targets.iter().any(|target| target.waits)) {
-            unfinished
-                .push(Unfinished::waiting(Part::Webhooks, "", "no deliverer runs").hint(StartDeliverer.to_string()));
+            unfinished.push(Unfinished::waiting(Part::Webhooks, "", "no deliverer runs").hint(StartDeliverer));
         } else if is_behind {
             unfinished.push(Unfinished::waiting(Part::Webhooks, "", "the deliverer has not read all events yet"));
         }
@@ -103,7 +103,7 @@ impl<'a> Targets<'a> {
                     WHERE waits OR dead_letters > 0 ORDER BY waits DESC, name) listed))"#
         );
         let found = self.database.first_column("read how far the targets are", &query).await.map_err(|fault| {
-            let hint = format!(
+            let hint = hint!(
                 "connect with the role of the deliverer, or let the owner of schema waljet run: {}",
                 command(format!("init --deliver {}", shell_option("--grant-to", self.database.role())))
             );

@@ -12,8 +12,8 @@
 //! confirmed it, so the transaction existed.
 
 use waljet_event::{Lsn, Timestamp, headers};
-use waljet_fault::Fault;
 use waljet_fault::Remedy::CatchUp;
+use waljet_fault::{Fault, hint};
 
 use crate::{LastCommit, error};
 
@@ -100,9 +100,10 @@ fn went_back(last: LastCommit) -> Fault {
 #[must_use]
 pub fn database_went_back(what: &str) -> Fault {
     let message = format!("the database went back to an earlier time: {what}");
-    Fault::new(error::DATABASE_CHANGED, message).hint(format!(
-        "{CatchUp} publishes what the database has and the stream lacks; events that the database lost stay in the \
-         stream"
+    Fault::new(error::DATABASE_CHANGED, message).hint(hint!(
+        "{} publishes what the database has and the stream lacks; events that the database lost stay in the \
+         stream",
+        CatchUp
     ))
 }
 

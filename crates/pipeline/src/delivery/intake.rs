@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
+use tracing::field::display;
 use tracing::{debug, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
@@ -301,7 +302,7 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         if self.monitor.source_fault(&fault) == ConnectionState::Open {
             self.monitor.metrics.reconnects.with_label_values(&["postgres"]).inc();
         }
-        let (error, code, hint) = (fault.summary(), fault.code, fault.hint.as_deref().unwrap_or(""));
+        let (error, code, hint) = (fault.summary(), fault.code, fault.printed_hint().map(display));
         match (fault.action, self.backoff.attempts()) {
             // The relay recovers from some gaps by itself. For the others, the caller prints the hint.
             (Action::Gap, _) => warn!(%code, error, "source stopped at a gap"),

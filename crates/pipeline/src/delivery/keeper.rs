@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::field::display;
 use tracing::{debug, error, info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
@@ -320,7 +321,7 @@ impl<C: Checkpoints> Keeper<C> {
         }
         self.monitor.checkpoint_fault(&fault);
         if matches!(std::mem::replace(&mut state.content, Content::Unusable), Content::Empty) {
-            let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+            let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
             warn!(
                 %code, error, hint,
                 "continuing without a stored checkpoint: changes of the slot or the stream while the relay is not \
@@ -336,7 +337,7 @@ impl<C: Checkpoints> Keeper<C> {
         if !self.lock().logged.should_log(fault.code) {
             return;
         }
-        let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+        let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
         if fault.action == Action::Retry {
             warn!(%code, error, hint, "checkpoint not stored yet; {MEANWHILE}");
         } else {

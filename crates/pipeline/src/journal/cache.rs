@@ -24,9 +24,11 @@ use std::sync::{Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tracing::field::display;
 use tracing::warn;
 use waljet_event::Position;
-use waljet_fault::{Action, Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, Hint, hint, shell_operand};
 
 pub use self::room::{Capacity, ReplayRoom};
 pub(crate) use self::room::{Room, stored_size};
@@ -125,13 +127,13 @@ impl Holder {
 
     /// Says how to end that.
     #[must_use]
-    pub fn hint(&self) -> String {
+    pub fn hint(&self) -> Hint {
         let remove = match self.reason {
-            Reason::NoPage => return format!("to see which ones it has: {}", command("check")),
-            Reason::Durable => "restart waljet serve, which removes all durable consumers".to_owned(),
+            Reason::NoPage => return hint!("to see which ones it has: {}", command("check")),
+            Reason::Durable => "restart waljet serve, which removes all durable consumers".into(),
             _ => command(format!("{}s remove {}", self.kind, shell_operand(&self.name))),
         };
-        format!("let it catch up; if nobody needs it: {remove}")
+        hint!("let it catch up; if nobody needs it: {}", remove)
     }
 }
 
@@ -194,7 +196,7 @@ impl Cache {
         if self.holder.send_replace(holder.clone()).is_none()
             && let Some(holder) = holder
         {
-            warn!(hint = holder.hint(), "{}", holder.describe());
+            warn!(hint = %holder.hint().printed(), "{}", holder.describe());
         }
     }
 
@@ -203,7 +205,7 @@ impl Cache {
         match result {
             Err(fault) if fault.action != Action::Retry => {
                 if !self.has_warned.swap(true, Ordering::Relaxed) {
-                    let (code, error, hint) = (fault.code, fault.summary(), fault.hint);
+                    let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
                     warn!(%code, error, hint, "the built-in store keeps all events, also beyond serve.max_store");
                 }
                 Ok(None)

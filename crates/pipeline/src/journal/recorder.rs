@@ -395,7 +395,12 @@ impl Recorder {
         let before = std::mem::replace(&mut *self.notes(), Notes { status: Status::Unavailable, ..Notes::default() });
         // At the start, the checks have said so.
         if before.status == Status::On {
-            warn!(code = %JOURNAL, error = fault.summary(), hint = fault.hint, "continuing without a journal");
+            warn!(
+                code = %JOURNAL,
+                error = fault.summary(),
+                hint = fault.printed_hint().map(display),
+                "continuing without a journal"
+            );
         }
         Ok(())
     }

@@ -13,8 +13,8 @@ use std::fmt;
 use tokio::sync::mpsc;
 use tracing::warn;
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, hint};
 
 use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
@@ -297,10 +297,16 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if state.history != head.history
             && let Err(fault) = self.stream.announce(Some((&head.history, until))).await
         {
-            let hint = format!(
-                "a reader whose last event has expired will stop; to prevent that, let {Init} create the stream"
+            let hint = hint!(
+                "a reader whose last event has expired will stop; to prevent that, let {} create the stream",
+                Init
             );
-            warn!(code = %REFILL, error = fault.summary(), hint, "the new stream does not say that it continues the lost one");
+            warn!(
+                code = %REFILL,
+                error = fault.summary(),
+                hint = %hint.printed(),
+                "the new stream does not say that it continues the lost one"
+            );
         }
     }
 }

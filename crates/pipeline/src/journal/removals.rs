@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 use waljet_event::{Position, Timestamp};
 use waljet_fault::Remedy::{AcceptGap, CatchUp, Init};
-use waljet_fault::{Fault, shell_word};
+use waljet_fault::{Fault, Hint, hint, shell_word};
 
 use super::floor::{READ_BYTES, first_younger};
 use super::{Change, Entry, Head, Journal, JournaledStream, Page, Source, StreamState, sequences};
@@ -33,7 +33,7 @@ pub struct Holes {
     pub last_sequence: u64,
     /// How to repair or accept that, with the flags of the process that has found them.
     #[serde(default)]
-    pub hint: String,
+    pub hint: Hint,
     #[serde(skip)]
     sequences: Vec<RangeInclusive<u64>>,
 }
@@ -41,9 +41,10 @@ pub struct Holes {
 impl Holes {
     pub(super) fn of(stream: &str, ranges: &[RangeInclusive<u64>]) -> Option<Self> {
         let (first_sequence, last_sequence) = (*ranges.first()?.start(), *ranges.last()?.end());
-        let hint = format!(
-            "if they were removed on purpose, and there is no other gap, start the relay once as: {AcceptGap}; \
+        let hint = hint!(
+            "if they were removed on purpose, and there is no other gap, start the relay once as: {}; \
              otherwise {}",
+            AcceptGap,
             how_to_replace(stream)
         );
         let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
@@ -79,11 +80,13 @@ impl Holes {
     }
 }
 
-fn how_to_replace(stream: &str) -> String {
+fn how_to_replace(stream: &str) -> Hint {
     let name = shell_word(stream);
-    format!(
+    hint!(
         "replace the stream, which loses all messages without a row, and its durable consumers (nats consumer ls \
-         {name}): stop the relay, and run: nats stream rm {name} && {Init} && {CatchUp}"
+         {name}): stop the relay, and run: nats stream rm {name} && {} && {}",
+        Init,
+        CatchUp
     )
 }
 

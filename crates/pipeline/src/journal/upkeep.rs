@@ -54,7 +54,12 @@ impl Recorder {
                 // A server that is away is reported by the parts that publish.
                 Err(fault) if fault.action == Action::Retry => debug!(error = fault.summary(), "the journal waits"),
                 Err(fault) if !std::mem::replace(&mut has_warned, true) => {
-                    warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the journal is not kept up");
+                    warn!(
+                        code = %fault.code,
+                        error = fault.summary(),
+                        hint = fault.printed_hint().map(display),
+                        "the journal is not kept up"
+                    );
                 }
                 _ => {}
             }
@@ -193,7 +198,11 @@ impl Recorder {
         if self.holes.send_replace(holes.clone()) != holes
             && let Some(holes) = holes
         {
-            warn!(error = holes.describe(), hint = holes.hint, "the stream has holes, so the clean-up waits");
+            warn!(
+                error = holes.describe(),
+                hint = %holes.hint.printed(),
+                "the stream has holes, so the clean-up waits"
+            );
         }
     }
 

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use waljet_event::{History, Lsn};
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, hint};
 use waljet_pgoutput::Xid;
 
 use super::servers::{Lease, Page, Range, Record, Round, Section, Tables, Wanted};
@@ -214,7 +214,7 @@ impl<D: Lease + Tables> Reader<D> {
                 Fault::acting(POLL_ROWS, Action::Retry, format!("{what}; all of them are stored"))
             }
             Ok(_) => Fault::new(POLL_ROWS, format!("{what}: rows were removed before they were confirmed as stored"))
-                .hint(format!("find out who deletes rows; {CatchUp} publishes those that are left")),
+                .hint(hint!("find out who deletes rows; {} publishes those that are left", CatchUp)),
         }
     }
 }

@@ -2,7 +2,8 @@
 
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Remedy::{CatchUp, Init};
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, Hint, hint};
 
 use super::servers::{Claim, POLLED, Range, Round, Tables};
 use crate::error::{CHECKPOINT_MISSING, DATABASE_CHANGED, OTHER_CLUSTER, POLL_START};
@@ -12,8 +13,9 @@ use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_
 #[must_use]
 pub fn never_started(name: &str) -> Fault {
     let what = format!("there is no checkpoint {name:?}, so it is not known where to begin polling");
-    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(format!(
-        "{Init} begins with the next event; {} also publishes the rows that the stream lacks",
+    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(hint!(
+        "{} begins with the next event; {} also publishes the rows that the stream lacks",
+        Init,
         command("init --backfill")
     ))
 }
@@ -31,7 +33,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
              other",
             before.system_id, now.system_id
         );
-        let hint = format!("correct postgres.url; if the database was restored into this cluster, {}", catch_up());
+        let hint = hint!("correct postgres.url; if the database was restored into this cluster, {}", catch_up());
         return Err(Fault::new(OTHER_CLUSTER, what).hint(hint));
     }
     if let Some(gap) = &checkpoint.gap {
@@ -161,6 +163,6 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
     Ok(())
 }
 
-fn catch_up() -> String {
-    format!("{CatchUp} compares the ids in the table with the stream, and publishes what is missing")
+fn catch_up() -> Hint {
+    hint!("{} compares the ids in the table with the stream, and publishes what is missing", CatchUp)
 }

@@ -9,7 +9,8 @@ use std::future::Future;
 use tracing::warn;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, Hint, hint};
 
 use super::plan::Past;
 use super::{KeptSlot, Remains, RowAge};
@@ -27,8 +28,8 @@ const COMPARE: &str = "compare these rows with the messages of the same ids (wal
                        same event, and give the others new ids";
 
 /// Says what follows after the ids were corrected.
-fn repeat() -> String {
-    format!("then repeat: {CatchUp}; or continue without them: {AcceptGap}")
+fn repeat() -> Hint {
+    hint!("then repeat: {}; or continue without them: {}", CatchUp, AcceptGap)
 }
 
 /// The id of a row, for messages.
@@ -184,11 +185,12 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
         "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows \
          of {tables} are stored"
     );
-    Err(Fault::new(CATCH_UP_BLIND, what).hint(format!(
+    Err(Fault::new(CATCH_UP_BLIND, what).hint(hint!(
         "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take a \
-         replay only if you name its --run in deliver.replays or .replay() before), then continue with {AcceptGap}; if \
+         replay only if you name its --run in deliver.replays or .replay() before), then continue with {}; if \
          the slot is lost, {} and {} come before that",
         command("replay --since TIME --yes"),
+        AcceptGap,
         command("slot drop --yes"),
         command("slot create")
     )))
@@ -198,7 +200,7 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
 pub(super) async fn check_unique_ids(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
     let Some(RowId { table, id }) = site.repeated_id(stored).await? else { return Ok(()) };
     let what = format!("several rows of table {table} have the id {id:?}, and only one of them would be published");
-    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(format!("give these rows different ids, {}", repeat())))
+    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(hint!("give these rows different ids, {}", repeat())))
 }
 
 /// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
@@ -212,9 +214,10 @@ pub(super) async fn check_ids_in_slot(
     // The slot identifies events by their positions, so a mere doubt loses nothing.
     let ids = ReusedIds { server, history: Past::Unknown, proven_to: Lsn::ZERO };
     ids.find(site, stored).await?.map_or(Ok(()), |fault| {
-        Err(fault.hint(format!(
-            "{COMPARE}; drop the slot, which has the old ids: {}; then repeat: {CatchUp}",
-            command("slot drop --yes")
+        Err(fault.hint(hint!(
+            "{COMPARE}; drop the slot, which has the old ids: {}; then repeat: {}",
+            command("slot drop --yes"),
+            CatchUp
         )))
     })
 }
@@ -231,7 +234,7 @@ pub(super) struct ReusedIds<'a> {
 impl ReusedIds<'_> {
     /// Returns an error if there is such a row.
     pub(super) async fn check(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(format!("{COMPARE}; {}", repeat()))))
+        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(hint!("{COMPARE}; {}", repeat()))))
     }
 
     async fn find(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {

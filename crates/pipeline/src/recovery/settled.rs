@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use tracing::warn;
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
-use waljet_fault::{Fault, Remedy};
+use waljet_fault::{Fault, Remedy, hint};
 
 use super::{InDoubt, Rows};
 use crate::error::ROWS_IN_DOUBT;
@@ -203,10 +203,10 @@ fn doubt(tables: &str, rows: usize, newest: Option<i64>) -> Fault {
         "{rows} rows of {tables} are in doubt: their events have expired, or were never published, and no column \
          shows which{newest}"
     );
-    Fault::new(ROWS_IN_DOUBT, what).hint(format!(
-        "to publish them, so that up to {rows} events take effect twice: WALJET_POSTGRES__IN_DOUBT=publish {catch_up}; \
-         to publish only the other missing events: WALJET_POSTGRES__IN_DOUBT=skip {catch_up}",
-        catch_up = Remedy::CatchUp
+    Fault::new(ROWS_IN_DOUBT, what).hint(hint!(
+        "to publish them, so that up to {rows} events take effect twice: WALJET_POSTGRES__IN_DOUBT=publish {0}; \
+         to publish only the other missing events: WALJET_POSTGRES__IN_DOUBT=skip {0}",
+        Remedy::CatchUp
     ))
 }
 

@@ -12,6 +12,7 @@ use postgres_protocol::message::frontend::ssl_request;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs, UnixStream, lookup_host};
 use tokio::time::timeout;
+use tracing::field::display;
 use waljet_fault::Fault;
 use waljet_tls::FailureExplainer;
 
@@ -83,7 +84,7 @@ where
             }
             result => {
                 if let (Ok(_), Some(fault)) = (&result, rejected.filter(|fault| fault.code == TLS)) {
-                    let hint = fault.hint.as_deref().unwrap_or_default();
+                    let hint = fault.printed_hint().map(display);
                     tracing::warn!(
                         server = %endpoint, error = fault.summary(), hint,
                         "TLS failed; the session is not encrypted, which sslmode allows"

@@ -4,7 +4,8 @@ use std::sync::Once;
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_schema::{CONSUMERS, WEBHOOKS};
 
 use crate::connect::control::Control;
@@ -135,9 +136,12 @@ impl SqlSession {
             Purpose::Reading if control.is_first_use("reading") => control.forbid_writes().await?,
             Purpose::Consumers if control.is_first_use("consumers") => drop(usable(&control, CONSUMERS).await?),
             Purpose::Webhooks if control.is_first_use("webhooks") && usable(&control, WEBHOOKS).await?.is_older() => {
-                let hint = format!("as their owner: {}", command("init --deliver"));
+                let hint = hint!("as their owner: {}", command("init --deliver"));
                 LOGGED.call_once(|| {
-                    tracing::info!(hint, "the tables of webhooks have an older version, which still works");
+                    tracing::info!(
+                        hint = %hint.printed(),
+                        "the tables of webhooks have an older version, which still works"
+                    );
                 });
             }
             _ => {}

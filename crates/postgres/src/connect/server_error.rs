@@ -9,7 +9,8 @@ use std::fmt;
 
 use tokio_postgres::error::DbError;
 use waljet_fault::Remedy::{CatchUp, Init};
-use waljet_fault::{Code, Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Code, Fault, Hint, LOCK_NOT_AVAILABLE, QUERY_CANCELED, hint};
 
 use crate::error::{
     AUTHENTICATION, CONNECT_OPTIONS, CONNECTION_LOST, DATABASE_MISSING, POOLER, PRIVILEGE, PROTOCOL,
@@ -150,12 +151,12 @@ impl ServerError {
     /// Returns the fault for a failed step. `context` is a verb and its object: `read slot state`.
     pub(crate) fn into_fault(self, context: &str) -> Fault {
         let code = self.code();
-        let hint = self.own_hint(code).or_else(|| self.hint.clone());
-        Fault { hint, ..Fault::new(code, format!("could not {context}")).cause(self) }
+        let hint = self.own_hint(code).or_else(|| self.hint.as_ref().map(Hint::from));
+        Fault::new(code, format!("could not {context}")).with_advice(hint).cause(self)
     }
 
     /// Returns waljet's own hint, which replaces the server's.
-    fn own_hint(&self, code: Code) -> Option<String> {
+    fn own_hint(&self, code: Code) -> Option<Hint> {
         let hint = match (code, self.routine.as_deref()) {
             // The login without a password failed, for example with a certificate.
             (AUTHENTICATION, Some("auth_failed")) if self.sqlstate == "28000" => {
@@ -176,10 +177,12 @@ impl ServerError {
             (PRIVILEGE, Some("InitPostgres" | "CheckSlotPermissions" | "check_permissions")) => {
                 "give the role that waljet connects as the REPLICATION attribute: ALTER ROLE … REPLICATION;"
             }
-            (PRIVILEGE, _) => &format!(
-                "grant the role that waljet connects as what the message names; {} does so",
-                command("init --grant-to ROLE")
-            ),
+            (PRIVILEGE, _) => {
+                return Some(hint!(
+                    "grant the role that waljet connects as what the message names; {} does so",
+                    command("init --grant-to ROLE")
+                ));
+            }
             (ROW_SECURITY, _) => "ALTER ROLE … BYPASSRLS; for the role that waljet connects as",
             (WAL_LEVEL, Some("CheckSlotRequirements")) => {
                 "ALTER SYSTEM SET wal_level = 'logical'; ALTER SYSTEM SET max_replication_slots = 10; then restart the \
@@ -197,21 +200,28 @@ impl ServerError {
                 "drop an unused slot (SELECT slot_name, active FROM pg_replication_slots), or raise \
                  max_replication_slots"
             }
-            (SLOT_MISSING, _) => &format!(
-                "if the relay has run before, {CatchUp} publishes the missing events from the table; if the slot never \
-                 existed, {Init} creates it"
-            ),
+            (SLOT_MISSING, _) => {
+                return Some(hint!(
+                    "if the relay has run before, {} publishes the missing events from the table; if the slot never \
+                 existed, {} creates it",
+                    CatchUp,
+                    Init
+                ));
+            }
             (SLOT_INVALIDATED, _) => {
                 "drop the slot: it cannot be used any more; see SELECT slot_name, wal_status FROM pg_replication_slots"
             }
             (STANDBY, _) => "connect to the primary",
-            (PUBLICATION_MISSING, _) => &format!(
-                "{Init} creates it; the server skips rows between the slot's position and the creation of the \
-                 publication"
-            ),
+            (PUBLICATION_MISSING, _) => {
+                return Some(hint!(
+                    "{} creates it; the server skips rows between the slot's position and the creation of the \
+                 publication",
+                    Init
+                ));
+            }
             _ => return None,
         };
-        Some(hint.to_owned())
+        Some(hint.into())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use waljet_fault::Fault;
+use waljet_fault::{Fault, hint};
 use waljet_schema::{CONSUMERS, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
 
 use super::{Installation, ORIGINAL_STREAMS};
@@ -37,8 +37,12 @@ impl Installation {
     /// The role cannot act as the owner of the tables, or any fault of the connection.
     pub async fn separate(self) -> Result<(), Fault> {
         let upgrades = install::upgrade(&self.control, &PARTS).await?;
-        if let Some(left) = upgrades.iter().find(|upgrade| upgrade.outcome == Outcome::Existed) {
-            return Err(Fault::new(PRIVILEGE, format!("could not upgrade {}", left.what)));
+        for upgrade in upgrades {
+            if let Outcome::Outdated(hint) = upgrade.outcome {
+                return Err(
+                    Fault::new(PRIVILEGE, format!("could not upgrade {}", upgrade.what)).hint(hint!("it is {}", hint))
+                );
+            }
         }
         let slots = self.slots().await?;
         self.control.begin(CONTEXT, READ_COMMITTED).await?;

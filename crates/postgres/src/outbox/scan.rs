@@ -11,7 +11,8 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::timeout;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::{Fault, command};
+use waljet_fault::Fault;
+use waljet_fault::hint::command;
 use waljet_pgoutput::{Oid, Value, Xid};
 use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, SourceChange, Step};
 

@@ -1,6 +1,7 @@
 //! The table and the functions with which an event takes effect once in the database of a consumer.
 
-use waljet_fault::{Check, Code, Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Code, Fault, hint, shell_option};
 use waljet_schema::{CONSUMERS, INBOX};
 
 use crate::connect::control::Control;
@@ -33,16 +34,13 @@ const OTHER_WORKERS: &str = "SELECT rolname FROM pg_roles r, pg_proc p
 /// Any fault of the connection, or the role may not create them or grant the privileges.
 pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<Done>, Fault> {
     let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
-    let hint = format!("as {INSTALLER}, run what {} prints", command(format!("init --consumer {flags}")));
+    let hint = hint!("as {INSTALLER}, run what {} prints", command(format!("init --consumer {flags}")));
     let inbox = Box::pin(init_part(connect, INBOX, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))?;
     let others = match Box::pin(init_part(connect, CONSUMERS, FOR_WORKERS, &[])).await {
         // The inbox alone is enough for consumers without workers.
         Err(fault) if fault.code == PRIVILEGE => {
-            let what = format!(
-                "schema waljet, without functions for workers: let its owner run {}",
-                command("init --consumer")
-            );
-            Done { what, outcome: Outcome::Existed, table: None }
+            let hint = hint!("without functions for workers: let its owner run {}", command("init --consumer"));
+            Done { what: "schema waljet".to_owned(), outcome: Outcome::Outdated(hint), table: None }
         }
         done => done?,
     };
@@ -75,10 +73,10 @@ pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: C
         Check::warning(CHECK, what, grant.statement(database, role))
     } else if let Some(grant) = long_job_grant().lacking(&control, "current_user").await? {
         let what = format!("role {role:?} may {work}, but cannot hand long jobs over without {grant}");
-        Check::warning(CHECK, what, format!("as the owner of schema waljet: {init}"))
+        Check::warning(CHECK, what, hint!("as the owner of schema waljet: {}", init))
     } else if let Some(grant) = wait_log_grant().lacking(&control, "current_user").await? {
         let what = format!("role {role:?} may {work}, but writes the quotas of all tenants at once without {grant}");
-        Check::warning(CHECK, what, format!("as the owner of schema waljet: {init}"))
+        Check::warning(CHECK, what, hint!("as the owner of schema waljet: {}", init))
     } else {
         Check::good(CHECK, format!("role {role:?} may {work}"))
     }))

@@ -1,7 +1,8 @@
 //! The tables of `waljet deliver`.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_option};
 use waljet_schema::WEBHOOKS;
 
 use crate::connect::options::ConnectOptions;
@@ -26,11 +27,11 @@ pub fn init_deliver<'a>(
 ) -> BoxFuture<'a, Result<Done, Fault>> {
     Box::pin(async move {
         let hint = match grantees {
-            [] => format!(
+            [] => hint!(
                 "as {INSTALLER}: {}",
                 command(format!("init --deliver {}", shell_option("--grant-to", connect.user())))
             ),
-            _ => format!("repeat this command as {INSTALLER}"),
+            _ => hint!("repeat this command as {INSTALLER}"),
         };
         Box::pin(init_part(connect, WEBHOOKS, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))
     })

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
-use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, hint};
 
 use crate::connect::control::{Control, READ_COMMITTED, flag};
 use crate::connect::options::ConnectOptions;
@@ -31,7 +31,7 @@ pub(super) async fn wait_for_others(connect: &ConnectOptions, create_wait: Durat
     while !flag(&control.row("wait for other runs of waljet init", sql).await?, "taken") {
         if Instant::now() >= deadline {
             let what = "another waljet init is running in this database and does not end";
-            return Err(Fault::new(UNAVAILABLE, what).hint(format!("run {Init} again when it has ended")));
+            return Err(Fault::new(UNAVAILABLE, what).hint(hint!("run {} again when it has ended", Init)));
         }
         sleep(POLL_INTERVAL).await;
     }

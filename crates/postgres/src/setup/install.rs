@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, LOCK_NOT_AVAILABLE};
+use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, Hint, LOCK_NOT_AVAILABLE, hint};
 use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
 
 use crate::connect::control::{Control, READ_COMMITTED, text};
@@ -39,12 +39,14 @@ pub struct Done {
 }
 
 /// What a step has done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The object was missing and was created.
     Created,
     /// The object existed and was not changed.
     Existed,
+    /// It was there in an older form, which this role may not replace. The hint says what is old, and who may.
+    Outdated(Hint),
     /// An older form of the object was replaced.
     Replaced,
 }
@@ -124,8 +126,8 @@ async fn migrate(control: &Control, part: Part, what: &str) -> Result<Done, Faul
         Ok(()) if is_new => (what.to_owned(), Outcome::Created),
         Ok(()) => (format!("{what}: version {} by version {}", state.version, part.latest()), Outcome::Replaced),
         Err(fault) if fault.code == PRIVILEGE && !is_new => {
-            let remedy = format!("let the owner, role {owner}, run {Init}; it needs CREATE on schema waljet");
-            (format!("{what}, in an older form: {remedy}"), Outcome::Existed)
+            let remedy = hint!("let the owner, role {owner}, run {}; it needs CREATE on schema waljet", Init);
+            (what.to_owned(), Outcome::Outdated(hint!("in an older form: {}", remedy)))
         }
         Err(fault) => return Err(fault),
     };
@@ -170,11 +172,11 @@ pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
         let (name, version, latest) = (state.part.name, state.version, state.part.latest());
         match state.refusal() {
             Some(fault) if name == RELAY.name => checks.push(Check::fault("schema", fault)),
-            Some(fault) => checks.push(Check::warning("schema", fault.message, fault.hint.unwrap_or_default())),
+            Some(fault) => checks.push(Check::warning("schema", fault.message, fault.advice.unwrap_or_default())),
             None if state.is_older() => {
                 let what =
                     format!("part {name} of schema waljet has version {version}, and works without what {latest} adds");
-                let hint = format!("as role {}: {Init}", state.owner().unwrap_or_default());
+                let hint = hint!("as role {}: {}", state.owner().unwrap_or_default(), Init);
                 checks.push(Check::warning("schema", what, hint));
             }
             None => {}

@@ -1,6 +1,6 @@
 //! What `waljet init` does for a part that it installs by itself: the inbox, or the webhooks.
 
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_schema::Part;
 
 use crate::connect::control::Control;
@@ -32,7 +32,7 @@ pub(super) async fn init_part(
 }
 
 /// Adds a hint to a fault of [`init_part`], if the server has refused to install the part.
-pub(super) fn hint_refusal(fault: Fault, hint: String) -> Fault {
+pub(super) fn hint_refusal(fault: Fault, hint: Hint) -> Fault {
     // Only the server's refusal has a cause. The others have their own hints.
     if fault.code == PRIVILEGE && std::error::Error::source(&fault).is_some() { fault.hint(hint) } else { fault }
 }

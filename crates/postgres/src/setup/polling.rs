@@ -6,7 +6,8 @@ mod sequence;
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Check, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
@@ -31,7 +32,7 @@ pub(crate) fn on_standby() -> Fault {
 pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
     if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::is_behind(&fault, state)) {
         let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
-        return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init.to_string()).cause(fault);
+        return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init).cause(fault);
     }
     if fault.code == PRIVILEGE { fault.hint(own_grants(role)) } else { fault }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use waljet_event::Position;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_schema::{OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
 
 use crate::connect::control::{Control, flag, text};
@@ -239,7 +240,7 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> R
     install::usable(&control, RELAY).await?;
     let created_if = |created| if created { Outcome::Created } else { Outcome::Existed };
     let mut upgraded = false;
-    for mut step in plan(options) {
+    for step in plan(options) {
         // After the relay's own objects and before the slot, also if the relay has no such objects.
         if matches!(step.kind, Kind::Upgrades | Kind::Publication) && !std::mem::replace(&mut upgraded, true) {
             Box::pin(install::upgrade(&control, &PARTS)).await?.iter().for_each(&mut each);
@@ -247,8 +248,8 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> R
         let outcome = match step.kind {
             Kind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
             Kind::Table(index) => create_table(&control, options, &options.tables[index].name, &step).await?,
-            Kind::Emit => create_emit(&control, options, &mut step).await?,
-            Kind::Checkpoint => create_checkpoint(&control, &mut step).await?,
+            Kind::Emit => create_emit(&control, options, &step).await?,
+            Kind::Checkpoint => create_checkpoint(&control, &step).await?,
             Kind::DeadLetters => create_own(&control, DEAD_LETTER_TABLE, "dead_letter.store", &step).await?,
             Kind::Upgrades => continue,
             Kind::Publication => create_publication(&control, options, &step).await?,
@@ -282,16 +283,15 @@ async fn create(control: &Control, step: &Statement) -> Result<Outcome, Fault> {
         control.rows(&format!("create {}", step.what), &step.sql).await.map(drop)
     };
     let hint =
-        format!("let a role with this privilege run the output of {}, then run {Init} again", command("init --print"));
+        hint!("let a role with this privilege run the output of {}, then run {} again", command("init --print"), Init);
     created.map(|()| Outcome::Created).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
 }
 
 /// Returns the outcome of replacing an older form. It stays if the role lacks the privilege, and the step says so.
-fn replaced(result: Result<(), Fault>, step: &mut Statement, whose: &str) -> Result<Outcome, Fault> {
+fn replaced(result: Result<(), Fault>, whose: &str) -> Result<Outcome, Fault> {
     match result {
         Err(fault) if fault.code == PRIVILEGE => {
-            step.what.push_str(&format!(", in an older form: let {whose} owner run {Init}"));
-            Ok(Outcome::Existed)
+            Ok(Outcome::Outdated(hint!("in an older form: let {whose} owner run {}", Init)))
         }
         result => result.map(|()| Outcome::Replaced),
     }
@@ -328,12 +328,12 @@ async fn create_own(control: &Control, table: &str, key: &str, step: &Statement)
         return disable_row_security(control).await.map(|()| Outcome::Existed);
     }
     let hint =
-        format!("let the owner of the database run the output of {}, or set {key} = \"nats\"", command("init --print"));
+        hint!("let the owner of the database run the output of {}, or set {key} = \"nats\"", command("init --print"));
     create(control, step).await.map_err(|fault| fault.hint(hint))
 }
 
 /// Creates the table for the checkpoint, or adds the column that a table of an older format lacks.
-async fn create_checkpoint(control: &Control, step: &mut Statement) -> Result<Outcome, Fault> {
+async fn create_checkpoint(control: &Control, step: &Statement) -> Result<Outcome, Fault> {
     let outcome = create_own(control, CHECKPOINT_TABLE, "checkpoint.store", step).await?;
     let sql = format!("SELECT {HAS_EVENT} AS present");
     if outcome == Outcome::Created
@@ -343,7 +343,7 @@ async fn create_checkpoint(control: &Control, step: &mut Statement) -> Result<Ou
     }
     let added = control.rows("add a column to the checkpoint table", CHECKPOINT_EVENT).await;
     // The relay works without the column.
-    replaced(added.map(drop), step, "its")
+    replaced(added.map(drop), "its")
 }
 
 /// Disables row-level security on the relay's tables if there is no policy. An event trigger may have enabled it.
@@ -362,7 +362,7 @@ async fn disable_row_security(control: &Control) -> Result<(), Fault> {
 
 /// Creates the functions that write logical messages, or replaces older ones. Existing functions must use the
 /// configured prefix.
-async fn create_emit(control: &Control, options: &ProvisionOptions, step: &mut Statement) -> Result<Outcome, Fault> {
+async fn create_emit(control: &Control, options: &ProvisionOptions, step: &Statement) -> Result<Outcome, Fault> {
     let bodies = "SELECT p.proname AS name, p.prosrc AS body, pg_get_function_sqlbody(p.oid) AS expression \
                   FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
                   WHERE n.nspname = 'waljet' AND p.proname IN ('message_prefix', 'check_event', 'emit', 'emit_bytes')";
@@ -384,7 +384,7 @@ async fn create_emit(control: &Control, options: &ProvisionOptions, step: &mut S
         return Ok(Outcome::Existed);
     }
     // The older functions still work.
-    replaced(create(control, step).await.map(drop), step, "their")
+    replaced(create(control, step).await.map(drop), "their")
 }
 
 async fn create_publication(control: &Control, options: &ProvisionOptions, step: &Statement) -> Result<Outcome, Fault> {

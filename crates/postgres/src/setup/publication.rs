@@ -2,8 +2,8 @@
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, hint};
 use waljet_pgoutput::Oid;
 
 use crate::connect::control::{Control, flag, optional, text};
@@ -273,8 +273,9 @@ impl Membership {
         let kind = match self.kind {
             None => {
                 let fault = Fault::new(TABLE_MISSING, format!("table {table} does not exist"));
-                return Some(fault.hint(format!(
-                    "if it was renamed, set outbox.table to its new name; otherwise create it with {Init}"
+                return Some(fault.hint(hint!(
+                    "if it was renamed, set outbox.table to its new name; otherwise create it with {}",
+                    Init
                 )));
             }
             Some('r' | 'p') => match self.persistence {

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init};
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, hint};
 
 pub use self::state::SlotState;
 pub(crate) use self::state::{named, packed, select};
@@ -316,9 +316,11 @@ pub(crate) async fn read_by(control: &Control, name: &str, pid: i32, action: Act
 
 /// Returns the fault for a slot that does not exist.
 pub(crate) fn missing(name: &str) -> Fault {
-    Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(format!(
-        "if the relay has run before, {CatchUp} publishes the missing events from the table; if the slot never \
-         existed, {Init} creates it"
+    Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(hint!(
+        "if the relay has run before, {} publishes the missing events from the table; if the slot never \
+         existed, {} creates it",
+        CatchUp,
+        Init
     ))
 }
 

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_pgoutput::Oid;
 use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, SourceChange};
 
@@ -232,7 +233,7 @@ async fn copy_slot(wire: &mut Wire<Stream>, slot: &str, copy: &str) -> Result<Ls
 fn too_early(slot: &str, from: Lsn, start: Lsn) -> Fault {
     let what =
         format!("{from} is before {start}, the position of slot {slot:?}: the slot no longer has the earlier WAL");
-    Fault::new(REPLAY_WINDOW, what).hint(format!(
+    Fault::new(REPLAY_WINDOW, what).hint(hint!(
         "replay by time instead, which reads the table: {}; {} shows the time of a position; set replay.window to keep \
          WAL for longer",
         command("replay --since TIME"),

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::Lsn;
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Code, Fault};
+use waljet_fault::{Action, Code, Fault, hint};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 use waljet_pipeline::recovery::Snapshot;
 use waljet_pipeline::{
@@ -360,7 +360,7 @@ impl TableSource {
         match self.purpose {
             Purpose::CatchUp => {
                 Fault::acting(CATCH_UP, Action::Gap, format!("the catch-up from the table stopped: {what}"))
-                    .hint(format!("start it again: {CatchUp}; events that are already stored are not sent again"))
+                    .hint(hint!("start it again: {}; events that are already stored are not sent again", CatchUp))
             }
             Purpose::Replay => Fault::new(REPLAY_TABLE, format!("the replay stopped: {what}")),
         }

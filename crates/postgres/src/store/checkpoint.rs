@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Check, Fault, Remedy};
+use waljet_fault::{Action, Check, Fault, Remedy, hint};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::{
     Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back, store_check,
@@ -168,13 +168,13 @@ impl CheckpointTable {
         match state.map(|error| error.sqlstate.as_str()) {
             Some("42P01" | "3F000") => {
                 let what = format!("the table {CHECKPOINT_TABLE} does not exist");
-                Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(format!("create it: {Init}"))
+                Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(hint!("create it: {}", Init))
             }
             // A column of migration 3 is missing. No later migration adds it, so the table must be created anew.
             Some("42703") => {
                 let what = format!("the table {CHECKPOINT_TABLE} lacks a column that this version needs");
                 Fault::acting(CHECKPOINT_MISSING, Action::Halt, what)
-                    .hint(format!("DROP TABLE {CHECKPOINT_TABLE}; then {Init}"))
+                    .hint(hint!("DROP TABLE {CHECKPOINT_TABLE}; then {}", Init))
             }
             Some("42501") if fault.code != ROW_SECURITY => self.not_granted(),
             Some("25006") if fault.code == STANDBY => read_only(),

@@ -15,7 +15,8 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, Fault, Remedy, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Remedy, hint};
 use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
 use waljet_pipeline::{IdDigest, StreamMark, store_check};
@@ -91,14 +92,15 @@ impl DeadLetterTable {
     /// Checks that the tables can be used.
     pub fn check(&self) -> BoxFuture<'_, Check> {
         Box::pin(async move {
-            let found = match self.count_open().await {
+            let open = self.count_open().await;
+            let advice = matches!(open, Ok(1..)).then(|| command("dead-letters list"));
+            let found = match open {
                 Ok(0) => Ok(format!("no open dead letters in {DEAD_LETTER_TABLE}")),
-                Ok(open) => {
-                    Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}: {}", command("dead-letters list")))
-                }
+                Ok(open) => Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}")),
                 Err(fault) => Err(self.explain_unused(fault).await),
             };
-            store_check("dead letters", found)
+            let check = store_check("dead letters", found);
+            Check { advice: advice.or(check.advice), ..check }
         })
     }
 
@@ -130,7 +132,7 @@ impl DeadLetterTable {
         match state.map(|error| error.sqlstate.as_str()) {
             Some("42P01" | "3F000") => {
                 Fault::new(DEAD_LETTERS_MISSING, format!("the table {DEAD_LETTER_TABLE} does not exist"))
-                    .hint(format!("create it: {Init}"))
+                    .hint(hint!("create it: {}", Init))
             }
             Some("42501") if fault.code != ROW_SECURITY => self.not_granted(),
             Some("25006") => read_only(),

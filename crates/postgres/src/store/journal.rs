@@ -219,7 +219,7 @@ impl JournalTable {
 }
 
 fn not_created() -> Fault {
-    Fault::acting(JOURNAL, Action::Halt, "the table waljet.journal does not exist").hint(Init.to_string())
+    Fault::acting(JOURNAL, Action::Halt, "the table waljet.journal does not exist").hint(Init)
 }
 
 impl Journal for JournalTable {

@@ -1,7 +1,8 @@
 //! Finds out whether the connected role can move timers into the outbox, and how.
 
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, Fault, command, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Hint, hint, shell_option};
 
 use super::statement::{Column, MoveStatement};
 use super::{TimerOptions, Timers, table};
@@ -33,8 +34,8 @@ impl Timers {
     pub async fn plan(&self) -> Result<Plan, Fault> {
         let (role, database) = (self.options.connect.user(), self.options.connect.dbname());
         let init =
-            format!("as the owner of schema waljet: {}", command(format!("init {}", shell_option("--grant-to", role))));
-        let blocked = |what: String, hint: &str| Ok(Plan::Blocked(Fault::new(TIMERS, what).hint(hint)));
+            hint!("as the owner of schema waljet: {}", command(format!("init {}", shell_option("--grant-to", role))));
+        let blocked = |what: String, hint: Hint| Ok(Plan::Blocked(Fault::new(TIMERS, what).hint(hint)));
         if self.yields().await? {
             return Ok(Plan::Yield);
         }
@@ -45,25 +46,28 @@ impl Timers {
             return Ok(Plan::Blocked(refusal));
         }
         let Some((outbox, names)) = &self.options.outbox else {
-            return blocked("timers need an outbox table, and outbox.table is empty".to_owned(), "set outbox.table");
+            return blocked(
+                "timers need an outbox table, and outbox.table is empty".to_owned(),
+                "set outbox.table".into(),
+            );
         };
         if is_standby {
             let what = "timers cannot be moved on a standby".to_owned();
-            return blocked(what, "if you use timers, connect the relay to the primary");
+            return blocked(what, "if you use timers, connect the relay to the primary".into());
         }
         let found = self.columns(outbox).await?;
         if found.is_empty() {
-            return blocked(format!("timers need table {outbox}, which does not exist"), &Init.to_string());
+            return blocked(format!("timers need table {outbox}, which does not exist"), Init.into());
         }
         let statement = match MoveStatement::new(outbox, names, &found, self.layout().await?) {
             Ok(statement) => statement,
             Err(why) => {
                 let hint = "change the table or [outbox.columns]; if you need no timers, set outbox.timers = false";
-                return blocked(format!("timers cannot be moved into table {outbox}: {why}"), hint);
+                return blocked(format!("timers cannot be moved into table {outbox}: {why}"), hint.into());
             }
         };
         if self.columns(&table()).await?.is_empty() {
-            return blocked(format!("database {database:?} has no table for timers"), &init);
+            return blocked(format!("database {database:?} has no table for timers"), init);
         }
         let (control, grants) = (self.turn().await?, mover_grants(outbox));
         let missing = lacking(&control, &grants).await?;
@@ -74,7 +78,7 @@ impl Timers {
         let (names, statements): (Vec<_>, Vec<_>) =
             missing.iter().map(|grant| (grant.to_string(), grant.statement(database, role))).unzip();
         let what = format!("role {role:?} cannot move timers: it lacks {}", names.join(" and "));
-        Ok(Plan::Blocked(Fault::new(PRIVILEGE, what).hint(format!("{init}; or: {}", statements.join(" ")))))
+        Ok(Plan::Blocked(Fault::new(PRIVILEGE, what).hint(hint!("{}; or: {}", init, statements.join(" ")))))
     }
 
     /// Makes the line of `waljet check`. It is at most a warning, because other events do not need timers.
@@ -82,14 +86,14 @@ impl Timers {
         let outbox = self.options.outbox.as_ref().map_or_else(TimerOptions::default_outbox, |(name, _)| name.clone());
         Ok(match self.plan().await? {
             Plan::Yield => Check::good(CHECK, "the relay that reads public.outbox moves them"),
-            Plan::Blocked(fault) => Check::warning(CHECK, fault.message, fault.hint.unwrap_or_default()),
+            Plan::Blocked(fault) => Check::warning(CHECK, fault.message, fault.advice.unwrap_or_default()),
             Plan::Move(_) if self.are_used().await? && self.lends_superuser(&outbox).await? => {
                 let what =
                     format!("the owner of table {outbox} can run code as the relay's role, which is a superuser");
                 Check::warning(
                     CHECK,
                     what,
-                    format!("give the relay a role of its own: {}", command("init --grant-to ROLE")),
+                    hint!("give the relay a role of its own: {}", command("init --grant-to ROLE")),
                 )
             }
             Plan::Move(_) => Check::good(CHECK, format!("due timers are moved into table {outbox}")),

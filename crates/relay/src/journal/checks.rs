@@ -2,7 +2,7 @@
 
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Check, Fault, shell_word};
+use waljet_fault::{Action, Check, Fault, hint, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::units::format_duration;
 use waljet_pipeline::journal::{Entry, Journal, JournaledStream, Origin, Originals, Page, Source, StreamState};
@@ -23,7 +23,7 @@ const MEASURED_BYTES: usize = 64 << 20;
 pub(crate) async fn check_access(config: &RelayOptions) -> Option<Check> {
     let fault = table(config, None)?.head().await.err().filter(|fault| fault.action == Action::Halt)?;
     let message = format!("{}: if NATS loses messages, the relay cannot refill the stream", fault.message);
-    Some(Check::warning(NAME, message, fault.hint.unwrap_or_default()))
+    Some(Check::warning(NAME, message, fault.advice.unwrap_or_default()))
 }
 
 /// Says whether the relay has a journal, and what a refill could not bring back. A server that does not answer is
@@ -56,7 +56,7 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
              are restarted",
             state.name
         );
-        checks.push(Check::warning(NAME, message, format!("{Init}, as a user of NATS that may update the stream")));
+        checks.push(Check::warning(NAME, message, hint!("{}, as a user of NATS that may update the stream", Init)));
     }
     checks.extend(holes(config).await?.map(|holes| Check::warning(NAME, holes.describe(), holes.hint)));
     checks.extend(removed_rows(config, &state));
@@ -65,7 +65,7 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         Ok(of_rows) => checks.extend(of_rows),
         Err(fault) if fault.code == PRIVILEGE => {
             let message = format!("{}: if NATS loses messages, the relay cannot refill the stream", fault.message);
-            checks.push(Check::warning(NAME, message, fault.hint.unwrap_or_default()));
+            checks.push(Check::warning(NAME, message, fault.advice.unwrap_or_default()));
         }
         // Other checks report a missing table or column.
         Err(_) => {}

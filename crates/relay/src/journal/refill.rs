@@ -49,7 +49,12 @@ pub(crate) async fn refill(
                 .is_ok_and(|state| stored.stream.as_ref().is_some_and(|lost| lost.created != state.created))
             && let Err(fault) = stream.finish_settings(&head.settings).await
         {
-            warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the stream lacks settings that it had");
+            warn!(
+                code = %fault.code,
+                error = fault.summary(),
+                hint = fault.printed_hint().map(display),
+                "the stream lacks settings that it had"
+            );
         }
         Ok(repaired.map(drop))
     };

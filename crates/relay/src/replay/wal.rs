@@ -1,7 +1,8 @@
 //! A replay from the WAL: whether the slot still has a range, and which events are in it.
 
 use waljet_event::{Lsn, Position, Timestamp};
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_jetstream::SeekTarget;
 use waljet_job::halt;
 use waljet_pipeline::error::POSITION_UNCLEAR;
@@ -86,7 +87,7 @@ async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result
     }
     let what = format!("{bound} belongs to the history {history}, and the server has the WAL of {now}");
     Err(halt(REPLAY_WINDOW, what)
-        .hint(format!("replay by time instead, which reads the table: {}", command("replay --since TIME"))))
+        .hint(hint!("replay by time instead, which reads the table: {}", command("replay --since TIME"))))
 }
 
 /// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or
@@ -113,5 +114,5 @@ async fn beginning(relay: &RelayOptions) -> Result<Option<Lsn>, Fault> {
 
 fn too_old(relay: &RelayOptions) -> Fault {
     halt(REPLAY_WINDOW, format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot))
-        .hint(format!("{}; replay.window keeps WAL for longer", command("replay --since TIME --from table")))
+        .hint(hint!("{}; replay.window keeps WAL for longer", command("replay --since TIME --from table")))
 }

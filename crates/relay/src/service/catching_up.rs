@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tracing::field::display;
 use tracing::warn;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
@@ -56,7 +57,7 @@ impl Service<'_> {
             for fault in &failure.faults {
                 // Some faults last until a person fixes them, so do not repeat the warning.
                 if last_warned.replace(fault.code) != Some(fault.code) {
-                    let hint = fault.hint.as_deref();
+                    let hint = fault.printed_hint().map(display);
                     warn!(code = %fault.code, error = fault.summary(), hint, "the catch-up starts again");
                 }
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tracing::warn;
+use waljet_fault::Invocation;
 
 use super::RelayHandle;
 
@@ -15,24 +16,25 @@ use super::RelayHandle;
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Reports the relay's state to systemd until the returned value is dropped.
-pub(crate) fn start(relay: &RelayHandle) -> JoinSet<()> {
+pub(crate) fn start(relay: &RelayHandle, invocation: &Invocation) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         let watchdog = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());
-        tasks.spawn(keep(socket, watchdog.map(Duration::from_micros), relay.clone()));
+        tasks.spawn(keep(socket, watchdog.map(Duration::from_micros), relay.clone(), invocation.clone()));
     }
     tasks
 }
 
 /// Reports in a loop; `watchdog` is the time after which systemd restarts a relay that does not report.
-async fn keep(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle) {
+async fn keep(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle, invocation: Invocation) {
     // Twice in that time, as sd_watchdog_enabled(3) advises.
     let mut heartbeat =
         tokio::time::interval(watchdog.map_or(PAUSE, |limit| PAUSE.min(limit / 2)).max(Duration::from_millis(1)));
     loop {
         heartbeat.tick().await;
         let status = relay.views().snapshot();
-        if let Err(error) = send(&socket, &report(status.dead(), status.not_ready().as_deref())) {
+        let not_ready = status.not_ready().map(|reason| reason.text(&invocation));
+        if let Err(error) = send(&socket, &report(status.dead(), not_ready.as_deref())) {
             warn!(%error, "the state of the relay could not be reported to systemd");
             return;
         }

@@ -4,8 +4,9 @@ use std::panic::resume_unwind;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tracing::field::display;
 use tracing::{info, warn};
-use waljet_fault::{Action, Fault, Finding};
+use waljet_fault::{Action, Fault, Finding, Hint};
 use waljet_jetstream::JetStreamSink;
 use waljet_job::error::ABORTED;
 use waljet_job::{Exit, Failure, Shutdown, halt};
@@ -81,11 +82,18 @@ async fn checked(config: &RelayOptions, control: SharedControl) -> Result<(), Fa
     for (end, check) in preflight.checks() {
         match &check.finding {
             Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),
-            Finding::Warning { message, hint } => {
-                warn!(target: "waljet_checks", end, check = check.name, found = message, hint, "check warns");
+            Finding::Warning { message, .. } => {
+                warn!(
+                    target: "waljet_checks",
+                    end,
+                    check = check.name,
+                    found = message,
+                    hint = check.advice.as_ref().map(Hint::printed).map(display),
+                    "check warns"
+                );
             }
             Finding::Fault(fault) if fault.action == Action::Retry => {
-                let hint = fault.hint.as_deref();
+                let hint = fault.printed_hint().map(display);
                 warn!(end, check = check.name, code = %fault.code, error = fault.summary(), hint, "waiting until this is fixed");
             }
             // Printed at the end, all together.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tracing::{debug, info, warn};
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Reporter, Shutdown};
 use waljet_pipeline::Part;
 use waljet_pipeline::error::{REFILL, REFILL_REFUSED, SLOT_ACTIVE};
@@ -62,10 +62,15 @@ impl Service<'_> {
             if last_logged.replace(fault.code) == Some(fault.code) {
                 debug!(code = %fault.code, error = fault.summary(), "the refill starts again");
             } else {
-                warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the refill starts again");
+                warn!(
+                    code = %fault.code,
+                    error = fault.summary(),
+                    hint = fault.printed_hint().map(display),
+                    "the refill starts again"
+                );
             }
             let waits_for = Some((fault.code, fault.summary()));
-            views.refills(Refilling { waits_for, hint: fault.hint, ..Refilling::default() });
+            views.refills(Refilling { waits_for, hint: fault.advice, ..Refilling::default() });
             tokio::time::sleep(REFILL_AGAIN).await;
         }
     }
@@ -93,18 +98,20 @@ impl Service<'_> {
     fn refused(&self, obstacle: Obstacle) -> Fault {
         let hint = match obstacle {
             Obstacle::NewStream => {
-                format!(
-                    "if this is the right server, {CatchUp} refills the stream, and all readers continue where they \
-                     were; postgres.on_gap = \"catch-up\" allows that in advance"
+                hint!(
+                    "if this is the right server, {} refills the stream, and all readers continue where they \
+                     were; postgres.on_gap = \"catch-up\" allows that in advance",
+                    CatchUp
                 )
             }
             Obstacle::MissingRows(_) => {
-                format!(
-                    "restore the rows and start the relay again; or {CatchUp} refills the stream without them, and \
-                     a reader that has not passed them stops"
+                hint!(
+                    "restore the rows and start the relay again; or {} refills the stream without them, and \
+                     a reader that has not passed them stops",
+                    CatchUp
                 )
             }
-            _ => format!("{CatchUp} publishes the lost events from the table, with new sequences"),
+            _ => hint!("{} publishes the lost events from the table, with new sequences", CatchUp),
         };
         Fault::new(REFILL_REFUSED, format!("stream {:?} is not refilled: {obstacle}", self.config.stream.stream))
             .hint(hint)
@@ -112,6 +119,6 @@ impl Service<'_> {
 
     fn failed(&self, cause: Fault) -> Fault {
         let fault = Fault::new(REFILL_REFUSED, format!("stream {:?} could not be refilled", self.config.stream.stream));
-        Fault { hint: cause.hint.clone(), ..fault }.cause(cause)
+        fault.with_advice(cause.advice.clone()).cause(cause)
     }
 }

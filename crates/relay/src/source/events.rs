@@ -67,7 +67,7 @@ impl Source for EventSource {
         let stopped = || Fault::new(REPLAY_TABLE, "the replay stopped: reading the events failed");
         match self.task.join_next().await {
             Some(Ok(Ok(()))) => Ok(Frame::Keepalive { wal_end: END }),
-            Some(Ok(Err(fault))) => Err(Fault { hint: fault.hint.clone(), ..stopped() }.cause(fault)),
+            Some(Ok(Err(fault))) => Err(stopped().with_advice(fault.advice.clone()).cause(fault)),
             Some(Err(error)) => Err(stopped().cause(error)),
             None => std::future::pending().await,
         }

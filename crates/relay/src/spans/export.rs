@@ -7,6 +7,7 @@ use prometheus::IntCounter;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::field::display;
 use tracing::{info, warn};
 use waljet_fault::Fault;
 use waljet_pipeline::{Backoff, RetryOptions};
@@ -121,7 +122,7 @@ impl Exporter {
         match (fault, self.last_loss_at) {
             (Some(fault), before) => {
                 if before.is_none() {
-                    let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+                    let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
                     warn!(%code, error, hint, "traces are not exported completely; events are still published");
                 }
                 self.last_loss_at = Some(now);

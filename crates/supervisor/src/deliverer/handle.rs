@@ -8,6 +8,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_deliver::{Prepared, Source, State, Targets};
+use waljet_fault::Hint;
 use waljet_ops::targets::WebhooksStatus;
 use waljet_ops::webhooks::source;
 
@@ -48,12 +49,12 @@ impl DelivererHandle {
         let state = self.observer.current();
         let (reason, code) = match &state {
             Some(State::Delivering) => (None, None),
-            Some(State::Waiting { code, reason }) => (Some(reason.clone()), Some(code.to_string())),
+            Some(State::Waiting { code, reason }) => (Some(Hint::from(reason)), Some(code.to_string())),
             Some(State::Stopped { code, reason, hint }) => {
-                (Some(with_hint(reason, hint.as_deref())), Some(code.to_string()))
+                (Some(with_hint(reason, hint.as_ref())), Some(code.to_string()))
             }
-            Some(State::Standby) => (Some("standby: another deliverer has the lease".to_owned()), None),
-            None => (Some("starting".to_owned()), None),
+            Some(State::Standby) => (Some("standby: another deliverer has the lease".into()), None),
+            None => (Some("starting".into()), None),
         };
         Health {
             dead: (!self.observer.is_alive()).then_some("the deliverer does not respond"),

@@ -32,6 +32,11 @@ pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receive
 
 async fn compare(targets: &Targets, prepared: &Prepared) -> Result<(), Fault> {
     let Some(fault) = targets.other_key(prepared).await? else { return targets.record_key(prepared).await };
-    error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the master key has changed");
+    error!(
+        code = %fault.code,
+        error = fault.summary(),
+        hint = fault.printed_hint().map(display),
+        "the master key has changed"
+    );
     Ok(())
 }

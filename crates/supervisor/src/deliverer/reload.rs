@@ -35,7 +35,12 @@ pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch
                 settings.send_replace(Arc::new(prepared));
             }
             Err(faults) => faults.iter().for_each(|fault| {
-                warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the changed configuration is not used");
+                warn!(
+                    code = %fault.code,
+                    error = fault.summary(),
+                    hint = fault.printed_hint().map(display),
+                    "the changed configuration is not used"
+                );
             }),
         }
     }

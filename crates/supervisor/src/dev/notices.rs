@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_config::Config;
-use waljet_fault::command;
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint};
 use waljet_ops::counted;
 use waljet_ops::trace::{self, Effects, Names, Step, StepState};
 use waljet_postgres::installation::{Installation, Pending};
@@ -96,12 +97,12 @@ impl Watched {
 
 /// Says what is left of earlier events. Tools that reset a project's tables leave schema `waljet` as it is. The ids of
 /// aggregates then begin again, and a new order would wait behind the dead letter of an old one.
-pub(super) async fn leftovers(config: &Config) -> Option<String> {
+pub(super) async fn leftovers(config: &Config) -> Option<Hint> {
     let source = &config.relay.source;
     let pending = Installation::open(&source.connect, source).await.ok()?.pending().await.ok()?;
     let Pending { dead_letters, waiting, timers } = pending;
     (pending != Pending::default()).then(|| {
-        format!(
+        hint!(
             "left from earlier: {}, {} waiting, and {}; if your own tables begin anew, forget these, too: {}",
             counted(dead_letters, "dead letter"),
             counted(waiting, "event"),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 use waljet_config::{Config, Inputs};
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, hint};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_ops::admission::{Applicant, Standing, standing};
 use waljet_ops::consumers::database_name;
@@ -53,7 +54,7 @@ pub fn config_of_dev(inputs: &Inputs) -> Result<Config, Failure> {
         let [first, second, ..] = config.servers.found.as_slice() else { return Ok(config) };
         let what = format!("nothing was changed: waljet dev runs in this folder with {first}, and also with {second}");
         return Err(Failure::usage([
-            halt(DEV, what).hint(format!("name the database: DATABASE_URL=URL {}", command("reset --yes")))
+            halt(DEV, what).hint(hint!("name the database: DATABASE_URL=URL {}", command("reset --yes")))
         ]));
     }
     let given = settings::given(inputs);
@@ -163,7 +164,7 @@ async fn step(reporter: &dyn Reporter, what: &str, done: impl Future<Output = Re
     let mut progress = reporter.begin("reset");
     let show = async {
         loop {
-            progress.waits_for(Some(what.to_owned()));
+            progress.waits_for(Some(what.into()));
             sleep(Duration::from_millis(500)).await;
         }
     };

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_jetstream::Begin;
 use waljet_job::{Exit, Failure, Job, Shutdown, Silent, Trigger};
 use waljet_ops::Redaction;
@@ -139,7 +140,7 @@ impl<'a> Turns<'a> {
 
     async fn greet(&self, standing: &Standing) {
         if standing.is_declared_copy() {
-            self.host.remark(&format!(
+            self.host.advise(&hint!(
                 "this database is a copy: {} shows what is paused, and how to resume it",
                 command("status")
             ));
@@ -149,7 +150,7 @@ impl<'a> Turns<'a> {
     }
 
     async fn tell_of_leftovers(&self) {
-        Box::pin(leftovers(&self.dev.config)).await.iter().for_each(|text| self.host.remark(text));
+        Box::pin(leftovers(&self.dev.config)).await.iter().for_each(|text| self.host.advise(text));
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, hint};
 use waljet_job::halt;
 
 use super::child::{Child, Ending};
@@ -43,7 +43,7 @@ impl NatsServer {
     pub(crate) async fn start(place: &Place, prepare: impl FnOnce(&mut Command)) -> Result<Self, Fault> {
         let Place { port, store, log, ending, code } = place;
         let program = find().ok_or_else(|| {
-            let hint = format!("set {NATS_URL} to a running server with JetStream, or run: {}", install_command());
+            let hint = hint!("set {NATS_URL} to a running server with JetStream, or run: {}", install_command());
             halt(*code, format!("{PROGRAM} is not on PATH")).hint(hint)
         })?;
         let started = timeout(LIMIT, async {

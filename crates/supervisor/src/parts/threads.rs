@@ -29,7 +29,12 @@ impl Threads {
         let work = move || {
             if let Err(Failure { faults, .. }) = runtime.block_on(Box::pin(part(shutdown))) {
                 for fault in faults {
-                    tracing::error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the {name} ends");
+                    tracing::error!(
+                        code = %fault.code,
+                        error = fault.summary(),
+                        hint = fault.printed_hint().map(display),
+                        "the {name} ends"
+                    );
                 }
             }
             drop(running);

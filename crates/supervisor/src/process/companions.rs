@@ -3,6 +3,7 @@
 use serde::Serialize;
 use tokio::sync::watch;
 use waljet_dispatch::{Monitor, Status};
+use waljet_fault::hint;
 use waljet_ops::PartStatus;
 use waljet_ops::error::TWO_SERVERS;
 
@@ -49,7 +50,7 @@ impl CompanionHandles {
             let Some(Health { dead, not_ready, code, .. }) = part else { continue };
             relay.dead = relay.dead.or(dead);
             if let Some(reason) = not_ready.filter(|_| code.is_some() && relay.not_ready.is_none()) {
-                (relay.not_ready, relay.code) = (Some(format!("the {name} beside the relay: {reason}")), code);
+                (relay.not_ready, relay.code) = (Some(hint!("the {name} beside the relay: {}", reason)), code);
             }
         }
         relay
@@ -61,7 +62,7 @@ impl CompanionHandles {
         let needs_workers = || self.deliverer.is_none() || !monitor.status().consumers.is_empty();
         match &self.without_workers {
             Some(reason) if health.not_ready.is_none() && needs_workers() && !dispatcher::may_have_workers(monitor) => {
-                Health { not_ready: Some(reason.clone()), code: Some(TWO_SERVERS.to_string()), ..health }
+                Health { not_ready: Some(reason.into()), code: Some(TWO_SERVERS.to_string()), ..health }
             }
             _ => health,
         }

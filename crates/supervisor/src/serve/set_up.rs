@@ -5,7 +5,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::info;
 use waljet_fault::Remedy::{Init, StartRelay};
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Failure, halt};
 use waljet_ops::admission::{Applicant, admit};
 use waljet_ops::consumers::database_name;
@@ -72,7 +73,7 @@ impl SetUp<'_> {
         }
         database.store_place(&base.place(), base.is_creating.get()).await.map_err(|fault| match fault.action {
             Action::Retry => fault,
-            _ => fault.hint(format!("let the owner of the tables upgrade them: {Init}")),
+            _ => fault.hint(hint!("let the owner of the tables upgrade them: {}", Init)),
         })?;
         base.is_creating.set(false);
         if (is_new || gives_up_slot) && !base.is_given("postgres.source") {
@@ -93,7 +94,7 @@ pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<S
     database.inherit_record().await?;
     if database.record().await?.is_none() {
         let fault = halt(SERVE, format!("waljet serve has never run with {address}"));
-        return Err(fault.hint(format!("check DATABASE_URL; a new installation needs no flag: {StartRelay}")).into());
+        return Err(fault.hint(hint!("check DATABASE_URL; a new installation needs no flag: {}", StartRelay)).into());
     }
     if base.own_nats.is_some() {
         database.note_dump().await?;
@@ -132,7 +133,7 @@ fn report(source: &Source) {
         Source::Slot | Source::Kept { .. } => info!(
             "the outbox is read through a slot, because the server and the role allow one: while waljet does not run, \
              PostgreSQL keeps WAL for it; later starts keep this source; to remove the slot for good: {}",
-            command("slot drop --yes")
+            command("slot drop --yes").printed()
         ),
     }
 }

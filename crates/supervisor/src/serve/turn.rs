@@ -8,7 +8,8 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 use waljet_config::Settings;
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
 use waljet_job::Job;
 use waljet_ops::check::StandbyChecks;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
@@ -151,7 +152,12 @@ impl<'a> ServeTurn<'a> {
                 }
                 Err(fault) => {
                     if logged.replace(fault.code) != Some(fault.code) {
-                        warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "waiting until this is fixed");
+                        warn!(
+                            code = %fault.code,
+                            error = fault.summary(),
+                            hint = fault.printed_hint().map(display),
+                            "waiting until this is fixed"
+                        );
                     }
                     waiting.rules.look_failed();
                     views.show_idle(Idle::from(&fault));
@@ -217,7 +223,12 @@ impl<'a> ServeTurn<'a> {
             _ if waiting.checked.as_ref().map(code) == Some(code(&result)) => {}
             Ok(()) => info!("standing by: another process works with this database"),
             Err(fault) => {
-                error!(code = %fault.code, error = fault.summary(), hint = fault.hint, "this process could not take over");
+                error!(
+                    code = %fault.code,
+                    error = fault.summary(),
+                    hint = fault.printed_hint().map(display),
+                    "this process could not take over"
+                );
             }
         }
         waiting.rules.checked(waiting.since.elapsed(), &result);
@@ -282,7 +293,11 @@ impl<'a> ServeTurn<'a> {
                 () = sleep(RENEW) => {}
                 () = state.has_become_ready(), if self.shows_state.get() => {}
             }
-            let changed = if self.shows_state.get() { state.if_changed() } else { None };
+            let changed = if self.shows_state.get() {
+                self.prepared.config.relay.invocation.printing(|| state.if_changed())
+            } else {
+                None
+            };
             match database.renew_lease(&self.place, changed.as_ref()).await {
                 Ok(true) => changed.into_iter().for_each(|changed| state.note_stored(changed)),
                 Ok(false) => break,
@@ -291,8 +306,13 @@ impl<'a> ServeTurn<'a> {
                 Err(fault) => break warn!(code = %fault.code, error = fault.summary(), "the lease cannot be renewed"),
             }
             if let Ok(Some(timeline)) = database.new_timeline().await {
-                let hint = format!("if this database is a copy, stop waljet serve, and run: {}", command("copy --yes"));
-                warn!(code = %MAY_BE_COPY, timeline, hint, "the database has a new timeline: it has failed over, or was restored");
+                let hint = hint!("if this database is a copy, stop waljet serve, and run: {}", command("copy --yes"));
+                warn!(
+                    code = %MAY_BE_COPY,
+                    timeline,
+                    hint = %hint.printed(),
+                    "the database has a new timeline: it has failed over, or was restored"
+                );
             }
         }
         warn!(

@@ -8,7 +8,7 @@ use waljet_ops::check::{CheckResult, Verdict, check};
 
 use super::run::Part;
 use super::{Global, wait};
-use crate::render::{Style, plain_text, print, table};
+use crate::render::{Style, plain_text, printed, table};
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
@@ -25,8 +25,8 @@ pub(crate) struct Check {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    print(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
-        text(&checks.results, Style::of(&io::stdout())) + &checks.summary
+    global.print(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
+        text(&checks.results, Style::of(&io::stdout())) + &printed(&checks.summary)
     })
 }
 
@@ -34,9 +34,9 @@ pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
 fn text(results: &[CheckResult], style: Style) -> String {
     let row = |CheckResult { end, check, message, verdict, .. }: &CheckResult| {
         let (word, message) = match verdict {
-            Verdict::Ok => ("ok", message.clone()),
-            Verdict::Warning { .. } => ("warn", message.clone()),
-            Verdict::Fault { code, .. } => ("FAULT", format!("{message} [{code}]")),
+            Verdict::Ok => ("ok", printed(message)),
+            Verdict::Warning { .. } => ("warn", printed(message)),
+            Verdict::Fault { code, .. } => ("FAULT", format!("{} [{code}]", message.printed())),
         };
         vec![word.to_owned(), (*end).to_owned(), check.clone(), message]
     };
@@ -49,8 +49,10 @@ fn text(results: &[CheckResult], style: Style) -> String {
             Verdict::Fault { causes, hint, .. } => (style.red(word), &causes[..], hint.as_ref()),
         };
         text.push_str(&format!("{word} {rest}\n"));
-        for (label, remark) in causes.iter().map(|cause| ("cause:", cause)).chain(hint.map(|hint| ("hint:", hint))) {
-            text.push_str(&format!("       {} {}\n", style.bold(label), plain_text(remark)));
+        for (label, remark) in
+            causes.iter().map(|cause| ("cause:", cause.clone())).chain(hint.map(|hint| ("hint:", printed(hint))))
+        {
+            text.push_str(&format!("       {} {}\n", style.bold(label), plain_text(&remark)));
         }
         if let Some(section) = &result.proposal {
             let lines: Vec<String> = section.lines().map(plain_text).collect();

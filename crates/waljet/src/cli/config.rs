@@ -6,7 +6,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::nats_permissions::{self, DEFAULT_INBOX, Permissions};
 
 use super::{Global, load, read_quietly};
-use crate::render::{data, note, print};
+use crate::render::{data, note};
 
 /// Show, check or explain the configuration.
 #[derive(Debug, Subcommand)]
@@ -75,7 +75,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
                 User::Process => nats_permissions::of_process(&read_quietly(global.inputs())?.config, worker_inbox),
                 User::Worker => nats_permissions::of_worker(worker_inbox),
             };
-            return print(permissions, *json, Permissions::server_configuration);
+            return global.print(permissions, *json, Permissions::server_configuration);
         }
     }
     Ok(Exit::Done)

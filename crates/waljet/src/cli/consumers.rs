@@ -14,8 +14,7 @@ use waljet_ops::consumers::{
 use waljet_ops::servers::Access;
 
 use super::{Global, caller, effect, read_quietly, time, wait};
-use crate::progress::Terminal;
-use crate::render::{lines, list_of, print, word};
+use crate::render::{lines, list_of, word};
 
 /// How long `pause` and `resume` wait for the dispatcher. It needs about a second.
 const CONFIRMATION: Duration = Duration::from_secs(10);
@@ -195,25 +194,26 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
     let (config, consumers) = load(global, args.database.as_deref())?;
     match &args.command {
         None | Some(Command::List) if args.database.is_none() => {
-            print(wait(waljet_ops::durable::add_to(wait(consumers.list())?, &config))?, args.json, |all| list(all))
+            global
+                .print(wait(waljet_ops::durable::add_to(wait(consumers.list())?, &config))?, args.json, |all| list(all))
         }
-        None | Some(Command::List) => print(wait(consumers.list())?, args.json, |all| list(all)),
-        Some(Command::Pause(types)) => print(wait(consumers.pause(types.request()))?, args.json, pauses),
-        Some(Command::Resume(types)) => print(wait(consumers.resume(types.request()))?, args.json, pauses),
+        None | Some(Command::List) => global.print(wait(consumers.list())?, args.json, |all| list(all)),
+        Some(Command::Pause(types)) => global.print(wait(consumers.pause(types.request()))?, args.json, pauses),
+        Some(Command::Resume(types)) => global.print(wait(consumers.resume(types.request()))?, args.json, pauses),
         Some(Command::Backfill { consumer: Named { name, yes }, pattern, since }) => {
             let request = BackfillRequest { name, pattern, since: *since };
-            print(wait(consumers.backfill(request, effect(*yes), &Terminal))?, args.json, backfill)
+            global.print(wait(consumers.backfill(request, effect(*yes), &global.terminal()))?, args.json, backfill)
         }
         Some(Command::Rewind { since, before_declaration, consumer: Named { name, yes } }) => {
             let request = RewindRequest { name, since: *since, before_declaration: *before_declaration };
-            print(wait(consumers.rewind(request, effect(*yes), &Terminal))?, args.json, rewind)
+            global.print(wait(consumers.rewind(request, effect(*yes), &global.terminal()))?, args.json, rewind)
         }
         Some(Command::Move { stream, since, consumer: Named { name, yes } }) => {
             let request = MoveRequest { name, stream, since: *since };
-            print(wait(consumers.move_to(request, effect(*yes), &Terminal))?, args.json, move_to)
+            global.print(wait(consumers.move_to(request, effect(*yes), &global.terminal()))?, args.json, move_to)
         }
         Some(Command::Bind { name, role, .. }) => {
-            print(wait(consumers.bind(name, role.as_deref()))?, args.json, |of| {
+            global.print(wait(consumers.bind(name, role.as_deref()))?, args.json, |of| {
                 let role = of
                     .role
                     .as_ref()
@@ -222,30 +222,30 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
             })
         }
         Some(Command::Rename { old, new, yes }) => {
-            print(wait(consumers.rename(old, new, effect(*yes)))?, args.json, |of| {
+            global.print(wait(consumers.rename(old, new, effect(*yes)))?, args.json, |of| {
                 lines([(if of.renamed { "renamed to" } else { "new name" }, of.to.clone()), ("alias", of.from.clone())])
             })
         }
         Some(Command::Remove(Named { name, yes })) => {
-            print(wait(consumers.remove(name, effect(*yes)))?, args.json, removal)
+            global.print(wait(consumers.remove(name, effect(*yes)))?, args.json, removal)
         }
         Some(Command::AcceptGap { replay, restored, consumer: Named { name, yes } }) => {
             let decision = GapDecision { name, replays: replay, was_restored: *restored };
-            print(wait(consumers.accept_gap(decision, effect(*yes)))?, args.json, |of| {
+            global.print(wait(consumers.accept_gap(decision, effect(*yes)))?, args.json, |of| {
                 lines([("consumer", of.name.clone()), (if of.accepted { "accepted" } else { "gap" }, of.gap.clone())])
             })
         }
         Some(Command::Skip { consumer: Named { name, yes }, pattern, tenant, reason }) => {
             let caller = Caller { reason: reason.clone(), ..caller() };
             let request = SkipRequest { name, pattern, tenant: tenant.as_deref(), caller };
-            print(wait(consumers.skip(request, effect(*yes)))?, args.json, |of| {
+            global.print(wait(consumers.skip(request, effect(*yes)))?, args.json, |of| {
                 let events = (if of.skipped { "skipped" } else { "waiting" }, format!("{} events", of.events));
                 let rows = [("consumer", of.name.clone()), ("type", of.pattern.clone())].into_iter();
                 lines(rows.chain(of.tenant.clone().map(|id| ("tenant", id))).chain([events]).chain(timers(of.timers)))
             })
         }
         Some(Command::DropType { consumer: Named { name, yes }, pattern }) => {
-            print(wait(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
+            global.print(wait(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
                 let dropped = (if of.dropped { "dropped" } else { "type" }, of.pattern.clone());
                 let rows = [("consumer", of.name.clone()), dropped, ("other types", of.types.join(", "))];
                 let waiting = of.events.map(|events| ("waiting", format!("{events} events")));

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use waljet_config::{Inputs, typed_database};
-use waljet_fault::command;
 use waljet_job::{Exit, Failure};
 use waljet_ops::copy::{self, Scope, Separation};
 use waljet_ops::served;
@@ -11,7 +10,7 @@ use waljet_supervisor::dev::Dev;
 use waljet_supervisor::serve::Serve;
 
 use super::{Global, consumers, effect, wait};
-use crate::render::{lines, print};
+use crate::render::{command, lines};
 
 /// Say that a database is a copy.
 #[derive(Debug, Args)]
@@ -50,7 +49,7 @@ pub(crate) fn run(global: &Global, args: &Declare) -> Result<Exit, Failure> {
             wait(copy::declare(&config, &scope, effect))
         }
     };
-    print(outcome?, args.json, separation)
+    global.print(outcome?, args.json, separation)
 }
 
 fn separation(of: &Separation) -> String {
@@ -61,7 +60,7 @@ fn separation(of: &Separation) -> String {
     };
     let mut rows = vec![("copy", of.database.clone())];
     for consumer in &of.consumers {
-        rows.push(("consumer", format!("{} {paused}; to resume it: {}", consumer.name, consumer.resume)));
+        rows.push(("consumer", format!("{} {paused}; to resume it: {}", consumer.name, consumer.resume.printed())));
     }
     if let Some(count) = of.targets {
         let resume = format!("to resume one that has no customer's URL: {}", command("targets resume NAME"));

@@ -18,7 +18,7 @@ use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
 use self::arguments::{Discard, EditDeadLetter, List, Retry, Show};
 use super::{Global, consumers, wait};
-use crate::render::{lines, list_of, plain_text, print, word};
+use crate::render::{lines, list_of, plain_text, printed, word};
 
 /// List, show, retry, edit or discard events that cannot be published.
 #[derive(Debug, Args)]
@@ -90,25 +90,25 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                     // Nobody must overlook the failed events of consumers and targets.
                     let problems = overview::problems(&config).await?.report;
                     let failed = problems.iter().filter(|problem| problem.has_events);
-                    listed.remarks.extend(failed.map(ToString::to_string));
+                    listed.remarks.extend(failed.map(overview::Problem::line));
                 }
-                print(listed, args.json, |all| list(all, owner))
+                global.print(listed, args.json, |all| list(all, owner))
             }
             Command::Show(Show { number, payload, save, json }) => {
                 let request = ShowRequest { number: *number, values: *payload, save: save.clone() };
-                print(letters.show(request).await?, *json, details)
+                global.print(letters.show(request).await?, *json, details)
             }
             Command::Retry(Retry { which, reason, who, wait }) => {
                 let decided = letters.decide(Decision::Retry, which.selection()?, who.caller(reason.as_ref())).await?;
                 let pending = decided.report.pending.clone();
-                let exit = print(decided, false, results)?;
+                let exit = global.print(decided, false, results)?;
                 let Some(limit) = wait else { return Ok(exit) };
-                print(letters.wait(pending, *limit).await?, false, results)
+                global.print(letters.wait(pending, *limit).await?, false, results)
             }
-            Command::Edit(args) => print(letters.edit(args.request()).await?, false, result),
+            Command::Edit(args) => global.print(letters.edit(args.request()).await?, false, result),
             Command::Discard(Discard { which, reason, who }) => {
                 let decided = letters.decide(Decision::Discard, which.selection()?, who.caller(Some(reason))).await?;
-                print(decided, false, results)
+                global.print(decided, false, results)
             }
         }
     })
@@ -119,7 +119,7 @@ fn results(decisions: &Decisions) -> String {
 }
 
 fn result(LetterResult { letter, what, .. }: &LetterResult) -> String {
-    format!("{letter}  {}\n", plain_text(what))
+    format!("{letter}  {}\n", plain_text(&printed(what)))
 }
 
 fn list(letters: &[Summary], owner: Owner<'_>) -> String {

@@ -9,9 +9,8 @@ use clap::Args;
 use waljet_admin::Admin;
 use waljet_config::Config;
 use waljet_config::secret::printable_urls;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_job::{Failure, Progress, Reporter};
-use waljet_ops::Redaction;
 use waljet_ops::init::{Step, StepReporter};
 use waljet_ops::tail::Event;
 use waljet_supervisor::dev::{Dev, Host, Notice};
@@ -39,6 +38,7 @@ pub(crate) struct Arguments {
 /// Prints what happens. The parts go on if nobody reads the output.
 #[derive(Debug)]
 struct Console {
+    terminal: Terminal,
     /// Whether standard output belongs to the user's program.
     has_command: bool,
     is_quiet: bool,
@@ -47,12 +47,11 @@ struct Console {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure> {
     let dev = Dev::open_with_port(global.inputs(), args.nats_port)?;
-    let console = Console { has_command: !args.command.is_empty(), is_quiet: args.quiet };
-    let (log, redaction) = (&dev.config.log, Redaction::of(&dev.config));
+    let console = Console { terminal: global.terminal(), has_command: !args.command.is_empty(), is_quiet: args.quiet };
     let started = match (console.is_quiet, console.has_command) {
-        (true, _) => telemetry::start(log),
-        (false, true) => telemetry::start_with_results(log, redaction, Results::ToStderr),
-        (false, false) => telemetry::start_with_results(log, redaction, Results::ToStdout),
+        (true, _) => telemetry::start(&dev.config),
+        (false, true) => telemetry::start_with_results(&dev.config, Results::ToStderr),
+        (false, false) => telemetry::start_with_results(&dev.config, Results::ToStdout),
     };
     started.map_err(|fault| Failure::usage([fault]))?;
     until_stopped(async |shutdown| dev.run(&args.command, shutdown, &console).await).map(ExitCode::from)
@@ -70,17 +69,17 @@ impl Console {
 
 impl Reporter for Console {
     fn begin(&self, step: &'static str) -> Box<dyn Progress> {
-        Terminal.begin(step)
+        self.terminal.begin(step)
     }
 
-    fn remark(&self, text: &str) {
-        Terminal.remark(text);
+    fn advise(&self, text: &Hint) {
+        self.terminal.advise(text);
     }
 }
 
 impl StepReporter for Console {
     fn step(&self, step: Step<'_>) {
-        self.line(&step.to_string());
+        self.line(&self.terminal.0.printing(|| step.to_string()));
     }
 }
 
@@ -120,7 +119,8 @@ impl Host for Console {
         let line = match waits_at {
             None => format!("unwanted {event}  no worker has declared this type, and no target takes it"),
             Some(step) => {
-                let hint = step.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+                let hint =
+                    step.hint.as_ref().map(|hint| format!("; {}", hint.text(&self.terminal.0))).unwrap_or_default();
                 format!("waits    {}  {event}  {}{hint}", step.name, step.what)
             }
         };

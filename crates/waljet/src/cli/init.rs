@@ -9,7 +9,6 @@ use waljet_ops::init::{self, InitRequest, Roles};
 
 use super::run::Part;
 use super::{Global, read_quietly, until_stopped, wait};
-use crate::progress::Terminal;
 use crate::render::{note, verbatim};
 
 /// Create what is missing.
@@ -83,14 +82,16 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,
         (true, false) => {
-            wait(init::warn_of_subscribers(&config.relay.source.connect, None, &Terminal))?;
-            wait(init::webhooks(&config, &request.roles, &Terminal))
-                .map(|()| note(&format!("next: {StartDeliverer}")))?;
+            wait(init::warn_of_subscribers(&config.relay.source.connect, None, &global.terminal()))?;
+            wait(init::webhooks(&config, &request.roles, &global.terminal()))
+                .map(|()| note(&format!("next: {}", global.invocation().remedy(StartDeliverer))))?;
         }
-        (false, false) => wait(init::init(&config, &request, &Terminal))?,
+        (false, false) => wait(init::init(&config, &request, &global.terminal()))?,
     }
     if backfill {
-        return until_stopped(async |shutdown| init::backfill(&config.relay, &request, shutdown, &Terminal).await);
+        return until_stopped(async |shutdown| {
+            init::backfill(&config.relay, &request, shutdown, &global.terminal()).await
+        });
     }
     Ok(Exit::Done)
 }
@@ -116,7 +117,7 @@ fn consumer(global: &Global, args: &Init, roles: &Roles) -> Result<(), Failure> 
     };
     wait(async {
         database.use_common_connection();
-        init::warn_of_subscribers(&database, None, &Terminal).await?;
-        init::consumer(&database, roles, &Terminal).await
+        init::warn_of_subscribers(&database, None, &global.terminal()).await?;
+        init::consumer(&database, roles, &global.terminal()).await
     })
 }

@@ -131,6 +131,15 @@ fn what_does_not_exist_is_found() {
     assert_eq!(literals(code), ["a \"b\" c", "raw \"x\"", "two lines"]);
 }
 
+/// `Remedy` implements `Display` for libraries. In a format string, it would be written without the user's flags.
+#[test]
+fn no_remedy_is_written_before_its_hint_is_printed() {
+    let remedies = ["{Init}", "{Grant}", "{CatchUp}", "{Accept", "{Replace", "{Start"];
+    let mut early = texts();
+    early.retain(|(_, text)| remedies.iter().any(|remedy| text.contains(remedy)));
+    assert!(early.is_empty(), "pass the remedy as an argument of hint!: {early:#?}");
+}
+
 /// Returns all literals of the sources before their tests, and all pages, each with where it is from.
 fn texts() -> Vec<(String, String)> {
     let mut texts = Vec::new();

@@ -11,8 +11,7 @@ use waljet_pipeline::locate::Bound;
 use waljet_relay::replay::{From, ReplayRequest};
 
 use super::{Global, time, until_stopped};
-use crate::progress::Terminal;
-use crate::render::{data, lines, print, word};
+use crate::render::{data, lines, printed, word};
 
 /// Publish events of a range once more, as copies.
 #[derive(Debug, Args)]
@@ -107,22 +106,24 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         run: args.run.clone(),
         publish: args.yes,
     };
+    let terminal = global.terminal();
     until_stopped(async |mut shutdown| {
         let replay = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Exit::Failed),
-            replay = replay::prepare(&config.relay, asked, &Terminal) => replay?,
+            replay = replay::prepare(&config.relay, asked, &terminal) => replay?,
         };
         if !args.yes || replay.plan.events == 0 {
             // Without --run, the real replay gets another name.
             let unnamed = if args.yes { "none" } else { "gets its name with --yes" };
-            return print(replay.dry_run(), args.json, |plan| text(plan, args.run.as_deref().unwrap_or(unnamed)));
+            return global
+                .print(replay.dry_run(), args.json, |plan| text(plan, args.run.as_deref().unwrap_or(unnamed)));
         }
         // A person reads the plan while it is carried out.
         if !args.json {
-            data(&text(&replay.plan, &replay.plan.run))?;
+            data(&global.invocation().printing(|| text(&replay.plan, &replay.plan.run)))?;
         }
-        print(replay.publish(&mut shutdown, &Terminal).await?, args.json, |_| String::new())
+        global.print(replay.publish(&mut shutdown, &terminal).await?, args.json, |_| String::new())
     })
 }
 
@@ -147,7 +148,7 @@ fn text(plan: &Plan, run: &str) -> String {
     if plan.refused > 0 {
         rows.push(("left out", format!("{} rows that can never be published", plan.refused)));
     }
-    rows.extend(plan.omissions().into_iter().map(|what| ("not included", what)));
+    rows.extend(plan.omissions().iter().map(|what| ("not included", printed(what))));
     rows.push(("to", format!("stream {}, subjects {}", plan.stream, plan.subjects)));
     rows.push(("rate", plan.rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} events a second"))));
     lines(rows)

@@ -5,8 +5,7 @@ use waljet_job::{Exit, Failure};
 use waljet_supervisor::dev::{self, Reset};
 
 use super::{Global, effect, wait};
-use crate::progress::Terminal;
-use crate::render::{lines, print};
+use crate::render::lines;
 
 /// Forget all events.
 #[derive(Debug, Args)]
@@ -22,7 +21,7 @@ pub(crate) struct Arguments {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
     let config = dev::config_of_dev(&global.inputs())?;
-    print(wait(dev::reset(&config, effect(args.yes), &Terminal))?, args.json, text)
+    global.print(wait(dev::reset(&config, effect(args.yes), &global.terminal()))?, args.json, text)
 }
 
 fn text(reset: &Reset) -> String {

@@ -6,7 +6,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::retention::{TableCleanUp, clean_up_once};
 
 use super::{Global, effect, wait};
-use crate::render::{print, table_of};
+use crate::render::table_of;
 
 /// Show what the clean-up of the outbox would remove, or do it once.
 #[derive(Debug, Args)]
@@ -22,7 +22,7 @@ pub(crate) struct Retention {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
     let relay = global.load_quietly()?.relay;
-    print(wait(clean_up_once(&relay, effect(args.yes)))?, args.json, |tables| text(relay.retention, tables))
+    global.print(wait(clean_up_once(&relay, effect(args.yes)))?, args.json, |tables| text(relay.retention, tables))
 }
 
 fn text(retention: waljet_relay::Retention, tables: &[TableCleanUp]) -> String {

@@ -5,7 +5,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::route::sample;
 
 use super::{Global, wait};
-use crate::render::{print, table_of, word};
+use crate::render::{table_of, word};
 
 /// Show which subjects the last events would get, and which stream takes each.
 #[derive(Debug, Args)]
@@ -21,7 +21,7 @@ pub(crate) struct RouteSample {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &RouteSample) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    print(wait(sample(&config.relay, args.sample))?, args.json, |events| {
+    global.print(wait(sample(&config.relay, args.sample))?, args.json, |events| {
         table_of(["event", "type", "outcome", "subject", "stream", ""], events, |of| {
             let (event_type, subject) =
                 of.message.as_ref().map(|message| (&message.event_type, &message.subject)).unzip();

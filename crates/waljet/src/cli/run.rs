@@ -98,7 +98,7 @@ pub(super) fn process<T: Default>(
 ) -> Result<T, Failure> {
     let mut choice = Choice::preliminary(global.inputs(), load)?;
     let log = choice.config.log.clone();
-    telemetry::start(&log).map_err(|fault| Failure::usage([fault]))?;
+    telemetry::start(&choice.config).map_err(|fault| Failure::usage([fault]))?;
     let mut result = with_signals(global.repeated_sigterm, async |mut shutdown| {
         tokio::select! {
             settled = servers::settle(&mut choice, load, role, &Log) => settled?,
@@ -121,7 +121,12 @@ pub(super) fn process<T: Default>(
         && telemetry::is_for_machines(&log)
     {
         for fault in &failure.faults {
-            error!(code = %fault.code, error = fault.summary(), hint = fault.hint.as_deref(), "the {name} ends");
+            error!(
+                code = %fault.code,
+                error = fault.summary(),
+                hint = fault.printed_hint().map(display),
+                "the {name} ends"
+            );
         }
     }
     result

@@ -8,7 +8,7 @@ use waljet_ops::seek::{Landmark, Place, Placement, SeekRequest, seek};
 use waljet_pipeline::locate::Bound;
 
 use super::{Global, effect, time, wait};
-use crate::render::{lines, print, word};
+use crate::render::{command, lines, word};
 
 /// Find the first event at or after an LSN or a time, or an event by its id.
 #[derive(Debug, Args)]
@@ -55,7 +55,7 @@ pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let target = args.event.clone().map_or(Landmark::Commit(commit), Landmark::Event);
     let (consumer, subject) = (args.consumer.clone(), args.subject.clone());
     let request = SeekRequest { target, consumer, subject, effect: effect(args.yes) };
-    print(wait(seek(&config.relay, request))?, args.json, text)
+    global.print(wait(seek(&config.relay, request))?, args.json, text)
 }
 
 fn text(place: &Place) -> String {
@@ -76,7 +76,7 @@ fn text(place: &Place) -> String {
         ("messages", format!("{} from there on", place.messages)),
     ];
     let evicted = place.evicted_before.map(|first| {
-        let replay = waljet_fault::command("replay --since TIME");
+        let replay = command("replay --since TIME");
         ("attention", format!("the built-in store begins at sequence {first}; for earlier events: {replay}"))
     });
     lines(rows.into_iter().chain(consumer).chain(evicted))

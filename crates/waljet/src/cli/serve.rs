@@ -18,7 +18,7 @@ use waljet_supervisor::serve::{Request, Serve};
 
 use super::run::{self, Kind};
 use super::{Global, wait};
-use crate::progress::{Log, Terminal};
+use crate::progress::Log;
 use crate::render::data;
 
 /// Run in production.
@@ -39,7 +39,7 @@ pub(crate) struct Arguments {
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure> {
     if args.is_original {
         let mut choice = Choice::preliminary(global.inputs(), &load)?;
-        wait(choice.settle(Access::Writes, &load, &Terminal))?;
+        wait(choice.settle(Access::Writes, &load, &global.terminal()))?;
         let serve = Serve::open(choice.inputs)?;
         return data(&format!("{}\n", wait(serve.confirm_original())?)).map(|()| ExitCode::SUCCESS);
     }

@@ -10,7 +10,7 @@ use waljet_ops::slot::{self, Growth, Slots};
 use waljet_postgres::{Failover, SlotState, WalHolder};
 
 use super::{Global, duration, effect, wait};
-use crate::render::{plain_text, print, table, table_of, word};
+use crate::render::{plain_text, table, table_of, word};
 
 /// Show, create, drop or advance the replication slot.
 #[derive(Debug, Subcommand)]
@@ -65,16 +65,16 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     let relay = &global.load_quietly()?.relay;
     let (change, json) = match *command {
         Command::Show { sample, all, json } => {
-            return print(wait(slot::show(relay, all, sample))?, json, slots);
+            return global.print(wait(slot::show(relay, all, sample))?, json, slots);
         }
         Command::Create { failover, json } => {
             let created = slot::create(relay, if failover { Failover::On } else { Failover::Off });
-            return print(wait(created)?, json, one_slot);
+            return global.print(wait(created)?, json, one_slot);
         }
         Command::Drop { yes, json } => (slot::drop(relay, effect(yes)), json),
         Command::Advance { to, yes, json } => (slot::advance(relay, to, effect(yes)), json),
     };
-    print(wait(change)?, json, |before| one_slot(&before.state))
+    global.print(wait(change)?, json, |before| one_slot(&before.state))
 }
 
 fn one_slot(state: &SlotState) -> String {

@@ -13,7 +13,7 @@ use waljet_ops::status;
 
 use self::text::text;
 use super::{Global, read_quietly, until_stopped, wait};
-use crate::render::{Style, print};
+use crate::render::Style;
 
 /// Show what the relay is doing.
 #[derive(Debug, Args)]
@@ -60,8 +60,9 @@ pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
         Some(Probe::Standby) => format!("/readyz?{}", status::STANDBY_TOO),
         None if args.watch => return until_stopped(async |shutdown| watch::watch(&config, args, shutdown).await),
         None => {
-            return print(wait(status::status(&config))?, args.json, |status| text(status, Style::of(&io::stdout())));
+            return global
+                .print(wait(status::status(&config))?, args.json, |status| text(status, Style::of(&io::stdout())));
         }
     };
-    print(wait(status::probe(&config, path))?, false, |answer| waljet_fault::plain_output(answer).into_owned())
+    global.print(wait(status::probe(&config, path))?, false, |answer| waljet_fault::plain_output(answer).into_owned())
 }

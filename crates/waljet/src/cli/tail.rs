@@ -12,7 +12,6 @@ use waljet_ops::Redaction;
 use waljet_ops::tail::{Event, TailRequest, tail};
 
 use super::{Global, time, until_stopped};
-use crate::progress::Terminal;
 use crate::render::{data, note, plain_text};
 
 /// How many characters of a payload are shown; `--json` has all of it.
@@ -70,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
         note(&format!("following stream {:?}; press Ctrl-C to stop", config.relay.stream.stream));
     }
     let mut print = |event: &Event| data(&if args.json { format!("{}\n", json!(event)) } else { line(event) });
-    until_stopped(async |shutdown| tail(&config.relay, request, shutdown, &Terminal, &mut print).await)?;
+    until_stopped(async |shutdown| tail(&config.relay, request, shutdown, &global.terminal(), &mut print).await)?;
     Ok(Exit::Done)
 }
 

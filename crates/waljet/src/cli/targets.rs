@@ -14,7 +14,7 @@ use waljet_ops::targets::{
 };
 
 use super::{Global, caller, effect, time, wait};
-use crate::render::{lines, list_of, plain_text, print, table_of, word};
+use crate::render::{lines, list_of, plain_text, table_of, word};
 
 /// Lists targets, unless a command follows.
 #[derive(Debug, Args)]
@@ -133,36 +133,40 @@ pub(crate) fn run(global: &Global, args: &Targets) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let (targets, json) = (targets::Targets::new(&config), args.json);
     match args.command.as_ref().unwrap_or(&Command::List) {
-        Command::List => print(wait(targets.list())?, json, |all| list(all)),
-        Command::Show { target, limit } => print(wait(targets.show(&target.name, *limit))?, json, details),
+        Command::List => global.print(wait(targets.list())?, json, |all| list(all)),
+        Command::Show { target, limit } => global.print(wait(targets.show(&target.name, *limit))?, json, details),
         Command::Secret { target, rotate } => {
             let secret = if *rotate { targets.rotate(&target.name) } else { targets.secret(&target.name) };
-            print(wait(secret)?, json, |of| format!("{}\n", of.secret))
+            global.print(wait(secret)?, json, |of| format!("{}\n", of.secret))
         }
-        Command::Test(target) => print(wait(targets.test(&target.name))?, json, attempt),
-        Command::Pause(target) => print(wait(targets.pause(&target.name))?, json, pause),
-        Command::Resume(target) => print(wait(targets.resume(&target.name))?, json, pause),
+        Command::Test(target) => global.print(wait(targets.test(&target.name))?, json, attempt),
+        Command::Pause(target) => global.print(wait(targets.pause(&target.name))?, json, pause),
+        Command::Resume(target) => global.print(wait(targets.resume(&target.name))?, json, pause),
         Command::Attempts { target, event, limit, cursor } => {
             let query = AttemptQuery { event: event.clone(), limit: *limit, cursor: *cursor };
-            print(wait(targets.attempts(&target.name, query))?, json, |page| attempt_table(&page.attempts))
+            global.print(wait(targets.attempts(&target.name, query))?, json, |page| attempt_table(&page.attempts))
         }
         Command::Credentials { target, from } => {
             let new = read_credentials(from.as_deref()).map_err(|fault| Failure::usage([fault]))?;
-            print(wait(targets.set_credentials(&target.name, &new))?, json, credentials)
+            global.print(wait(targets.set_credentials(&target.name, &new))?, json, credentials)
         }
         Command::Resend { target, since: Some(since), .. } => {
-            print(wait(targets.resend(&target.name, *since))?, json, resend)
+            global.print(wait(targets.resend(&target.name, *since))?, json, resend)
         }
         Command::Resend { target, event: Some(id), .. } => {
-            print(wait(targets.resend_event(&target.name, id, caller()))?, json, |of| {
+            global.print(wait(targets.resend_event(&target.name, id, caller()))?, json, |of| {
                 format!("{} gets event {} again\n", plain_text(&of.name), plain_text(&of.event_id))
             })
         }
-        Command::Resend { target, .. } => print(wait(targets.resend_dead(&target.name, caller()))?, json, |of| {
-            format!("{} gets its {} dead letters again\n", plain_text(&of.name), of.dead_letters)
-        }),
-        Command::AcceptKey { yes } => print(wait(targets.accept_key(effect(*yes)))?, json, key_acceptance),
-        Command::Remove { target, yes } => print(wait(targets.remove(&target.name, effect(*yes)))?, json, removal),
+        Command::Resend { target, .. } => {
+            global.print(wait(targets.resend_dead(&target.name, caller()))?, json, |of| {
+                format!("{} gets its {} dead letters again\n", plain_text(&of.name), of.dead_letters)
+            })
+        }
+        Command::AcceptKey { yes } => global.print(wait(targets.accept_key(effect(*yes)))?, json, key_acceptance),
+        Command::Remove { target, yes } => {
+            global.print(wait(targets.remove(&target.name, effect(*yes)))?, json, removal)
+        }
     }
 }
 

@@ -8,8 +8,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::Outcome;
 
 use super::{Global, consumers, until_stopped};
-use crate::progress::Terminal;
-use crate::render::{lines, print};
+use crate::render::lines;
 
 /// Test a consumer or a worker.
 #[derive(Debug, Args)]
@@ -87,9 +86,10 @@ pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure>
         replicas,
         seed,
     };
-    let report = until_stopped(async |shutdown| test_consumer(&config.relay, &request, &Terminal, shutdown).await)?;
+    let report =
+        until_stopped(async |shutdown| test_consumer(&config.relay, &request, &global.terminal(), shutdown).await)?;
     let has_failed = !report.passed;
-    print(Outcome::of(report).shows_fault(has_failed), args.json, text)
+    global.print(Outcome::of(report).shows_fault(has_failed), args.json, text)
 }
 
 fn text(report: &Report) -> String {

@@ -5,7 +5,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::timers::{self, Filter, Listed, Listing};
 
 use super::{Global, wait};
-use crate::render::{lines, print, table_of, word};
+use crate::render::{lines, table_of, word};
 
 /// Read or change the timers.
 #[derive(Debug, Subcommand)]
@@ -52,11 +52,12 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
         Command::List { pattern, aggregate, tenant, repeating, due, limit, json } => {
             let (pattern, aggregate, tenant) = (pattern.as_deref(), aggregate.as_deref(), tenant.as_deref());
             let filter = Filter { pattern, aggregate, tenant, repeating: *repeating, due: *due };
-            print(wait(timers::list(&config, filter, *limit as usize))?, *json, listing)
+            global.print(wait(timers::list(&config, filter, *limit as usize))?, *json, listing)
         }
         Command::Resume { pattern, json } => {
             let resumed = wait(timers::resume(&config.relay, pattern.as_deref()))?;
-            print(resumed, *json, |of| lines([("type", of.pattern.clone()), ("resumed", of.resumed.to_string())]))
+            global
+                .print(resumed, *json, |of| lines([("type", of.pattern.clone()), ("resumed", of.resumed.to_string())]))
         }
     }
 }

@@ -10,8 +10,6 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::trace::{SearchRequest, SearchResult, Wanted, look_up};
 
 use super::{Global, time, wait};
-use crate::progress::Terminal;
-use crate::render::print;
 
 /// The most events that one call lists.
 const LISTED: usize = 1000;
@@ -51,7 +49,7 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
     };
     let patience = if args.since.is_some() { Duration::MAX } else { PATIENCE };
     let request = SearchRequest { wanted, since: args.since, before: args.before, limit: LISTED, patience };
-    print(wait(look_up(&config, &request, &Terminal))?, args.json, |found| match found {
+    global.print(wait(look_up(&config, &request, &global.terminal()))?, args.json, |found| match found {
         SearchResult::Event(trace) => text::of_event(trace),
         SearchResult::Aggregate(listing) => text::of_aggregate(request.wanted.aggregate().unwrap_or_default(), listing),
     })

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_job::{Exit, Failure, halt, now};
 use waljet_ops::Outcome;
 use waljet_verify::dump::Dump;
@@ -15,8 +16,7 @@ use waljet_verify::run::{Against, Options, verify};
 use waljet_verify::schemas::Schemas;
 
 use super::{Global, duration, time};
-use crate::progress::Terminal;
-use crate::render::{lines, print, table_of, word};
+use crate::render::{lines, table_of, word};
 
 /// Compare the outbox tables with the stream.
 #[derive(Debug, Args)]
@@ -54,13 +54,14 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     let usage = |fault| Failure::usage([fault]);
     if since >= Some(until.unwrap_or_else(now)) {
         let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until 1h");
-        return Err(usage(fault.hint(format!("for example: {}", command("verify --since 24h --until 1h")))));
+        return Err(usage(fault.hint(hint!("for example: {}", command("verify --since 24h --until 1h")))));
     }
     let against = against(args.against.as_deref(), &config.relay.stream.stream).map_err(usage)?;
     let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;
     let options = Options { since, until, wait, max_lag, limit };
-    let report = super::wait(verify(&config.relay, against, schemas, options, &Terminal))?;
-    print(Outcome::of(report.json()).shows_fault(!report.is_ok()), args.json, |_| text(&report))
+    let report = super::wait(verify(&config.relay, against, schemas, options, &global.terminal()))?;
+    let json = global.invocation().printing(|| report.json());
+    global.print(Outcome::of(json).shows_fault(!report.is_ok()), args.json, |_| text(&report))
 }
 
 fn against(typed: Option<&str>, own: &str) -> Result<Against, Fault> {
@@ -89,5 +90,5 @@ fn text(report: &Report) -> String {
     if let more @ 1.. = report.differences() - listed.len() as u64 {
         text.push_str(&format!("{more} more are not listed; --limit sets how many are\n"));
     }
-    report.hints().fold(text, |text, hint| format!("{text}hint: {hint}\n"))
+    report.hints().fold(text, |text, hint| format!("{text}hint: {}\n", hint.printed()))
 }

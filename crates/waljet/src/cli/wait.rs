@@ -7,8 +7,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::wait::{self, Request, Waited};
 
 use super::{Global, duration};
-use crate::progress::Terminal;
-use crate::render::{plain_text, print};
+use crate::render::plain_text;
 
 /// Wait for the effects of all events.
 #[derive(Debug, Args)]
@@ -28,7 +27,7 @@ pub(crate) struct Arguments {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
     let (config, request) = (global.load_quietly()?, Request { timeout: args.timeout, follows: !args.no_follow });
-    print(super::wait(wait::wait(&config, request, &Terminal))?, args.json, text)
+    global.print(super::wait(wait::wait(&config, request, &global.terminal()))?, args.json, text)
 }
 
 fn text(waited: &Waited) -> String {
@@ -37,7 +36,7 @@ fn text(waited: &Waited) -> String {
     }
     let mut lines = Vec::new();
     for unfinished in &waited.unfinished {
-        lines.push(unfinished.to_string());
+        lines.push(unfinished.line().printed().to_string());
         lines.extend(unfinished.failed.lines().map(|line| format!("  {line}")));
     }
     lines.iter().map(|line| plain_text(line) + "\n").collect()

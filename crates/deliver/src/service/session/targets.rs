@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_operand};
 
 use super::Session;
 use crate::error::SETTINGS;
@@ -88,11 +89,16 @@ impl Session {
 
     fn warn_of_unknown_targets(&self) {
         for TargetRow { name, .. } in self.registry.rows().filter(|row| row.options.url.is_none()) {
-            let hint = format!(
+            let hint = hint!(
                 "add it again, or drop its events: {}",
                 command(format!("targets remove {}", shell_operand(name)))
             );
-            tracing::warn!(code = %SETTINGS, name, hint, "a target is not in [[targets]] any more; its events wait");
+            tracing::warn!(
+                code = %SETTINGS,
+                name,
+                hint = %hint.printed(),
+                "a target is not in [[targets]] any more; its events wait"
+            );
         }
     }
 }

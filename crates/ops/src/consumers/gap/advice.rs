@@ -3,7 +3,8 @@
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint, shell_operand, shell_option};
 use waljet_job::now;
 
 use super::loss::{Comparison, Damage, Loss, Outbox};
@@ -81,15 +82,17 @@ impl Advice<'_> {
     }
 
     /// Says what an operator can do who has not decided yet. Only commands that are right have lines of their own.
-    pub(super) fn choices(&self) -> Vec<String> {
+    pub(super) fn choices(&self) -> Vec<Hint> {
         let name = shell_operand(self.name);
         let run = format!("gap{}", self.position);
         let accept = command(format!("consumers accept-gap --yes {name}"));
-        let fill = [self.replay(&run), command(format!("consumers accept-gap --replay {run} --yes {name}"))];
+        let [replay, accept_copies] =
+            [self.replay(&run), command(format!("consumers accept-gap --replay {run} --yes {name}"))];
         let choice = match (&self.loss.outbox, self.loss.damage) {
-            (Outbox::RelayHasGap, _) => format!(
-                "the relay has a gap of its own. First let it store the lost events again, with {CatchUp}. When its \
-                 log says \"caught up\", repeat this command"
+            (Outbox::RelayHasGap, _) => hint!(
+                "the relay has a gap of its own. First let it store the lost events again, with {}. When its \
+                 log says \"caught up\", repeat this command",
+                CatchUp
             ),
             (Outbox::Compared(Comparison { lost: 0, .. }), _) => {
                 let why = if self.cannot_be_filled() {
@@ -97,41 +100,45 @@ impl Advice<'_> {
                 } else {
                     "the stream has all events of the outbox again"
                 };
-                format!("{why}, so a replay would only repeat events. To continue:\n  {accept}")
+                hint!("{why}, so a replay would only repeat events. To continue:\n  {}", accept)
             }
-            (Outbox::Compared(Comparison { lost, .. }), _) => format!(
+            (Outbox::Compared(Comparison { lost, .. }), _) => hint!(
                 "the outbox has the rows of {} that the stream lacks. With their copies, the consumer {}. To fill the \
-                 gap:\n  {}",
+                 gap:\n  {}\n  {}",
                 events(*lost),
                 self.cost_with_replay().text(),
-                fill.join("\n  ")
+                replay,
+                accept_copies
             ),
-            (Outbox::Unknown(_), Some(Damage::Removed(_))) => format!(
+            (Outbox::Unknown(_), Some(Damage::Removed(_))) => hint!(
                 "to fill the gap with the rows that clean-up has left (choose an earlier time if the relay was over a \
-                 minute behind):\n  {}",
-                fill.join("\n  ")
+                 minute behind):\n  {}\n  {}",
+                replay,
+                accept_copies
             ),
-            (Outbox::Unknown(_), _) => format!(
-                "if a catch-up has stored the lost events again, a replay would repeat them: continue with {accept}. \
-                 Otherwise, fill the gap with {}",
-                fill.join(", and then ")
+            (Outbox::Unknown(_), _) => hint!(
+                "if a catch-up has stored the lost events again, a replay would repeat them: continue with {}. \
+                 Otherwise, fill the gap with {}, and then {}",
+                accept,
+                replay,
+                accept_copies
             ),
         };
-        self.doubt().into_iter().chain([choice]).collect()
+        self.doubt().map(Hint::from).into_iter().chain([choice]).collect()
     }
 
     /// Says whether the stream has the copies that an operator has named.
-    pub(super) fn check_of(&self, replays: &[String]) -> Vec<String> {
-        let mut remarks = Vec::from_iter(self.doubt());
+    pub(super) fn check_of(&self, replays: &[String]) -> Vec<Hint> {
+        let mut remarks = Vec::from_iter(self.doubt().map(Hint::from));
         match self.comparison() {
             Some(Comparison { without_copy: 0, lost, only_copied, .. }) => {
-                remarks.push(format!("the stream has the copies of {} that it had lost", events(lost + only_copied)));
+                remarks.push(hint!("the stream has the copies of {} that it had lost", events(lost + only_copied)));
                 return remarks;
             }
-            Some(rows) => remarks.push(format!("the gap is not filled yet: no copy of {}", events(rows.without_copy))),
+            Some(rows) => remarks.push(hint!("the gap is not filled yet: no copy of {}", events(rows.without_copy))),
             None => {}
         }
-        let later = |run: &String| format!("copies of run {run:?} also count if they come later: {}", self.replay(run));
+        let later = |run: &String| hint!("copies of run {run:?} also count if they come later: {}", self.replay(run));
         remarks.extend(replays.iter().map(later));
         remarks
     }
@@ -155,7 +162,7 @@ impl Advice<'_> {
     }
 
     /// Returns the command that publishes the lost events, and as few others as possible.
-    fn replay(&self, run: &str) -> String {
+    fn replay(&self, run: &str) -> Hint {
         let text = |time| commit_time(time).unwrap_or_default();
         let run = shell_option("--run", run);
         match self.comparison().and_then(|rows| rows.span) {
@@ -186,7 +193,7 @@ mod tests {
     }
 
     fn commands(advice: &Advice<'_>) -> usize {
-        advice.choices().join("\n").matches("\n  waljet ").count()
+        advice.choices().iter().map(|choice| choice.plain().matches("\n  waljet ").count()).sum()
     }
 
     #[test]
@@ -202,7 +209,7 @@ mod tests {
         let rows = Comparison { lost: 4, needless: 1, may_be_cleaned_up: true, ..Comparison::default() };
         let advice = advice(WENT_BACK, Outbox::Compared(rows));
         assert_eq!(advice.cost_with_replay(), Cost { missed: None, repeated: Some(3) });
-        assert!(advice.cannot_be_filled() && advice.choices()[0].contains("clean-up"));
+        assert!(advice.cannot_be_filled() && advice.choices()[0].plain().contains("clean-up"));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use waljet_dispatch::backfill::backfill_command;
 use waljet_dispatch::store::DeclaredType;
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::DurableConsumer;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
@@ -130,17 +130,19 @@ impl Consumer {
     }
 
     /// Says why it does not want an event, if it does not.
-    fn mismatch(&self, FoundMessage { position, event }: &FoundMessage) -> Option<String> {
+    fn mismatch(&self, FoundMessage { position, event }: &FoundMessage) -> Option<Hint> {
         let subjects = &self.state.subjects;
         if !subjects.is_empty() && !subjects.iter().any(|subject| covers(subject, event.subject())) {
-            return Some(only("reads", subjects));
+            return Some(only("reads", subjects).into());
         }
         let (types, full_type) = (self.types.as_ref()?, event.full_type());
         let matching = types.iter().filter(|declared| matches_pattern(&declared.pattern, &full_type));
         match matching.min_by_key(|declared| declared.since) {
-            None => Some(only("takes", &types.iter().map(|declared| declared.pattern.clone()).collect::<Vec<_>>())),
+            None => {
+                Some(only("takes", &types.iter().map(|declared| declared.pattern.clone()).collect::<Vec<_>>()).into())
+            }
             Some(declared @ DeclaredType { pattern, .. }) if !declared.applies_to(event, position.stored_at) => {
-                Some(format!(
+                Some(hint!(
                     "its workers declared {pattern} only after the event; to get earlier ones: {}",
                     backfill_command(&self.state.name, pattern, "")
                 ))

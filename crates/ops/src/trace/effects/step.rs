@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 use waljet_event::headers;
-use waljet_fault::{command, shell_operand, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, shell_operand, shell_option};
 use waljet_pipeline::dead_letter::HistoryEntry;
 use waljet_postgres::consumers::OpenRow;
 
@@ -22,7 +23,7 @@ pub struct Step {
     /// The same for a person, with the reason.
     pub what: String,
     /// A command that helps.
-    pub hint: Option<String>,
+    pub hint: Option<Hint>,
     /// How often the event was tried, if that is known.
     pub attempts: Option<u32>,
     /// The number with which the failed event is retried or discarded.
@@ -55,7 +56,7 @@ pub enum StepState {
 #[derive(Clone)]
 pub(super) struct Obstacle {
     pub(super) what: String,
-    pub(super) hint: Option<String>,
+    pub(super) hint: Option<Hint>,
     /// As in a [`Step`].
     pub(super) resume: Option<String>,
 }
@@ -68,7 +69,7 @@ impl Obstacle {
 
 impl From<Problem> for Obstacle {
     fn from(Problem { what, hint, .. }: Problem) -> Self {
-        Self { what, hint, resume: None }
+        Self { what: what.plain(), hint, resume: None }
     }
 }
 
@@ -184,7 +185,10 @@ mod tests {
         let failed = step("no such order");
         assert_eq!((failed.state, failed.attempts, failed.letter), (StepState::Retry, Some(2), Some(7)));
         assert_eq!(failed.what, "attempt 2 failed: no such order; again at 2000-01-01T00:00:00.000000Z");
-        assert_eq!(failed.hint.as_deref(), Some("waljet dead-letters show 7 --consumer billing"));
+        assert_eq!(
+            failed.hint.map(|hint| hint.plain()).as_deref(),
+            Some("waljet dead-letters show 7 --consumer billing")
+        );
         assert!(!step("wrong password=DE7").what.contains("DE7"));
     }
 }

@@ -5,7 +5,8 @@ use waljet_config::Config;
 use waljet_deliver::error::TABLES;
 use waljet_deliver::{Mismatch, TargetRow, TargetStatus, Targets};
 use waljet_fault::Remedy::StartDeliverer;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, shell_operand};
 use waljet_postgres::consumers::EventProgress;
 
 use super::consumers::only;
@@ -99,7 +100,7 @@ impl Deliverer<'_> {
         if self.runs || !matches!(step.state, StepState::Waiting | StepState::Sending) {
             return Some(step);
         }
-        let (what, hint) = ("no deliverer runs".to_owned(), Some(StartDeliverer.to_string()));
+        let (what, hint) = ("no deliverer runs".to_owned(), Some(Hint::from(StartDeliverer)));
         Some(Step { state: StepState::Waiting, what, hint, ..step })
     }
 

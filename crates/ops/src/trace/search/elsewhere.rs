@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 use waljet_config::Config;
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
 use waljet_postgres::ConnectOptions;
 use waljet_stream::{Event, StoredHead};
@@ -68,8 +68,8 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
                 return;
             }
             Ok(OfStream { is_whole: true, .. }) => whole.push(stream),
-            Ok(_) => results.warnings.push(format!("only the newest messages of stream {stream:?} were searched")),
-            Err(why) => results.warnings.push(format!("stream {stream:?} could not be searched: {why}")),
+            Ok(_) => results.warnings.push(hint!("only the newest messages of stream {stream:?} were searched")),
+            Err(why) => results.warnings.push(hint!("stream {stream:?} could not be searched: {}", why)),
         }
     }
     let Some((stream, event)) = kept else { return };
@@ -82,7 +82,7 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
     }
 }
 
-async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<String>) -> OfConsumers {
+async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<Hint>) -> OfConsumers {
     let (databases, mut all) = (Consumers::new(config, None).databases, OfConsumers::default());
     let ask = |database| timeout(GRACE, Box::pin(ask_database(database, id)));
     let answers = join_all(databases.iter().map(ask)).await;
@@ -94,9 +94,9 @@ async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<String>) ->
                 continue;
             }
             Ok(Err(fault)) => why_unread(&fault),
-            Err(_) => format!("no answer within {} s", GRACE.as_secs()),
+            Err(_) => format!("no answer within {} s", GRACE.as_secs()).into(),
         };
-        warnings.push(format!("the consumers in {} could not be searched: {why}", database_name(database)));
+        warnings.push(hint!("the consumers in {} could not be searched: {}", database_name(database), why));
     }
     all
 }
@@ -113,12 +113,12 @@ async fn ask_database(database: &ConnectOptions, id: &str) -> Result<OfConsumers
 }
 
 /// Returns the name of the stream with its answer. A stream that does not exist counts as empty.
-async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) -> (String, Result<OfStream, String>) {
+async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) -> (String, Result<OfStream, Hint>) {
     let limit = request.patience.saturating_add(GRACE);
     let answer = match timeout(limit, Box::pin(read_backwards(config, request, &stream))).await {
         Ok(Err(fault)) if fault.code == STREAM_MISSING => Ok(OfStream { messages: Vec::new(), is_whole: true }),
         Ok(answer) => answer.map_err(|fault| why_unread(&fault)),
-        Err(_) => Err(format!("NATS has not answered in time; {SILENCE_HINT}")),
+        Err(_) => Err(hint!("NATS has not answered in time; {SILENCE_HINT}")),
     };
     (stream, answer)
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 use waljet_event::{OrderingKey, Position};
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
 
 use super::Queue;
 use crate::dead_letter::{Job, LetterSearch, OpenLetters};
@@ -273,7 +274,13 @@ impl Queue {
         let Some(dead_letter) = self.dead_letter(number) else { return true };
         if dead_letter.state == DeadLetterState::Dead {
             let DeadLetter { position, reason, error, .. } = &dead_letter;
-            warn!(%position, code = reason, error, "event becomes a dead letter: {}", command("dead-letters list"));
+            warn!(
+                %position,
+                code = reason,
+                error,
+                "event becomes a dead letter: {}",
+                command("dead-letters list").printed()
+            );
         }
         self.free_key(number);
         self.dead_letters.open.being_stored(dead_letter.event.key(), &dead_letter.reason);
@@ -332,10 +339,10 @@ impl Queue {
         let most = self.dead_letters.options.max_events;
         let what = format!("the limit of {most} dead letters and parked events is reached");
         let fault = Fault::new(DEAD_LETTERS_FULL, what)
-            .hint(format!("{}, then retry or discard; or raise dead_letter.max_events", command("dead-letters list")));
+            .hint(hint!("{}, then retry or discard; or raise dead_letter.max_events", command("dead-letters list")));
         self.monitor.sink_blocked(&fault);
         if self.dead_letters.logged.should_log(fault.code) {
-            warn!(code = %fault.code, hint = fault.hint, "{fault}");
+            warn!(code = %fault.code, hint = fault.printed_hint().map(display), "{fault}");
         }
     }
 }

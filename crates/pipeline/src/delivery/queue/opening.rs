@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use waljet_event::{History, Lsn, Position};
-use waljet_fault::Fault;
 use waljet_fault::Remedy::CatchUp;
+use waljet_fault::{Fault, hint};
 
 use super::Queue;
 use super::generation::Generation;
@@ -199,7 +199,7 @@ impl Queue {
             return Ok(());
         }
         let hint = if tail.history.system_id == history.system_id {
-            format!("{CatchUp} publishes what this database has and the stream lacks")
+            hint!("{} publishes what this database has and the stream lacks", CatchUp)
         } else {
             error::other_databases_stream()
         };

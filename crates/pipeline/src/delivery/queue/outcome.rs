@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prometheus::local::LocalHistogram;
 use tokio::time::Instant;
+use tracing::field::display;
 use tracing::{debug, error, trace, warn};
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
@@ -36,13 +37,13 @@ impl Queue {
         // The hints for faults of a row name commands for dead letters. Those of the broker name a limit instead.
         let is_of_row = error::CODES.iter().any(|(code, _)| *code == refusal.fault.code);
         let is_refused = refusal.fault.action == Action::DeadLetter && !stores_dead_letters;
-        if is_refused && (is_of_row || refusal.fault.hint.is_none()) {
-            refusal.fault.hint = Some(WITHOUT_DEAD_LETTERS.to_owned());
+        if is_refused && (is_of_row || refusal.fault.advice.is_none()) {
+            refusal.fault.set_advice(Some(WITHOUT_DEAD_LETTERS.into()));
         }
         let (position, fault) = (entry.position, &refusal.fault);
         self.monitor.sink_blocked(fault);
         if self.logged.should_log(fault.code) {
-            let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+            let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
             error!(%position, %code, error, hint, "event cannot be published; later events are waiting");
         }
     }
@@ -193,7 +194,7 @@ impl Queue {
     pub(crate) fn failed(&mut self, fault: &Fault) {
         self.monitor.sink_fault(fault);
         self.monitor.metrics.publish_retries.with_label_values(&[fault.code.name()]).inc();
-        let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+        let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
         let waiting = self.window.len();
         if matches!(fault.action, Action::Halt | Action::Gap) {
             // The caller logs it when it ends the process.

@@ -4,9 +4,11 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, sleep};
+use tracing::field::display;
 use tracing::{debug, info, warn};
 use waljet_event::{Position, headers};
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault};
 
 use super::Queue;
 use super::dead_letters::{DeadLetterTracker, InTransit};
@@ -73,7 +75,11 @@ impl Queue {
                 Ok((published, mut known)) => {
                     let open = std::mem::take(&mut known.open);
                     if !open.is_empty() {
-                        info!(dead_letters = open.len(), "there are dead letters: {}", command("dead-letters list"));
+                        info!(
+                            dead_letters = open.len(),
+                            "there are dead letters: {}",
+                            command("dead-letters list").printed()
+                        );
                     }
                     self.take_open(open, &std::mem::take(&mut known.events));
                     self.dead_letters.known = known;
@@ -84,7 +90,7 @@ impl Queue {
                 }
                 Err(fault) if fault.action == Action::Gap => return Err(fault),
                 Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
-                    let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+                    let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
                     warn!(%code, error, hint, "an event that can never be published will stop the relay");
                     self.dead_letters.in_transit.loaded = true;
                 }
@@ -380,7 +386,7 @@ impl Queue {
     fn store_failed(&mut self, fault: &Fault) {
         self.monitor.dead_letters_fault(fault, self.dead_letters.holds_events());
         if self.dead_letters.logged.should_log(fault.code) {
-            let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+            let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
             warn!(%code, error, hint, "the store of dead letters is unavailable; retrying");
         }
     }

@@ -3,7 +3,8 @@
 use std::ops::RangeInclusive;
 
 use tracing::warn;
-use waljet_fault::{Fault, command, shell_operand};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint, shell_operand};
 
 use super::{Cache, ReaderPosition, Shortfall, stored_size};
 use crate::journal::{Journal, Originals, Reader, StreamState, removals};
@@ -66,7 +67,7 @@ impl Cache {
                 let rewind = command(format!("consumers rewind --since 2020-01-01T00:00:00Z {}", shell_operand(name)));
                 warn!(
                     consumer = name,
-                    hint = format!("to give it all kept events, which repeats its effects so far: {rewind}"),
+                    hint = %hint!("to give it all kept events, which repeats its effects so far: {}", rewind).printed(),
                     "a new consumer without a dispatcher may have begun after the events that the store has evicted"
                 );
             }

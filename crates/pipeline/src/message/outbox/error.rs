@@ -1,8 +1,7 @@
 //! Why a row cannot become an event.
 
-use std::borrow::Cow;
-
-use waljet_fault::{Code, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Code, Hint, hint};
 
 use crate::message::row_headers::HeaderError;
 use crate::{RouteError, error};
@@ -84,7 +83,7 @@ impl EventError {
 
     /// Returns how to fix it.
     #[must_use]
-    pub fn hint(&self) -> Cow<'static, str> {
+    pub fn hint(&self) -> Hint {
         match self {
             Self::NoColumn { column, key: None, .. } => format!(
                 "if the column was renamed after these rows were written, set renamed = [\"{column}|EARLIER_NAME\"] in \
@@ -97,11 +96,10 @@ impl EventError {
             )
             .into(),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs; discard this one".into(),
-            _ => format!(
+            _ => hint!(
                 "fix the service that writes the row, and correct this event with: {}",
                 command("dead-letters edit")
-            )
-            .into(),
+            ),
         }
     }
 }

@@ -375,7 +375,7 @@ mod tests {
         };
         let why = |layout: &TableLayout, columns| match Mapping::new(&origin(columns), layout) {
             Ok(mapping) => format!("{:?} {:?}", mapping.payload, mapping.headers),
-            Err(error) => format!("{}", error.hint()),
+            Err(error) => error.hint().plain(),
         };
         let found = "Column(4, Oid(25)) Some(Column(5, Oid(25)))";
         assert_eq!(why(&layout, with("payload", "meta", &[])), found);

@@ -1,7 +1,8 @@
 //! Finds what would make `waljet init` fail, before it changes anything.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Check, Fault, Finding, command, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Finding, Hint, hint, shell_word};
 
 use super::{POLL_INSTEAD, server, slot as room, why_no_slot};
 use crate::connect::control::{Control, flag, text};
@@ -134,8 +135,9 @@ async fn check_slot(control: &Control, source: &SourceOptions, faults: &mut Vec<
     checks.retain(|check| found.is_none() || check.name != server::ROLE);
     let last_reason = checks.iter_mut().rfind(|check| why_no_slot(check).is_some());
     if let Some(Check { finding: Finding::Fault(fault), .. }) = last_reason {
-        let remedy = fault.hint.as_deref().unwrap_or_default().trim_end_matches(';');
-        fault.hint = Some(format!("{remedy}; {POLL_INSTEAD}"));
+        // The advice is a statement of SQL, so it names no command of waljet.
+        let statement = fault.advice.as_ref().map(Hint::plain).unwrap_or_default();
+        fault.set_advice(Some(hint!("{}; {POLL_INSTEAD}", statement.trim_end_matches(';'))));
     }
     faults.extend(checks.into_iter().filter_map(fault_of));
     faults.extend(found.as_ref().and_then(|slot| slot.unusable(source.connect.dbname())));
@@ -235,15 +237,15 @@ async fn privileges(
 }
 
 /// Returns the hint for objects that the role may not create.
-fn ask_superuser(options: &ProvisionOptions, flags: &str) -> String {
+fn ask_superuser(options: &ProvisionOptions, flags: &str) -> Hint {
     let variable = as_superuser(&options.connect);
-    let hint = format!(
+    let hint = hint!(
         "let a superuser create it, and grant what the relay needs: {variable} {}",
         command(format!("init {flags}"))
     );
     // SQL alone cannot do a backfill.
     if options.create_slot {
-        format!("{hint}; or let one run the output of {}", command(format!("init --print {flags}")))
+        hint!("{}; or let one run the output of {}", hint, command(format!("init --print {flags}")))
     } else {
         hint
     }

@@ -1,6 +1,7 @@
 //! Checks what the publication sends.
 
-use waljet_fault::{Check, Fault, Remedy, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Remedy, hint};
 
 use super::besides;
 use crate::connect::control::{Control, flag};
@@ -80,7 +81,7 @@ async fn one(
                 "is for all tables: if {table} is named in its EXCEPT for a moment, or while no relay runs, events are \
                  missing without a trace"
             ),
-            format!("never name the table there; {} finds such events", command("verify")),
+            hint!("never name the table there; {} finds such events", command("verify")),
         ));
     }
     if let Some(filter) = &state.filters {

@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use waljet_fault::{Check, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, hint};
 
 use crate::connect::control::{Control, flag, text};
 use crate::error::{PRIVILEGE, STANDBY, VERSION, WAL_LEVEL};
@@ -88,7 +89,7 @@ fn judge_version(number: u32, found: &str) -> Check {
         return Check::warning(
             NAME,
             what,
-            format!("upgrade waljet; until then, compare table and stream with {}", command("verify")),
+            hint!("upgrade waljet; until then, compare table and stream with {}", command("verify")),
         );
     }
     let fault = (number < OLDEST).then(|| {

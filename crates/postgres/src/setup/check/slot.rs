@@ -1,7 +1,7 @@
 //! Checks the slot, and the server's limits for slots.
 
 use waljet_fault::Remedy::{Init, StartRelay};
-use waljet_fault::{Action, Check, Fault};
+use waljet_fault::{Action, Check, Fault, hint};
 
 use super::server::Settings;
 use crate::connect::control::{Control, flag};
@@ -50,7 +50,7 @@ async fn existing(control: &Control, options: &SourceOptions, name: String, stat
     }
     let mut checks = Vec::new();
     if let Some(fault) = state.held_up() {
-        checks.push(Check::warning(name.clone(), fault.message, fault.hint.unwrap_or_default()));
+        checks.push(Check::warning(name.clone(), fault.message, fault.advice.unwrap_or_default()));
     }
     if let Some(pid) = state.active_pid {
         let (fault, is_relay) = slot::read_by(control, &options.slot, pid, Action::Retry).await;
@@ -66,7 +66,7 @@ async fn existing(control: &Control, options: &SourceOptions, name: String, stat
         checks.push(Check::warning(
             name.clone(),
             "is temporary: it is dropped at the end of its session",
-            format!("drop it, then run {Init}"),
+            hint!("drop it, then run {}", Init),
         ));
     }
     if let Some(status @ ("extended" | "unreserved")) = state.wal_status.as_deref() {
@@ -145,7 +145,7 @@ async fn older_than_publication(control: &Control, options: &SourceOptions) -> R
                  rows, or stop the stream",
                 options.publication, options.slot
             ),
-            format!("start {StartRelay}: it reports whether rows are missing and how to publish them from the table"),
+            hint!("start {}: it reports whether rows are missing and how to publish them from the table", StartRelay),
         )
     }))
 }

@@ -1,7 +1,7 @@
 //! Finds out which role has the privileges of a part: the connected one, or another one.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Check, Fault};
+use waljet_fault::{Check, Fault, Hint, hint};
 
 use super::{Grant, OWN_SCHEMA, Object};
 use crate::connect::control::{Control, flag, text};
@@ -68,15 +68,15 @@ impl Holders {
     /// Returns the line of `waljet check`, if `role` lacks a grant. `work` is what the part does, such as "deliver",
     /// and `init` is the command that lets `role` do it. That is no advice if another role does the work.
     #[must_use]
-    pub fn without_grant(&self, check: &str, role: &str, duty: Duty, work: &str, init: &str) -> Option<Check> {
+    pub fn without_grant(&self, check: &str, role: &str, duty: Duty, work: &str, init: &Hint) -> Option<Check> {
         let what = format!("role {role:?} cannot {work}: it lacks {}", self.lacking.as_ref()?);
-        let hint = format!("as the owner of schema waljet: {init}");
+        let hint = hint!("as the owner of schema waljet: {}", init);
         Some(match (duty, self.others.first()) {
             (Duty::Certain, _) => Check::fault(check, Fault::new(PRIVILEGE, what).hint(hint)),
             (Duty::Unknown, Some(other)) => {
                 Check::good(check, format!("role {other:?} may {work}, and {role:?} may not"))
             }
-            (Duty::Unknown, None) => Check::warning(check, what, format!("if this role is to do that, {hint}")),
+            (Duty::Unknown, None) => Check::warning(check, what, hint!("if this role is to do that, {}", hint)),
         })
     }
 }

@@ -3,7 +3,8 @@
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Hint, hint};
 
 use super::sequence::SequenceColumn;
 use crate::connect::control::{Control, flag, optional, text};
@@ -88,7 +89,7 @@ impl<'a> Conditions<'a> {
         let denied = (!is_ready && !self.is_owned()).then(|| {
             let what = format!("only the owner of table {} may prepare it for polling", self.table.name);
             Fault::new(PRIVILEGE, what)
-                .hint(format!("let the owner, or a superuser, run {}", command("init --grant-to ROLE")))
+                .hint(hint!("let the owner, or a superuser, run {}", command("init --grant-to ROLE")))
         });
         [self.xid_column(), self.sequence_column(), denied].into_iter().flatten().collect()
     }
@@ -99,7 +100,7 @@ impl<'a> Conditions<'a> {
             Check::good("index", format!("{name} has an index on {xid}"))
         } else {
             let what = format!("{name} has no index on {xid}: each round reads the whole table");
-            Check::warning("index", what, Init.to_string()).asking_for(Init)
+            Check::warning("index", what, Hint::from(Init)).asking_for(Init)
         };
         vec![
             result("reading", self.reading(), format!("all rows of {name} can be read")),
@@ -179,10 +180,11 @@ impl<'a> Conditions<'a> {
             self.without_trigger()?,
             self.table.xid
         );
-        Some(
-            Fault::new(POLL_XID, what)
-                .hint(format!("{Init} creates it; then {} finds rows that were missed", command("verify"))),
-        )
+        Some(Fault::new(POLL_XID, what).hint(hint!(
+            "{} creates it; then {} finds rows that were missed",
+            Init,
+            command("verify")
+        )))
     }
 
     fn sequence_column(&self) -> Option<Fault> {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, hint};
 use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
@@ -116,9 +116,10 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
             if !ServerError::is_time_limit(&fault) {
                 return fault;
             }
-            fault.hint(format!(
-                "run these one by one on a connection without a pooler, then repeat {Init}: SET statement_timeout = \
+            fault.hint(hint!(
+                "run these one by one on a connection without a pooler, then repeat {}: SET statement_timeout = \
                  0; SET lock_timeout = 0; DROP INDEX CONCURRENTLY IF EXISTS {}; {sql};",
+                Init,
                 name.quoted()
             ))
         });

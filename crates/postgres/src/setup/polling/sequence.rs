@@ -5,7 +5,7 @@
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, Fault, Remedy};
+use waljet_fault::{Check, Fault, Remedy, hint};
 use waljet_schema::dollar_quoted;
 
 use crate::connect::control::{Control, flag, text};
@@ -162,7 +162,7 @@ impl<'a> SequenceColumn<'a> {
         Ok(if is_open_key {
             Some(Check::warning(NAME, what, add_column))
         } else if self.lacks_trigger() {
-            Some(Check::warning(NAME, what, format!("{Init} creates a trigger that corrects them")))
+            Some(Check::warning(NAME, what, hint!("{} creates a trigger that corrects them", Init)))
         } else {
             let role = text(&self.row, "role");
             let what =

@@ -4,7 +4,8 @@ use serde::Serialize;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Lsn;
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Fault, Invocation, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_pipeline::as_text;
 
 use crate::connect::control::optional;
@@ -138,14 +139,15 @@ impl SlotState {
         if self.plugin.as_deref() != Some("pgoutput") {
             let found = self.plugin.as_deref().unwrap_or("no plugin (a physical slot)");
             let message = format!("slot {name:?}: expected the plugin pgoutput, found {found}");
-            let mut hint = format!("choose another postgres.slot, or, if nobody needs what it has not sent, {drop}");
+            let mut hint = hint!("choose another postgres.slot, or, if nobody needs what it has not sent, {drop}");
             if self.plugin.is_some() && self.database.as_deref() == Some(database) {
                 let copy = suffixed(name, "_pgoutput");
-                hint.push_str(&format!(
-                    " to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', \
+                hint = hint!(
+                    "{} to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', \
                      false, 'pgoutput'); then {}",
-                    Invocation { slot: Some(copy.clone()), ..Invocation::current() }.remedy(Init)
-                ));
+                    hint,
+                    Hint::from(Init).with_slot(&copy, None)
+                );
             }
             return Some(Fault::new(SLOT_PLUGIN, message).hint(hint));
         }
@@ -169,7 +171,7 @@ impl SlotState {
         if self.two_phase {
             let message =
                 format!("slot {name:?} sends transactions when they are prepared, even if they are rolled back later");
-            return Some(Fault::new(SLOT_TWO_PHASE, message).hint(format!("{drop} and {Init}")));
+            return Some(Fault::new(SLOT_TWO_PHASE, message).hint(hint!("{drop} and {}", Init)));
         }
         None
     }
@@ -202,7 +204,7 @@ impl SlotState {
         let name = &self.name;
         let at = self.confirmed_flush.map_or_else(|| "an unrecorded position".to_owned(), |lsn| lsn.to_string());
         let message = format!("slot {name:?} was invalidated ({reason}); events committed since {at} are not in it");
-        let hint = format!(
+        let hint = hint!(
             "SELECT pg_drop_replication_slot({}); then {}, and publish the missing events from the table",
             quote_literal(name),
             command("slot create")

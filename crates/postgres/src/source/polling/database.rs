@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
 use tokio_postgres::SimpleQueryRow;
 use tracing::{info, warn};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_pipeline::TableLayout;
 
 use super::tree::Tree;
@@ -198,7 +198,12 @@ impl PolledDatabase {
         if checked_at.is_some() && self.shown.borrow().publication != now {
             match &now {
                 PublicationState::Fault { code, message, hint } => {
-                    warn!(code, error = message, hint, "polling continues, but events may be lost or reordered");
+                    warn!(
+                        code,
+                        error = message,
+                        hint = hint.as_ref().map(Hint::printed).map(display),
+                        "polling continues, but events may be lost or reordered"
+                    );
                 }
                 PublicationState::Good | PublicationState::Unread => info!("the tables can be polled safely again"),
             }

@@ -9,7 +9,8 @@ use tokio_postgres::SimpleQueryRow;
 use tracing::warn;
 use waljet_event::headers::commit_time;
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_pipeline::error::POLL_ROWS;
 use waljet_pipeline::poll::Round;
 
@@ -69,12 +70,18 @@ impl PolledDatabase {
         );
         for row in self.own_rows("look for dropped partitions", &sql).await? {
             let (oid, last_round) = (text(&row, "listed"), commit_time(last.at).unwrap_or_default());
-            let hint = format!(
+            let hint = hint!(
                 "if services wrote to it after the last round, rebuild these events from your own tables; {} cannot \
                  find them",
                 command("verify")
             );
-            warn!(code = %POLL_ROWS, oid, last_round, hint, "a partition was dropped: any unread rows in it are lost");
+            warn!(
+                code = %POLL_ROWS,
+                oid,
+                last_round,
+                hint = %hint.printed(),
+                "a partition was dropped: any unread rows in it are lost"
+            );
         }
         Ok(())
     }
@@ -115,7 +122,7 @@ impl PolledDatabase {
             );
             self.own_rows("store the partitions", &sql).await?;
             let hint =
-                || format!("attach it again, then {CatchUp} publishes the rows; {AcceptGap} continues without them");
+                || hint!("attach it again, then {} publishes the rows; {} continues without them", CatchUp, AcceptGap);
             gap.map_or(Ok(()), |gap| Err(Fault::new(POLL_ROWS, gap).hint(hint())))
         })
     }
@@ -126,12 +133,12 @@ impl PolledDatabase {
         let table = self.state().tables.iter().find(|open| open.table.xid == text(partition, "xid")).cloned();
         let Some(table) = table else { return Ok(false) };
         if !flag(partition, "readable") {
-            let hint = format!(
+            let hint = hint!(
                 "as a role that may read it, {} with outbox.table set to it finds missing events",
                 command("verify")
             );
             let what = "a detached partition may have unpublished rows: this role may not read it";
-            warn!(code = %POLL_ROWS, partition = name, hint, "{what}");
+            warn!(code = %POLL_ROWS, partition = name, hint = %hint.printed(), "{what}");
             return Ok(false);
         }
         let unread = table.ended_between(&snapshot(&last.snapshot), "(SELECT pg_current_snapshot())");

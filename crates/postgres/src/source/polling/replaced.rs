@@ -5,7 +5,8 @@
 //! table the one that it replaced, or 0.
 
 use tracing::warn;
-use waljet_fault::{Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
 use waljet_pipeline::error::POLL_START;
 
 use super::database::{PolledDatabase, ReplacedTable};
@@ -41,12 +42,17 @@ pub(super) struct Succession<'a> {
 
 /// Says that the last rows of a table may stay unpublished.
 pub(super) fn warn_of_left(table: &str) {
-    let hint = format!(
+    let hint = hint!(
         "if it still exists, {} with outbox.table set to it finds missing events, and {} publishes them",
         command("verify"),
         command("replay")
     );
-    warn!(code = %POLL_START, table, hint, "a table is not polled any more, and its last rows may not be published");
+    warn!(
+        code = %POLL_START,
+        table,
+        hint = %hint.printed(),
+        "a table is not polled any more, and its last rows may not be published"
+    );
 }
 
 impl PolledDatabase {

@@ -2,8 +2,8 @@
 
 use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
-use waljet_fault::Fault;
 use waljet_fault::Remedy::Init;
+use waljet_fault::{Fault, hint};
 use waljet_pgoutput::{Oid, Tuple, Value};
 use waljet_pipeline::ColumnLayout;
 use waljet_pipeline::poll::{Range, Section, Wanted};
@@ -47,8 +47,9 @@ impl OpenTable {
         );
         let rows = control.rows(&format!("read the columns of {name}"), &sql).await?;
         let Some(first) = rows.first() else {
-            return Err(Fault::new(TABLE_MISSING, format!("table {name} does not exist")).hint(format!(
-                "if it was renamed, set outbox.table to its new name; otherwise create it with {Init}"
+            return Err(Fault::new(TABLE_MISSING, format!("table {name} does not exist")).hint(hint!(
+                "if it was renamed, set outbox.table to its new name; otherwise create it with {}",
+                Init
             )));
         };
         let exists = |column: &str| rows.iter().any(|row| text(row, "attname") == column);

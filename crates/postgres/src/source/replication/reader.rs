@@ -17,7 +17,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Remedy::{CatchUp, Init};
-use waljet_fault::{Action, Fault, command};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
 use waljet_pgoutput::{PrimaryKeepalive, ReplicationMessage, StandbyStatusUpdate};
 
 use crate::connect::frames::{Frame, Frames, send, unwritten};
@@ -289,9 +290,11 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         if fault.code != PUBLICATION_MISSING {
             return fault;
         }
-        Fault { action: Action::Gap, ..fault }.hint(format!(
-            "if the publication does not exist, create it: {Init}; then publish the rows that were written without it \
-             from the table: {CatchUp}; or skip these rows: {} (SELECT pg_current_wal_lsn() returns an LSN)",
+        Fault { action: Action::Gap, ..fault }.hint(hint!(
+            "if the publication does not exist, create it: {}; then publish the rows that were written without it \
+             from the table: {}; or skip these rows: {} (SELECT pg_current_wal_lsn() returns an LSN)",
+            Init,
+            CatchUp,
             command("slot advance --to LSN --yes")
         ))
     }

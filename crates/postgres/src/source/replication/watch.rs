@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{self, sleep_until};
 use waljet_event::Lsn;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, Hint};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
 use waljet_pipeline::{FailureLog, Horizon, Visible, as_text, next_beat};
 
@@ -87,14 +87,14 @@ pub enum PublicationState {
         /// What is wrong.
         message: String,
         /// The statement that fixes it.
-        hint: Option<String>,
+        hint: Option<Hint>,
     },
 }
 
 impl PublicationState {
     /// Returns the state after a check.
     pub(crate) fn of(fault: Option<Fault>) -> Self {
-        let Some(Fault { code, message, hint, .. }) = fault else { return Self::Good };
+        let Some(Fault { code, message, advice: hint, .. }) = fault else { return Self::Good };
         Self::Fault { code: code.to_string(), message, hint }
     }
 }
@@ -310,7 +310,7 @@ impl Watcher {
                     tracing::error!(
                         code = fault.code.name(),
                         error = fault.summary(),
-                        hint = fault.hint.as_deref().unwrap_or_default(),
+                        hint = fault.printed_hint().map(display),
                         %wal_end,
                         "the server skips rows"
                     );

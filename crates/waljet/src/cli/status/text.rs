@@ -1,6 +1,5 @@
 //! The status as text, one line for each item.
 
-use waljet_fault::command;
 use waljet_job::units::human_bytes;
 use waljet_ops::overview::{Condition, Part, Problem};
 use waljet_ops::running_relay::{
@@ -8,7 +7,7 @@ use waljet_ops::running_relay::{
 };
 use waljet_ops::status::{Answer, Status, StreamState};
 
-use crate::render::{Style, lines, word};
+use crate::render::{Style, command, lines, printed, word};
 
 type Line = (&'static str, String);
 
@@ -19,7 +18,7 @@ pub(super) fn text(status: &Status, style: Style) -> String {
         let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
         let errors =
             status.failures.iter().filter(|failures| failures.belong_to(problem)).flat_map(|of| of.failed.lines());
-        [(title, problem.to_string())].into_iter().chain(errors.map(|line| ("", line))).collect::<Vec<Line>>()
+        [(title, printed(&problem.line()))].into_iter().chain(errors.map(|line| ("", line))).collect::<Vec<Line>>()
     };
     // The gap of a relay is the cause of most other problems, and has to be repaired before them.
     let (of_relay, others): (Vec<_>, Vec<_>) = status.problems.iter().partition(|problem| problem.part == Part::Relay);
@@ -73,7 +72,7 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<Line> {
         _ => format!("no: {reason}"),
     };
     let mut rows = vec![("ready", answer)];
-    rows.extend(details.hint.clone().map(|hint| ("hint", hint)));
+    rows.extend(details.hint.as_ref().map(|hint| ("hint", printed(hint))));
     for (end, fault) in [("reading", &details.source.fault), ("publishing", &details.sink.fault)] {
         if let Some(Retries { attempts: attempts @ 1.., seconds, next_attempt_seconds, .. }) = fault {
             let next = next_attempt_seconds.map(|next| format!(", again in {next:.1} s")).unwrap_or_default();
@@ -115,10 +114,16 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
         postgres.held_back.iter().map(|holder| ("old WAL", format!("kept by {}: {}", holder.what, holder.remedy))),
     );
     rows.extend(
-        relay.clean_up_waits_for.iter().map(|hold| ("clean-up", format!("{}; {}", hold.describe(), hold.hint()))),
+        relay
+            .clean_up_waits_for
+            .iter()
+            .map(|hold| ("clean-up", format!("{}; {}", hold.describe(), hold.hint().printed()))),
     );
     rows.extend(
-        relay.store_is_held_by.iter().map(|holder| ("store", format!("{}; {}", holder.describe(), holder.hint()))),
+        relay
+            .store_is_held_by
+            .iter()
+            .map(|holder| ("store", format!("{}; {}", holder.describe(), holder.hint().printed()))),
     );
     rows.extend(relay.consumers.iter().map(consumer));
     rows

@@ -68,9 +68,9 @@ pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: S
             }
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
-            match &screen {
-                Screen::Json => data(&format!("{}\n", json!(status)))?,
-                Screen::Lines => data(&format!("{:.0} {}\n", jiff::Timestamp::now(), line(&status, rate)))?,
+            config.relay.invocation.printing(|| match &screen {
+                Screen::Json => data(&format!("{}\n", json!(status))),
+                Screen::Lines => data(&format!("{:.0} {}\n", jiff::Timestamp::now(), line(&status, rate))),
                 Screen::Terminal(screen) => {
                     let style = Style::of(&io::stdout());
                     let faults: String = faults.iter().map(|fault| fault_text(fault, style)).collect();
@@ -80,8 +80,9 @@ pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: S
                         "{}{faults}{rate}every {every}, press Ctrl-C to stop",
                         text(&status, style)
                     ));
+                    Ok(())
                 }
-            }
+            })?;
             before = settled;
             tokio::time::sleep(if settled.is_some() { interval } else { interval.max(PAUSE_WITHOUT_RELAY) }).await;
             Ok::<_, Failure>(())
@@ -116,14 +117,18 @@ fn rate(before: Option<(u64, Instant)>, now: Option<(u64, Instant)>) -> Option<f
 fn line(status: &Status, rate: Option<f64>) -> String {
     let (Answer::Relay(relay), Some(settled)) = (&status.answer, settled(status)) else {
         let gap = status.problems.iter().find(|problem| problem.part == Part::Relay);
-        return format!("no relay: from {}{}", status.from, gap.map(|gap| format!("; {gap}")).unwrap_or_default());
+        return format!(
+            "no relay: from {}{}",
+            status.from,
+            gap.map(|gap| format!("; {}", gap.line().printed())).unwrap_or_default()
+        );
     };
     let RunningRelay { ready, details, .. } = &**relay;
     let ready = if *ready { "ready" } else { "not ready" };
     let (lag, behind) =
         (word(&details.lag_bytes.map(human_bytes)), word(&details.lag_seconds.map(|lag| format!("{lag:.1} s"))));
     let rate = rate.map(|rate| format!(", {rate:.0} a second")).unwrap_or_default();
-    let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
+    let problems: String = status.problems.iter().map(|problem| format!("; {}", problem.line().printed())).collect();
     let why = details.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
     format!(
         "{ready}, lag {lag} and {behind}, in flight {}, settled {settled}{rate}{why}{problems}",

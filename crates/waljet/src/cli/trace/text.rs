@@ -1,6 +1,6 @@
 //! What `waljet trace` prints for a person.
 
-use waljet_fault::{command, shell_option};
+use waljet_fault::shell_option;
 use waljet_ops::HOW_TO_ASK;
 use waljet_ops::timers::Timer;
 use waljet_ops::trace::{
@@ -8,7 +8,7 @@ use waljet_ops::trace::{
     Trace,
 };
 
-use crate::render::{lines, word};
+use crate::render::{command, lines, printed, word};
 
 /// Names, each with its text.
 type Rows = Vec<(&'static str, String)>;
@@ -111,7 +111,7 @@ fn of_relay(RelayAnswer { reason, readiness, .. }: &RelayAnswer) -> Rows {
         Some(readiness) if readiness.ready => "ready: the event will be published soon".to_owned(),
         _ => format!("not ready: {}", reason.as_deref().unwrap_or("it does not say why")),
     };
-    let hint = readiness.as_ref().and_then(|readiness| readiness.hint.clone());
+    let hint = readiness.as_ref().and_then(|readiness| readiness.hint.as_ref().map(printed));
     [("relay", answer)].into_iter().chain(hint.map(|hint| ("hint", hint))).collect()
 }
 
@@ -120,10 +120,12 @@ fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwan
     for (part, steps) in [("consumer", consumers), ("target", targets)] {
         for step in steps {
             rows.push((part, format!("{}: {}: {}", step.name, word(&step.state), step.what)));
-            rows.extend(step.hint.clone().map(|hint| ("hint", hint)));
+            rows.extend(step.hint.as_ref().map(|hint| ("hint", printed(hint))));
         }
     }
-    let line = |PassedOver { part, name, why, .. }: &PassedOver| ("not for", format!("{} {name}: {why}", word(part)));
+    let line = |PassedOver { part, name, why, .. }: &PassedOver| {
+        ("not for", format!("{} {name}: {}", word(part), why.printed()))
+    };
     if let Some(unwanted) = unwanted {
         rows.push(("unwanted", unwanted.clone()));
         rows.extend(passed_over.iter().map(line));
