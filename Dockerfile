@@ -46,7 +46,7 @@ USER 65532:65532
 # Metrics and health are requested from outside the container.
 ENV WALJET_ADMIN__LISTEN=0.0.0.0:9464
 EXPOSE 9464
-# Checks liveness, because some platforms restart an unhealthy container. `--probe ready` checks whether events are published.
-HEALTHCHECK --interval=30s --timeout=5s --start-period=10s CMD ["/usr/bin/waljet", "status", "--probe", "live"]
+# Checks only liveness, because some platforms restart an unhealthy container. It fits `run`, `dispatch`, `deliver` and `serve`.
+HEALTHCHECK --interval=30s --timeout=5s --start-period=10s CMD ["/usr/bin/waljet", "status", "--probe", "container"]
 ENTRYPOINT ["/usr/bin/waljet"]
 CMD ["run"]

@@ -4,7 +4,7 @@ mod answer;
 mod client;
 mod stored;
 
-use waljet_config::Config;
+use waljet_config::{Config, Effective};
 use waljet_relay::source::is_read;
 
 pub use self::answer::{Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
@@ -46,6 +46,19 @@ async fn ask(config: &Config) -> Result<(RunningRelay, String), String> {
 /// Asks the question of a path such as `/livez`. Returns whether the answer is a yes, and its text.
 pub(crate) async fn probe(config: &Config, path: &str) -> Result<(bool, String), String> {
     client::probe(address(config)?, path).await
+}
+
+/// Asks for `/livez` at the first admin endpoint that listens. So no other process answers for a relay that hangs.
+pub(crate) async fn probe_container(values: &Effective) -> Result<(bool, String), String> {
+    let mut tried = Vec::new();
+    for key in ["admin.listen", "dispatch.listen", "deliver.listen"] {
+        let Some(listen) = values.text_if(key) else { continue };
+        if listen != "off" && !client::is_closed(&listen).await {
+            return client::probe(&listen, "/livez").await;
+        }
+        tried.push(format!("{key} ({listen})"));
+    }
+    Err(format!("no process listens at any of {}", tried.join(", ")))
 }
 
 fn address(config: &Config) -> Result<&str, &'static str> {

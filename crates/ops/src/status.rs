@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::timeout;
-use waljet_config::Config;
+use waljet_config::{Config, Effective};
 use waljet_event::headers::POSITION;
 use waljet_fault::Fault;
 use waljet_jetstream::error::UNREACHABLE;
@@ -273,6 +273,14 @@ fn gap_problem(fault: Fault) -> Problem {
 pub fn probe(config: &Config, path: String) -> Operation<'_, String> {
     Box::pin(async move {
         let (yes, text) = running_relay::probe(config, &path).await.unwrap_or_else(|why| (false, why + "\n"));
+        Ok(Outcome::of(text).shows_fault(!yes))
+    })
+}
+
+/// Asks the process of a container whether it responds, and reports the text of its answer.
+pub fn probe_container(values: &Effective) -> Operation<'_, String> {
+    Box::pin(async move {
+        let (yes, text) = running_relay::probe_container(values).await.unwrap_or_else(|why| (false, why + "\n"));
         Ok(Outcome::of(text).shows_fault(!yes))
     })
 }

@@ -25,6 +25,11 @@ pub(super) async fn probe(listen: &str, path: &str) -> Result<(bool, String), St
     ask(listen, path, |code, body| matches!(code, "200" | "503").then_some((code == "200", body))).await
 }
 
+/// Returns whether nothing listens on `listen`. A timeout does not show that, since a process may hang.
+pub(super) async fn is_closed(listen: &str) -> bool {
+    matches!(tokio::time::timeout(TIMEOUT, TcpStream::connect(reachable(listen))).await, Ok(Err(_)))
+}
+
 /// Fails if nobody answers in time, or if `read` finds that it is not a relay.
 async fn ask<T>(listen: &str, path: &str, read: fn(&str, String) -> Option<T>) -> Result<T, String> {
     let answer = match tokio::time::timeout(TIMEOUT, get(listen, path)).await {

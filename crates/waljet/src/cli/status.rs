@@ -22,7 +22,8 @@ pub(crate) struct Status {
     #[arg(long)]
     json: bool,
     /// Ask the running relay one question; the exit code is 3 if the answer is no. `live` asks whether the relay
-    /// responds, `ready` whether it publishes events, and `standby` whether it publishes or is ready to take over
+    /// responds, `ready` whether it publishes events, and `standby` whether it publishes or is ready to take over.
+    /// `container` is `live` for a container, whose process may also be a dispatcher or a deliverer
     #[arg(long, value_name = "QUESTION", conflicts_with = "json")]
     probe: Option<Probe>,
     /// Refresh the status until Ctrl-C. A terminal is redrawn; a file or a pipe gets one line for each refresh
@@ -48,20 +49,34 @@ enum Probe {
     Ready,
     /// Are events published, or does this relay stand by for another one?
     Standby,
+    /// Does the process of this container respond, whichever command it runs?
+    Container,
 }
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
-    // A probe asks only the local process, whatever the servers do.
-    let config = if args.probe.is_some() { read_quietly(global.inputs())?.config } else { global.load_quietly()? };
-    let path = match args.probe {
-        Some(Probe::Live) => "/livez".to_owned(),
-        Some(Probe::Ready) => "/readyz".to_owned(),
-        Some(Probe::Standby) => format!("/readyz?{}", status::STANDBY_TOO),
-        None if args.watch => return until_stopped(async |shutdown| watch::watch(&config, args, shutdown).await),
-        None => {
-            return print(wait(status::status(&config))?, args.json, |status| text(status, Style::of(&io::stdout())));
-        }
+    if let Some(question) = args.probe {
+        return probe(global, question);
+    }
+    let config = global.load_quietly()?;
+    if args.watch {
+        return until_stopped(async |shutdown| watch::watch(&config, args, shutdown).await);
+    }
+    print(wait(status::status(&config))?, args.json, |status| text(status, Style::of(&io::stdout())))
+}
+
+/// Asks only the local process, whatever the servers do.
+fn probe(global: &Global, question: Probe) -> Result<Exit, Failure> {
+    let ask_relay = |path: &str| -> Result<_, Failure> {
+        let config = read_quietly(global.inputs())?.config;
+        wait(status::probe(&config, path.to_owned()))
     };
-    print(wait(status::probe(&config, path))?, false, |answer| waljet_fault::plain_output(answer).into_owned())
+    let answer = match question {
+        Probe::Live => ask_relay("/livez"),
+        Probe::Ready => ask_relay("/readyz"),
+        Probe::Standby => ask_relay(&format!("/readyz?{}", status::STANDBY_TOO)),
+        // A health check does not get the flags of the process, so its configuration may be incomplete.
+        Probe::Container => wait(status::probe_container(&waljet_config::read(&global.inputs()).0)),
+    };
+    print(answer?, false, |answer| waljet_fault::plain_output(answer).into_owned())
 }
