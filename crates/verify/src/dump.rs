@@ -28,7 +28,8 @@ impl Dump {
     pub fn open(path: &Path) -> Result<Self, Fault> {
         if path.is_dir() {
             return Err(halt(VERIFY, format!("{path:?} is a folder, expected a file with JSON Lines")).hint(
-                "join the files of `nats sub --dump` in their order: ls -v *.json | xargs jq -c . > ../dump.jsonl",
+                "join the files of `nats sub --stream STREAM --all --dump FOLDER` in their order: \
+                 ls -v *.json | xargs jq -c . > ../dump.jsonl",
             ));
         }
         let mut reader = BufReader::new(File::open(path).map_err(|error| unreadable(path, error))?);

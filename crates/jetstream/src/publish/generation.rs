@@ -307,6 +307,7 @@ impl Generation {
 /// Creates the fault for an answer that JetStream never gives.
 fn unexpected(why: &str) -> Fault {
     Fault::new(error::UNEXPECTED_ANSWER, why).hint(
-        "find out which other client answers on the subject: nats stream ls --subjects, nats server report connections",
+        "find out which other client answers on the subject: nats stream ls --subject SUBJECT, and \
+         nats account report connections",
     )
 }

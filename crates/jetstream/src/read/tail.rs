@@ -123,7 +123,7 @@ pub fn stream_of<'a>(
             [] => {
                 let what = format!("no stream stores subjects of {filter:?}");
                 Err(Fault::acting(crate::error::STREAM_MISSING, Action::Halt, what)
-                    .hint(format!("nats stream add REPLAY --subjects {}", shell_word(filter))))
+                    .hint(format!("nats stream add REPLAY --subjects {} --defaults", shell_word(filter))))
             }
             several => {
                 let what = format!("several streams store subjects of {filter:?}: {}", several.join(", "));
