@@ -1,18 +1,22 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format12`. Only commit 3f7c9948 may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format12`. Only commit a11812f7 may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format12 3f7c9948
+//! git worktree add ../format12 a11812f7
 //! (cd ../format12 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format12/target/debug/waljet) cargo run --package waljet-integration --example record_format shop
+//! WALJET_PROGRAM=$(realpath ../format12/target/debug/waljet) cargo run --package waljet-integration --example record_format words
 //! ```
 //!
-//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. A release gets all of them. The
-//! configurations and the events are not recorded: they are what the program is given. The libraries have
+//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`, `built-in`. A release gets all of them.
+//! The configurations and the events are not recorded: they are what the program is given. The libraries have
 //! `clients/conformance/public_names.py`.
 //!
+//! Compare new answers with those of the last format. A slow machine also records values that a process samples only
+//! after some seconds. Give those the type `null`, which allows any, and remove the items of such lists.
+//!
 //! To record an earlier format again, run this example in the commit that added its recording. Format 11 has the
-//! parts `relay` and `shop`, and was recorded in the same commit as format 12, so change `FORMAT` for it.
+//! parts `relay` and `shop`, and needs another `FORMAT` there. Format 12 has no part `relay`, and its `shop` is from
+//! commit 3f7c9948, which stores the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -59,6 +63,9 @@ async fn main() -> Result<()> {
     }
     if wanted("shop") {
         Box::pin(stored_by_shop(oldest().await?)).await?;
+    }
+    if wanted("built-in") {
+        Box::pin(stored_with_built_in_nats(oldest().await?)).await?;
     }
     Ok(())
 }
@@ -119,8 +126,21 @@ async fn stored_by_shop(mut rig: Rig) -> Result<()> {
     let marks = json!({ "marks": shop.marks(&rig).await?, "accepted": shop.accepted() });
     write("shop/marks.json", &[serde_json::to_string_pretty(&marks)?])?;
     write("shop/streams.jsonl", &read_streams(&rig).await?.iter().map(Value::to_string).collect::<Vec<_>>())?;
-    write("shop/schema.sql", &dump(&rig, &["--section=pre-data"])?)?;
-    write("shop/rows.sql", &dump(&rig, &["--section=data", "--section=post-data", "--column-inserts"])?)
+    write_database(&rig, "shop")
+}
+
+/// Records what `waljet serve` has stored with its built-in NATS server, when it is stopped during a backfill.
+async fn stored_with_built_in_nats(mut rig: Rig) -> Result<()> {
+    let mut shop = Shop::new(&mut rig, FORMAT).await?;
+    shop.make_built_in_history(&mut rig).await?;
+    let marks = json!({ "marks": shop.identifiers().await? });
+    write("built-in/marks.json", &[serde_json::to_string_pretty(&marks)?])?;
+    write_database(&rig, "built-in")
+}
+
+fn write_database(rig: &Rig, folder: &str) -> Result<()> {
+    write(&format!("{folder}/schema.sql"), &dump(rig, &["--section=pre-data"])?)?;
+    write(&format!("{folder}/rows.sql"), &dump(rig, &["--section=data", "--section=post-data", "--column-inserts"])?)
 }
 
 /// Returns what two runs have in common. A member that had another type the second time may have any.

@@ -4,6 +4,7 @@
 //! and the tests look at a program with the same functions, which are here.
 
 mod answers;
+mod built_in;
 mod configuration;
 mod history;
 mod mailing;
@@ -47,13 +48,13 @@ pub enum Format {
     Ten,
     /// Commit 6cf8b71d, which stores the same as bf68b723: also backfills and aliases. Only stored data is recorded.
     Eleven,
-    /// Commit 3f7c9948: also the log of used quotas. Only what a [`Shop`] stores is recorded: a relay stores format 11.
+    /// Commit a11812f7: also the log of used quotas. A relay alone stores format 11, so its data is not recorded again.
     Twelve,
 }
 
 impl Format {
     /// Those whose commands, configurations and answers are recorded, too.
-    pub const ALL: [Self; 3] = [Self::One, Self::Two, Self::Eight];
+    pub const ALL: [Self; 4] = [Self::One, Self::Two, Self::Eight, Self::Twelve];
 
     /// Returns the path of a file of the recording.
     #[must_use]
@@ -84,7 +85,8 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Four | Self::Six | Self::Nine | Self::Ten | Self::Eleven | Self::Twelve => &[],
+            Self::Twelve => &["parts"],
+            Self::Four | Self::Six | Self::Nine | Self::Ten | Self::Eleven => &[],
         }
     }
 }

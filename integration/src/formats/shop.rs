@@ -32,11 +32,11 @@ pub struct Shop {
     refuses: Arc<AtomicBool>,
     is_served: bool,
     /// The process that delivers, which may be `waljet serve`.
-    deliverer: Option<Program>,
+    pub(super) deliverer: Option<Program>,
     dispatcher: Option<Program>,
     /// The dispatcher's admin endpoint.
     pub(super) dispatcher_admin: PortLease,
-    consumer: JoinSet<Result<(), waljet_consumer::Error>>,
+    pub(super) consumer: JoinSet<Result<(), waljet_consumer::Error>>,
 }
 
 impl Shop {
@@ -271,7 +271,8 @@ impl Shop {
         Ok(marks)
     }
 
-    async fn identifiers(&self) -> Result<Vec<String>> {
+    /// Returns the marks that do not depend on NATS.
+    pub async fn identifiers(&self) -> Result<Vec<String>> {
         let sql = "SELECT system_identifier::text, 'outbox'::regclass::oid::text FROM pg_control_system()";
         let row = self.client.query_one(sql, &[]).await?;
         let mut identifiers =
@@ -287,26 +288,37 @@ impl Shop {
 
     /// Fills new servers with what its format left, and returns what the endpoint had accepted by then.
     pub async fn restore(&self, rig: &Rig) -> Result<Vec<(String, String)>> {
-        let recorded = |name: &str| self.format.recorded(&format!("shop/{name}"));
+        let (marks, mut changes) = self.restore_schema("shop").await?;
+        restore_streams(rig, &self.format.recorded("shop/streams.jsonl")?, &mut changes).await?;
+        let before: Vec<String> = serde_json::from_value(marks["marks"].clone())?;
+        changes.0.extend(before.into_iter().zip(self.marks(rig).await?));
+        self.restore_rows("shop", &changes).await?;
+        if self.format >= Format::Eleven {
+            self.renew_time_of_quota(self.format).await?;
+        }
+        Ok(serde_json::from_value(marks["accepted"].clone())?)
+    }
+
+    /// Creates the tables of a recording. Returns its marks, and the identifiers that replace the recorded ones.
+    pub(super) async fn restore_schema(&self, folder: &str) -> Result<(Value, Changes)> {
+        let recorded = |name: &str| self.format.recorded(&format!("{folder}/{name}"));
         // A dump creates functions before the tables that they read.
         self.client.batch_execute("SET check_function_bodies = off").await?;
         self.client.batch_execute(&recorded("schema.sql")?).await.context("create the tables")?;
         let marks: Value = serde_json::from_str(&recorded("marks.json")?)?;
         let before: Vec<String> = serde_json::from_value(marks["marks"].clone())?;
-        let mut changes = Changes(before.iter().cloned().zip(self.identifiers().await?).collect());
+        Ok((marks, Changes(before.into_iter().zip(self.identifiers().await?).collect())))
+    }
+
+    pub(super) async fn restore_rows(&self, folder: &str, changes: &Changes) -> Result<()> {
         let (old_system, new_system) = changes.0.first().context("no system identifier was recorded")?;
-        let rows = recorded("rows.sql")?.replace(&as_in_journal(old_system)?, &as_in_journal(new_system)?);
-        restore_streams(rig, &recorded("streams.jsonl")?, &mut changes).await?;
-        changes.0.extend(before.into_iter().zip(self.marks(rig).await?));
+        let rows = self.format.recorded(&format!("{folder}/rows.sql"))?;
+        let rows = rows.replace(&as_in_journal(old_system)?, &as_in_journal(new_system)?);
         // Polling stores positions and transaction ids. This server gets past them first, or it would look restored.
-        let ahead = "DO $$ BEGIN FOR n IN 1..500 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
+        let ahead = "DO $$ BEGIN FOR n IN 1..2000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
         self.client.batch_execute(ahead).await?;
         self.client.batch_execute("SELECT pg_switch_wal(); CHECKPOINT").await?;
-        self.client.batch_execute(&changes.apply(&rows)).await.context("fill the tables")?;
-        if self.format >= Format::Eleven {
-            self.renew_time_of_quota(self.format).await?;
-        }
-        Ok(serde_json::from_value(marks["accepted"].clone())?)
+        self.client.batch_execute(&changes.apply(&rows)).await.context("fill the tables")
     }
 }
 

@@ -77,6 +77,17 @@ consumers drop-type billing order.* --json
 consumers accept-gap billing --json
 consumers move billing --stream MISSING --json";
 
+/// The commands that came after format 8. They run first, and change none of the other answers.
+const COMMANDS_OF_FORMAT_12: &str = "\
+consumers list --json
+consumers backfill billing order.* --json
+consumers backfill billing order.* --since 1h --yes --json
+consumers backfill nobody order.* --json
+consumers rename billing invoicing --json
+consumers rename nobody invoicing --yes --json
+replay --from-lsn 0/1 --json
+schema --since 0.4.0";
+
 /// The routes of every process.
 const ROUTES: [&str; 6] =
     ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"];
@@ -160,7 +171,8 @@ pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     let letter: String = shop.client.query_one(dead, &[]).await?.try_get(0)?;
     let mut script = Script { rig, found };
     let later = if has_workers { LATER_COMMANDS } else { "" };
-    for command in later.lines().chain(COMMANDS.lines()) {
+    let latest = if format >= Format::Twelve { COMMANDS_OF_FORMAT_12 } else { "" };
+    for command in latest.lines().chain(later.lines()).chain(COMMANDS.lines()) {
         if has_workers && command == "consumers remove billing --json" {
             // The command refuses a consumer whose workers ask for events, or have just declared it.
             shop.stop_consumer().await?;

@@ -1,5 +1,6 @@
 //! Scripts and dashboards that read what waljet answers keep working: commands, exit codes, JSON, error codes, metrics.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -21,7 +22,7 @@ fn complete(lines: &[&str]) -> Result<()> {
 #[test]
 fn every_command_line_is_accepted() -> Result<()> {
     let program = program()?;
-    for line in recorded("commands.txt")?.lines() {
+    for line in recorded("commands.txt")?.lines().collect::<BTreeSet<_>>() {
         // The arguments before `--help` are parsed, and nothing is done.
         let output = Command::new(&program).args(line.split(' ').skip(1)).arg("--help").output()?;
         ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -51,9 +52,10 @@ async fn polling_consumers_and_webhooks_keep_their_answers_metrics_tables_and_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_timers_and_sql_keep_the_interface_of_format_8() -> Result<()> {
-    let found = Box::pin(shop_answers(newest().await?, Format::Eight)).await?;
-    complete(&lacking(&Format::Eight.recorded("shop/answers.txt")?, &found))
+async fn workers_timers_and_sql_keep_the_interface_of_formats_8_and_12() -> Result<()> {
+    let found = Box::pin(shop_answers(newest().await?, Format::Twelve)).await?;
+    complete(&lacking(&Format::Eight.recorded("shop/answers.txt")?, &found))?;
+    complete(&lacking(&Format::Twelve.recorded("shop/answers.txt")?, &found))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -205,3 +205,34 @@ async fn serve_refills_a_lost_stream_from_the_journal_of_format_11() -> Result<(
 async fn all_parts_continue_from_format_12_without_init() -> Result<()> {
     Box::pin(continues(oldest().await?, Format::Twelve, Start::WithoutInit)).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_continues_the_backfills_and_the_attempts_of_format_12() -> Result<()> {
+    let mut rig = newest().await?;
+    let mut shop = Shop::new(&mut rig, Format::Twelve).await?;
+    shop.restore_built_in().await?;
+    let backfills = "SELECT concat_ws(' ', pattern, CASE WHEN backfill -> 'after' > '0' THEN 'has begun' END)
+        FROM waljet.consumer_type WHERE backfill IS NOT NULL ORDER BY pattern";
+    let recorded = texts(&shop, backfills).await?;
+    ensure!(recorded == ["order.paid has begun", "order.sent"], "the recording has the backfills {recorded:?}");
+    let sql = "SELECT concat_ws(' ', to_json(event_id), status) FROM waljet.target_attempt ORDER BY at";
+    let mut attempts = texts(&shop, sql).await?;
+
+    shop.accept_all();
+    Box::pin(shop.start_built_in(&mut rig)).await?;
+    succeeds(&rig, "wait --timeout 2m").await?;
+    shop.until(&format!("NOT EXISTS ({backfills})")).await?;
+    let committed = texts(&shop, "SELECT id::text FROM outbox ORDER BY aggregate_id, payload -> 'version'").await?;
+    let sql = "SELECT event_id FROM effect JOIN outbox ON id::text = event_id ORDER BY aggregate_id, n";
+    let effects = texts(&shop, sql).await?;
+    ensure!(effects == committed, "expected the effects {committed:?}, found {effects:?}");
+
+    // The success of the event that had failed comes after the recorded attempts, and replaces none of them.
+    attempts.extend(texts(&shop, "SELECT concat(to_json(id), ' 200') FROM outbox WHERE aggregate_id = 'bad'").await?);
+    shop.until(&format!("(SELECT count(*) FROM waljet.target_attempt) >= {}", attempts.len())).await?;
+    let shown: Value = serde_json::from_str(&succeeds(&rig, "targets attempts acme --json").await?)?;
+    let oldest_first = shown["attempts"].as_array().context("no attempts are listed")?.iter().rev();
+    let listed: Vec<String> = oldest_first.map(|one| format!("{} {}", one["event_id"], one["status"])).collect();
+    ensure!(listed == attempts, "expected the attempts {attempts:?}, found {listed:?}");
+    shop.stop().await
+}

@@ -1,0 +1,115 @@
+//! A shop with the built-in NATS server of `waljet serve`, from format 12 on. All that lasts is in its database.
+//!
+//! One backfill is partly done, and another one is requested. The attempts of its target are in a table.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use tokio_postgres::NoTls;
+use waljet_consumer::Database;
+use waljet_testbed::{Pair, Program, Rig, connect};
+
+use super::Shop;
+use crate::run_cli;
+
+/// The events of the first backfill. They are more than it stores at once.
+const PAID: u32 = 260;
+
+/// The types that the worker declares only after their events.
+const LATE_TYPES: [&str; 2] = ["order.paid", "order.sent"];
+
+impl Shop {
+    /// Starts `waljet serve` with its built-in NATS server, and a worker for all types.
+    pub async fn start_built_in(&mut self, rig: &mut Rig) -> Result<()> {
+        self.serve_without_nats_url(rig).await?;
+        self.replace_worker(rig, &LATE_TYPES).await
+    }
+
+    /// Makes the history that is recorded, and stops `waljet serve`.
+    pub async fn make_built_in_history(&mut self, rig: &mut Rig) -> Result<()> {
+        self.serve_without_nats_url(rig).await?;
+        self.pass_over_events(rig).await?;
+        self.replace_worker(rig, &LATE_TYPES).await?;
+        self.until("(SELECT count(*) FROM waljet.consumer_type WHERE skipped IS NOT NULL) = 2").await?;
+
+        // The constraint refuses the last batch until its backfill is locked. The dispatcher then leaves that alone.
+        let limit = format!("ALTER TABLE waljet.consumer_event ADD CONSTRAINT one_batch CHECK (sequence < {PAID})");
+        self.client.batch_execute(&limit).await?;
+        request_backfill(rig, "order.paid").await?;
+        let given = "(SELECT max((backfill ->> 'after')::integer) FROM waljet.consumer_type)";
+        self.until(&format!("{given} > 0")).await?;
+        let locker = connect(&rig.postgres.url()).await?;
+        locker.batch_execute("BEGIN; SELECT FROM waljet.consumer_type WHERE pattern = 'order.paid' FOR SHARE").await?;
+        self.until(&format!("(SELECT count(*) FROM effect) > {given}")).await?;
+        request_backfill(rig, "order.sent").await?;
+
+        self.stop_consumer().await?;
+        self.commit("bad").await?;
+        self.until("(SELECT count(DISTINCT has_failed) FROM waljet.target_attempt) = 2").await?;
+        self.stop().await?;
+        Ok(self.client.batch_execute("ALTER TABLE waljet.consumer_event DROP CONSTRAINT one_batch").await?)
+    }
+
+    /// Fills a new database with the recording.
+    pub async fn restore_built_in(&self) -> Result<()> {
+        let (_, changes) = self.restore_schema("built-in").await?;
+        self.restore_rows("built-in", &changes).await?;
+        // The deliverer removes old attempts, and the recorded ones become older every day.
+        let renew = "UPDATE waljet.target_attempt SET at = at + (SELECT now() - max(at) FROM waljet.target_attempt)";
+        Ok(self.client.batch_execute(renew).await?)
+    }
+
+    async fn serve_without_nats_url(&mut self, rig: &mut Rig) -> Result<()> {
+        self.use_serve(rig)?;
+        let config = std::fs::read_to_string(rig.config())?;
+        let lines: Vec<&str> = config.lines().filter(|line| !line.starts_with("nats.")).collect();
+        std::fs::write(rig.config(), lines.join("\n"))?;
+        let mut options = rig.program_options(&["serve"]);
+        let server = Pair::newest()?.nats;
+        let folder = server.parent().context("nats-server is in a folder")?;
+        options.env.push(("PATH".into(), format!("{}:/usr/bin:/bin", folder.display()).into()));
+        options.env.push(("TMPDIR".into(), options.dir.clone().into()));
+        let serve = self.deliverer.insert(Program::start(options)?);
+        rig.ready().await.with_context(|| serve.log())
+    }
+
+    /// Commits events of the late types, and waits until the consumer's position has passed them.
+    async fn pass_over_events(&mut self, rig: &Rig) -> Result<()> {
+        let sql = format!(
+            "CREATE TABLE effect (n bigserial, event_id text);
+            INSERT INTO waljet.target (name, url, events) VALUES ('acme', '{}', '{{order.changed}}');
+            INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+            SELECT 'order', kind, kind, jsonb_build_object('version', n)
+            FROM (VALUES ('paid', {PAID}), ('sent', 3)) late (kind, count), generate_series(1, count) n
+            ORDER BY kind, n",
+            self.receiver.url("acme")
+        );
+        self.replace_worker(rig, &[]).await?;
+        self.until("EXISTS (SELECT FROM waljet.consumer_position)").await?;
+        self.client.batch_execute(&sql).await?;
+        self.commit("good").await?;
+        self.until("(SELECT done_to FROM waljet.consumer_position) = (SELECT count(*) FROM outbox)").await
+    }
+
+    async fn replace_worker(&mut self, rig: &Rig, further_types: &[&str]) -> Result<()> {
+        self.stop_consumer().await?;
+        let settings = std::fs::read(rig.config().with_file_name(".waljet").join("settings.json"))?;
+        let settings: Value = serde_json::from_slice(&settings)?;
+        let nats = settings["nats_url"].as_str().context("the settings name no NATS server")?.to_owned();
+        let worker = waljet_consumer::connect(nats, Database::new(&rig.postgres.url(), NoTls)?).await?;
+        let mut worker = worker.named("billing").worker_for("order.changed");
+        for event_type in further_types {
+            worker = worker.worker_for(*event_type);
+        }
+        self.consumer.spawn(worker.run(async move |tx, event| {
+            tx.execute("INSERT INTO effect (event_id) VALUES ($1)", &[&event.id()]).await?;
+            anyhow::Ok(())
+        }));
+        Ok(())
+    }
+}
+
+async fn request_backfill(rig: &Rig, event_type: &str) -> Result<()> {
+    let printed = run_cli(rig, &["consumers", "backfill", "billing", event_type, "--yes"]).await?;
+    ensure!(printed.code == 0, "the backfill of {event_type}: {}", printed.err);
+    Ok(())
+}
