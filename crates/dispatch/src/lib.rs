@@ -40,6 +40,7 @@ use tokio::task::JoinSet;
 pub use waljet_engine::database::{
     Backfill, Coverage, Failures, HandlerReport, Hindrance, Report, Skip, SkippedEvents, StoredTry, TypeRange,
 };
+pub use waljet_engine::lifecycle::{gap_id, removed_id};
 pub use waljet_engine::rules::AttemptCounts;
 use waljet_fault::Fault;
 use waljet_jetstream::NatsOptions;

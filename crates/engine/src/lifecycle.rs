@@ -362,12 +362,14 @@ impl Service {
 }
 
 /// Names the messages that were removed from the middle of a stream, up to a sequence.
-fn removed_id(created: i64, to: u64) -> String {
+#[must_use]
+pub fn removed_id(created: i64, to: u64) -> String {
     format!("removed-{created}-{to}")
 }
 
 /// Names a gap, so that accepting it accepts no other one.
-fn gap_id(gap: Gap, position: Position, created: i64) -> String {
+#[must_use]
+pub fn gap_id(gap: Gap, position: Position, created: i64) -> String {
     match gap {
         Gap::Recreated => format!("recreated-{created}"),
         Gap::WentBack => format!("went-back-{}", position.sequence),

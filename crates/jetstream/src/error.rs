@@ -204,8 +204,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         STREAM_WENT_BACK,
         "The stream was deleted and created again, or it lost messages that it had acknowledged, for example in a \
-         power failure. A relay with a journal [refills the stream](../run/recovery.md#nats-has-lost-messages). If the \
-         relay has ended, run `waljet run --catch-up` to publish the rows of the outbox table that the stream lacks. \
+         power failure. A relay with a journal [refills the stream](../run/recovery.md#repair). If the \
+         relay has ended, run `waljet repair --yes` to publish the rows of the outbox table that the stream lacks. \
          Or run `waljet run --accept-gap` to continue without these events.",
     ),
     (

@@ -7,3 +7,4 @@ mod permission;
 pub(crate) mod provision;
 pub(crate) mod readers;
 pub(crate) mod refill;
+pub(crate) mod removal;

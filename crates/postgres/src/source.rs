@@ -2,6 +2,7 @@
 
 pub(crate) mod catch_up_lock;
 pub(crate) mod polling;
+pub(crate) mod repair_lock;
 pub(crate) mod replay;
 pub(crate) mod replay_lock;
 pub(crate) mod replication;

@@ -155,6 +155,12 @@ impl ConsumerTables {
         Ok(is_enough.then_some([declared, dispatched, types]))
     }
 
+    /// Returns whether a gap of a consumer was accepted.
+    pub async fn has_accepted(&self, name: &str, gap: &str) -> Result<bool, Fault> {
+        let sql = "SELECT FROM waljet.consumer_declaration WHERE name = $1 AND $2 = ANY (accepted_gaps)";
+        Ok(!self.query("read the accepted gaps", sql, &[&name, &gap], |_| Ok(())).await?.is_empty())
+    }
+
     /// Lets a consumer continue after a gap, and get the copies of some runs of `waljet replay`.
     pub async fn accept_gap(&self, name: &str, gap: &str, replays: &[String]) -> Result<(), Fault> {
         let sql = "UPDATE waljet.consumer_declaration

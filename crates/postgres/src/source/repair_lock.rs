@@ -1,0 +1,68 @@
+//! The lock with which `waljet repair` keeps other relays out, and the names of those who are in each other's way.
+//!
+//! No guarantee rests on this lock: a refill and a catch-up have their own.
+
+use waljet_fault::{Fault, process_name};
+
+use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, text};
+use crate::options::SourceOptions;
+use crate::source::polling::is_owned;
+use crate::sql::quote_literal;
+
+/// The first half of the lock's key. WREP in ASCII.
+const CLASS: i32 = 0x5752_4550;
+
+/// While this exists, a relay of this slot that starts, or finds a gap, stands by.
+#[derive(Debug)]
+pub struct RepairLock {
+    _transaction: Control,
+}
+
+/// Each method fails with any fault of the connection.
+impl RepairLock {
+    /// Takes the lock, unless another repair has it.
+    pub async fn take(options: &SourceOptions) -> Result<Option<Self>, Fault> {
+        const CONTEXT: &str = "take the lock of the repair";
+        let control = Control::connect(&options.connect.named(&format!("waljet repair {}", process_name()))).await?;
+        // A pooler keeps a session only for a transaction. This one has no id, so a new slot does not wait for it.
+        control.begin(CONTEXT, READ_COMMITTED).await?;
+        let slot = quote_literal(&options.slot);
+        let sql = format!("SELECT pg_try_advisory_xact_lock({CLASS}, hashtext({slot})) AS is_taken");
+        Ok(flag(&control.row(CONTEXT, &sql).await?, "is_taken").then_some(Self { _transaction: control }))
+    }
+
+    /// Names the process that has the lock. It asks over the `shared` connection, if that is open.
+    pub async fn holder(options: &SourceOptions, shared: &SharedControl) -> Result<Option<String>, Fault> {
+        let holders = format!(
+            "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = {CLASS} AND objid = hashtext({})::oid \
+             AND objsubid = 2 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
+            quote_literal(&options.slot)
+        );
+        name_session(options, shared, &holders).await
+    }
+
+    /// Names the process that reads the slot, or has the lease for polling.
+    pub async fn reader(options: &SourceOptions) -> Result<Option<String>, Fault> {
+        let slot = quote_literal(&options.slot);
+        let readers = if options.polled.is_some() {
+            format!("SELECT owner_pid FROM waljet.checkpoint WHERE slot = {slot} AND {}", is_owned())
+        } else {
+            format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = {slot} AND active")
+        };
+        name_session(options, &SharedControl::default(), &readers).await
+    }
+}
+
+/// Names the first session whose pid a query returns. Behind a pooler, a lease has no pid.
+async fn name_session(options: &SourceOptions, shared: &SharedControl, pids: &str) -> Result<Option<String>, Fault> {
+    const CONTEXT: &str = "look for other processes of waljet";
+    let sql = format!(
+        "SELECT concat(coalesce(nullif(application_name, ''), 'a process'), ' at ' || host(client_addr), \
+         ' (pid ' || pid || ' in PostgreSQL)') AS name FROM ({pids}) found (pid) LEFT JOIN pg_stat_activity USING (pid)"
+    );
+    let rows = match shared.current() {
+        Some(control) => control.rows(CONTEXT, &sql).await?,
+        None => options.connect.rows(CONTEXT, &sql).await?,
+    };
+    Ok(rows.first().map(|row| text(row, "name").to_owned()))
+}
