@@ -54,7 +54,7 @@ pub const CODES: &[(Code, &str)] = &[
         "The deliverer has stopped for one of two reasons. Either the stream was created again, lost its newest \
          messages, or lost messages that the deliverer had not read. Or the database was restored. A restore undoes \
          the changes since the backup. So if you have replaced secrets or deleted targets since the backup, first \
-         replace or delete them again. Then run `waljet deliver --accept-gap` to \
+         replace or delete them again. Then run `waljet repair --yes --accept-gap` to \
          [continue](../run/recovery.md#dispatcher-and-deliverer) with the events that the stream has. Until then, \
          `waljet deliver` ends with exit code 4, and a deliverer inside `waljet run` waits. If you publish the missing \
          events with `waljet replay`, add the name of that replay to `deliver.replays` before you start the replay.",

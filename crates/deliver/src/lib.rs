@@ -40,7 +40,7 @@ pub use options::{Access, BodyForm, ConfiguredTarget, HeaderSource, Options, Rat
 pub use registry::{Mismatch, Prepared};
 pub use resend::EventResend;
 pub use rules::{AfterDeadLetter, Limits, Ordering, PauseCause, Reason, Time};
-pub use service::{Company, Deliverer, Ended, Observer, OnGap, State};
+pub use service::{Company, Deliverer, Ended, Observer, OnGap, State, WebhookRepair};
 pub use signing::{KeySource, Signature};
 pub use store::{Overview, TargetRow, TargetStatus, Targets, Totals};
 pub use stream::Source;

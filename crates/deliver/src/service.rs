@@ -7,10 +7,12 @@ mod maintenance;
 mod mark;
 mod notices;
 mod observer;
+mod repair;
 mod restore;
 mod saver;
 mod sender;
 mod session;
+mod start;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,49 +23,23 @@ use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 use waljet_fault::{Action, Fault};
 use waljet_postgres::ConnectOptions;
-use waljet_stream::reader::{Gap, Stream};
+use waljet_stream::reader::Gap;
 
 use self::mark::Marks;
 pub use self::observer::{Ended, Observer, State};
+pub use self::repair::WebhookRepair;
 use self::restore::Restore;
 use self::session::{End, Session};
+use self::start::Start;
+pub use self::start::{Company, OnGap};
 use crate::registry::Prepared;
-use crate::rules::Time;
 use crate::store::{Database, LEASE, Lease, Progress};
-use crate::stream::{Source, stream_fault};
+use crate::stream::Source;
 
 /// How often a standby asks for the lease, and how soon an unavailable server is tried again.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 /// The pause after a fault that has to be corrected, such as a refused login.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
-/// The first start reads from this long before the oldest target, since the clocks of the two servers may differ.
-const CLOCKS_MAY_DIFFER: Duration = Duration::from_secs(3600);
-
-/// How long a new store of `waljet serve` may end before the head. The last messages need not come back at all: they may
-/// be copies of a replay.
-const REFILL_OF_THE_END: Duration = Duration::from_secs(5);
-
-/// What happens if the stream has lost events that were not read, or the database was restored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnGap {
-    /// The deliverer stops.
-    Stop,
-    /// It continues, if it finds the gap at its start.
-    Accept,
-}
-
-/// What else runs in the deliverer's process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Company {
-    /// Nothing. So the deliverer ends at a gap, and at a fault of its first start, and the exit code tells of it.
-    Alone,
-    /// A relay, which has to continue. Nobody would start the deliverer again, so it never ends by itself.
-    Relay,
-    /// A relay that publishes the events which the stream lacks. The deliverer continues after the gaps that this
-    /// closes.
-    RelayThatCatchesUp,
-}
-
 /// Everything that the deliverer needs.
 pub struct Deliverer {
     /// The database with the targets.
@@ -129,7 +105,7 @@ impl Deliverer {
                         // A scan knows the stream only by its creation time, which a server may change. The saved
                         // position decides.
                         End::Gap(Gap::Recreated) if self.source.check().await.is_ok() => continue,
-                        End::Gap(gap) if self.catch_up_closes(gap) => State::from(&self.source.gap_fault(gap)),
+                        End::Gap(gap) if self.start().catch_up_closes(gap) => State::from(&self.source.gap_fault(gap)),
                         End::Gap(gap) => self.endure(self.source.gap_fault(gap), &memory)?,
                         End::LeaseLost => {
                             warn!(
@@ -182,17 +158,17 @@ impl Deliverer {
         database.check_policies_again().await;
         let session = async {
             let (mut marks, saved) = (Marks::new(&self.source, &lease), lease.progress());
-            let known = memory.restore.filter(|(_, then)| *then == saved).map(|(restore, _)| restore);
-            let found = Restore::find(marks.take_over(saved).await, &lease, &stream, database).await?.or(known);
+            let mark = marks.take_over(saved).await;
+            let is_repaired = mark.is_some_and(|mark| mark.repaired_to.is_some());
+            let known = memory.restore.filter(|(_, then)| *then == saved && !is_repaired).map(|(restore, _)| restore);
+            let found = Restore::find(mark, &lease, &stream, database).await?.or(known);
             memory.restore = found.filter(|found| matches!(found, Restore::Event(_))).map(|lost| (lost, saved));
             if let Some(restore) = found {
-                // A catch-up cannot repeat a change of a target.
-                let is_closed = self.company == Company::RelayThatCatchesUp && !matches!(restore, Restore::Targets);
-                self.pass(restore.fault(), is_closed, "rotations of secrets and deletions of targets may be undone")?;
+                self.start().pass_restore(restore)?;
                 memory.restore = None;
             }
-            self.return_to_journal(&stream, database, &mut lease, memory).await?;
-            self.find_position(&stream, database, &mut lease).await?;
+            self.start().return_to_journal(&stream, database, &mut lease, &mut memory.short_since).await?;
+            self.start().find_position(&stream, database, &mut lease).await?;
             marks.write(lease.progress()).await;
             Session::load(self, database, stream, (lease.clone(), taken), marks).await
         };
@@ -208,89 +184,7 @@ impl Deliverer {
         session.map(Some)
     }
 
-    /// Returns whether the relay of this process publishes again what the stream has lost. It leaves out what expired.
-    fn catch_up_closes(&self, gap: Gap) -> bool {
-        self.company == Company::RelayThatCatchesUp && matches!(gap, Gap::Recreated | Gap::WentBack)
-    }
-
-    /// Returns a gap as the error, unless a catch-up closes it or the operator has accepted it.
-    fn pass(&self, gap: Fault, is_closed: bool, consequence: &str) -> Result<(), Fault> {
-        let (code, error) = (gap.code, &gap.message);
-        if is_closed {
-            warn!(%code, error, "continuing because the relay catches up; targets may get events again");
-        } else if self.on_gap == OnGap::Accept {
-            warn!(%code, error, "continuing because of --accept-gap; {consequence}");
-        } else {
-            return Err(gap);
-        }
-        Ok(())
-    }
-
-    /// Goes back to the last position that the journal covered, if the stream differs only after that.
-    async fn return_to_journal(
-        &self,
-        stream: &Stream,
-        database: &Database,
-        lease: &mut Lease,
-        memory: &mut Memory,
-    ) -> Result<(), Fault> {
-        let Some((created, journaled)) = lease.stream_created.zip(lease.journaled()) else { return Ok(()) };
-        if stream.gap(created.0, journaled).await.map_err(stream_fault)?.is_some() {
-            return Ok(());
-        }
-        let head = lease.head();
-        match stream.gap(created.0, head).await {
-            Ok(Some(Gap::WentBack)) => {}
-            Ok(_) => return Ok(()),
-            Err(fault) => {
-                let is_overdue = memory.short_since.get_or_insert_with(Instant::now).elapsed() >= REFILL_OF_THE_END;
-                if !is_overdue || !database.journal_end(&self.source.stream).await?.is_some_and(|end| end.is_built_in) {
-                    return Err(stream_fault(fault));
-                }
-            }
-        }
-        info!(
-            after = journaled.sequence,
-            messages = head.sequence - journaled.sequence,
-            "the last messages have other sequences now; their events are sent again, with the same ids"
-        );
-        lease.return_to(database, created, journaled).await
-    }
-
-    /// Proves that the stream continues where the last owner has stopped, or sets a new position.
-    async fn find_position(&self, stream: &Stream, database: &Database, lease: &mut Lease) -> Result<(), Fault> {
-        let since = match lease.stream_created {
-            None => lease.first_target_at.unwrap_or(lease.now).before(CLOCKS_MAY_DIFFER),
-            Some(created) => {
-                let Some(gap) = stream.gap(created.0, lease.head()).await.map_err(stream_fault)? else {
-                    lease.identify_head(stream.identified(lease.head()).await.map_err(stream_fault)?);
-                    return Ok(());
-                };
-                // The clean-up waits only for the targets that exist, and a later one misses none of those events.
-                let is_harmless = match (gap, lease.first_target_at) {
-                    (Gap::Expired { .. }, None) => true,
-                    (Gap::Expired { to, .. }, Some(added)) => {
-                        database.expired_are_older(&self.source.stream, to, added).await?
-                    }
-                    _ => false,
-                };
-                if !is_harmless {
-                    self.pass(self.source.gap_fault(gap), self.catch_up_closes(gap), "targets may miss events")?;
-                    if !self.catch_up_closes(gap) {
-                        lease.note_given_up(database, gap).await?;
-                    }
-                }
-                Time(lease.head().stored_at)
-            }
-        };
-        let position = stream.position_at(since.0).await.map_err(stream_fault)?;
-        if let (None, Some(Time(added))) = (lease.stream_created, lease.first_target_at) {
-            let then = stream.position_at(added).await.map_err(stream_fault)?;
-            // The position has exactly this time if the message before it is gone.
-            if then.sequence > 0 && then.stored_at == added {
-                warn!(code = %crate::error::EXPIRED, up_to = then.sequence, "events of the first targets may have left the stream before a deliverer ran");
-            }
-        }
-        lease.begin_at(database, Time(stream.created), position).await
+    fn start(&self) -> Start<'_> {
+        Start { source: &self.source, on_gap: self.on_gap, company: self.company }
     }
 }

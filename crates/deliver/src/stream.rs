@@ -110,6 +110,7 @@ impl Source {
         };
         Fault::new(GAP, format!("stream {:?} {what}: targets may miss events", self.stream))
             .hint(format!("to continue with what the stream has: {AcceptWebhookGap}"))
+            .asking_for(AcceptWebhookGap)
     }
 }
 

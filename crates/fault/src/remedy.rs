@@ -1,6 +1,6 @@
 //! The commands that hints name, written for this installation.
 //!
-//! A fixed `waljet run --catch-up` would be wrong for a user of `waljet serve`, and would read another slot than the one
+//! A fixed `waljet run` would be wrong for a user of `waljet serve`, and would read another slot than the one
 //! that `--slot` has named. So hints get their commands from [`Remedy`] and [`command`]. Like the log, the [`Invocation`]
 //! belongs to the whole process: a fault is found far from the command line, and its hint is public text from then on.
 
@@ -23,7 +23,7 @@ pub enum Remedy {
     Other,
     /// Publishing from the table what the stream lacks.
     CatchUp,
-    /// Letting the relay continue without the missing events.
+    /// Continuing without the events that cannot be brought back.
     AcceptGap,
     /// Letting the deliverer continue without the missing events.
     AcceptWebhookGap,
@@ -33,6 +33,23 @@ pub enum Remedy {
     StartDispatcher,
     /// Starting the deliverer.
     StartDeliverer,
+    /// Deleting a stream that has holes, and refilling a new one.
+    ReplaceStream,
+    /// Catching up in a database that may be a copy, and is none.
+    ConfirmOriginal,
+}
+
+impl Remedy {
+    /// Returns the flag that allows `waljet repair` to do it, if `--yes` is not enough.
+    #[must_use]
+    pub fn repair_flag(self) -> Option<&'static str> {
+        match self {
+            Self::AcceptGap | Self::AcceptWebhookGap => Some("--accept-gap"),
+            Self::ReplaceStream => Some("--replace-stream"),
+            Self::ConfirmOriginal => Some("--is-original"),
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Remedy {
@@ -105,26 +122,32 @@ impl Invocation {
     #[must_use]
     pub fn remedy(&self, remedy: Remedy) -> String {
         let added = |runner, alone| {
-            format!("{}, or a separate {}", Self { runner, ..self.clone() }.start(""), self.command(alone))
+            format!("{}, or a separate {}", Self { runner, ..self.clone() }.start(), self.command(alone))
         };
+        let repair = || self.command(&format!("repair --yes {}", remedy.repair_flag().unwrap_or_default()));
         match (remedy, self.runner) {
             (Remedy::Init, _) => self.command("init"),
             (Remedy::Grant, _) => self.command("init --grant-to ROLE"),
             (Remedy::Other, _) => self.command("status"),
-            // It runs all parts, and gets past each gap by itself.
-            (_, Runner::Dev) => self.start(""),
-            (Remedy::CatchUp, Runner::Run { .. }) => self.start(" --catch-up"),
-            // That is its default, but the configuration may have changed it.
-            (Remedy::CatchUp, Runner::Serve { .. }) => format!("WALJET_POSTGRES__ON_GAP=catch-up {}", self.start("")),
-            (Remedy::AcceptWebhookGap, Runner::Run { deliver: false, .. }) => self.command("deliver --accept-gap"),
-            (Remedy::AcceptGap | Remedy::AcceptWebhookGap, _) => self.start(" --accept-gap"),
+            (Remedy::ReplaceStream, _) => repair(),
+            // It runs all parts, and gets past each other gap by itself.
+            (_, Runner::Dev) => self.start(),
+            // A separate deliverer may have a role of its own, which cannot examine the relay.
+            (Remedy::AcceptWebhookGap, Runner::Run { deliver: false, .. }) => {
+                format!(
+                    "{}; or, with a role that is only the deliverer's: {}",
+                    repair(),
+                    self.command("deliver --accept-gap")
+                )
+            }
+            (Remedy::CatchUp | Remedy::AcceptGap | Remedy::AcceptWebhookGap | Remedy::ConfirmOriginal, _) => repair(),
             (Remedy::StartDispatcher, Runner::Run { dispatch: false, deliver }) => {
                 added(Runner::Run { dispatch: true, deliver }, "dispatch")
             }
             (Remedy::StartDeliverer, Runner::Run { dispatch, deliver: false }) => {
                 added(Runner::Run { dispatch, deliver: true }, "deliver")
             }
-            (Remedy::StartRelay | Remedy::StartDispatcher | Remedy::StartDeliverer, _) => self.start(""),
+            (Remedy::StartRelay | Remedy::StartDispatcher | Remedy::StartDeliverer, _) => self.start(),
         }
     }
 
@@ -149,7 +172,7 @@ impl Invocation {
             .collect()
     }
 
-    fn start(&self, flag: &str) -> String {
+    fn start(&self) -> String {
         let (name, with, program) = match self.runner {
             Runner::Run { dispatch: false, deliver: false } => ("run", "", ""),
             Runner::Run { dispatch: true, deliver: false } => ("run", " --with dispatch", ""),
@@ -158,7 +181,7 @@ impl Invocation {
             Runner::Serve { has_command } => ("serve", "", if has_command { " -- COMMAND" } else { "" }),
             Runner::Dev => ("dev", "", ""),
         };
-        self.command(&format!("{name}{flag}{with}")) + program
+        self.command(&format!("{name}{with}")) + program
     }
 }
 
@@ -170,16 +193,16 @@ mod tests {
     fn a_remedy_names_the_process_of_the_installation_with_its_flags() {
         let (run, serve) = (Runner::Run { dispatch: false, deliver: true }, Runner::Serve { has_command: true });
         for (runner, remedy, expected) in [
-            (run, Remedy::CatchUp, "waljet run --catch-up --with deliver --slot s"),
-            (run, Remedy::AcceptWebhookGap, "waljet run --accept-gap --with deliver --slot s"),
-            (Runner::default(), Remedy::AcceptWebhookGap, "waljet deliver --accept-gap --slot s"),
+            (run, Remedy::CatchUp, "waljet repair --yes --slot s"),
+            (run, Remedy::AcceptWebhookGap, "waljet repair --yes --accept-gap --slot s"),
+            (run, Remedy::ReplaceStream, "waljet repair --yes --replace-stream --slot s"),
             (
                 run,
                 Remedy::StartDispatcher,
                 "waljet run --with dispatch,deliver --slot s, or a separate waljet dispatch --slot s",
             ),
-            (serve, Remedy::AcceptGap, "waljet serve --accept-gap --slot s -- COMMAND"),
-            (serve, Remedy::CatchUp, "WALJET_POSTGRES__ON_GAP=catch-up waljet serve --slot s -- COMMAND"),
+            (serve, Remedy::AcceptGap, "waljet repair --yes --accept-gap --slot s"),
+            (serve, Remedy::ConfirmOriginal, "waljet repair --yes --is-original --slot s"),
             (serve, Remedy::StartDispatcher, "waljet serve --slot s -- COMMAND"),
         ] {
             let invocation = Invocation { runner, slot: Some("s".to_owned()), ..Invocation::default() };

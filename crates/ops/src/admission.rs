@@ -6,7 +6,7 @@
 mod standing;
 
 use waljet_config::Config;
-use waljet_fault::{Action, Check, Fault, command};
+use waljet_fault::{Action, Check, Fault, Remedy, command};
 use waljet_job::halt;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::Installation;
@@ -86,10 +86,12 @@ pub fn refusal(standing: &Standing, config: &Config) -> Option<Fault> {
         Standing::BeingRestored => unfinished_restore(&name),
         Standing::MayBeCopy(why) => {
             let [copy, original] = ["copy --yes", "serve --is-original"].map(command);
-            halt(MAY_BE_COPY, format!("{name} may be a copy: {why}")).hint(format!(
-                "if it is a copy, such as for staging: {copy}; if it is the original, and no other database \
+            halt(MAY_BE_COPY, format!("{name} may be a copy: {why}"))
+                .hint(format!(
+                    "if it is a copy, such as for staging: {copy}; if it is the original, and no other database \
                  continues it: {original}"
-            ))
+                ))
+                .asking_for(Remedy::ConfirmOriginal)
         }
         Standing::OfAnother(trace) => {
             halt(OTHER_INSTALLATION, format!("another installation has used {name}: {trace}")).hint(hint_for_dev())

@@ -27,6 +27,7 @@ mod part_status;
 mod problem;
 mod proposed_columns;
 mod redaction;
+pub mod repair;
 pub mod replay;
 pub mod retention;
 pub mod route;

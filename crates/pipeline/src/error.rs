@@ -225,7 +225,7 @@ pub const CODES: &[(Code, &str)] = &[
         "The last event in the stream does not belong to the history of the connected database. This happens, for \
          example, after a restore, or after a failover that lost transactions. The event comes from another cluster, \
          from a timeline that had ended before the event, or from WAL that the server no longer has. Events that the \
-         database lost stay in the stream. After a restore, a move or a failover, `waljet run --catch-up` publishes \
+         database lost stay in the stream. After a restore, a move or a failover, `waljet repair --yes` publishes \
          the events that the database has and the stream lacks; [Backup and \
          restore](../run/recovery.md#backup-and-restore) has all steps. If the stream belongs to another database, \
          correct `postgres.url`, or use another stream.",
@@ -234,14 +234,15 @@ pub const CODES: &[(Code, &str)] = &[
         OTHER_CLUSTER,
         "Another PostgreSQL cluster than before answers at the address: the server has a different system identifier. \
          The relay has confirmed nothing to the slot of that cluster. If the address is wrong, correct `postgres.url`. \
-         If you have [restored or moved the database](../run/recovery.md#backup-and-restore), `waljet run --catch-up` \
+         If you have [restored or moved the database](../run/recovery.md#backup-and-restore), `waljet repair --yes \
+         --is-original` \
          publishes the events that the stream lacks. `waljet run --accept-gap` continues without them.",
     ),
     (
         DATABASE_CHANGED,
         "The database lacks transactions whose events were already published. Either the database was restored, or its \
          volume was reset to a snapshot, or the server that took over in a failover never had these transactions. \
-         Their events stay in the stream, and consumers may have processed them. `waljet run --catch-up` publishes the \
+         Their events stay in the stream, and consumers may have processed them. `waljet repair --yes` publishes the \
          events that the database has and the stream lacks. A polling relay needs this catch-up after each change of \
          PostgreSQL's timeline, such as a promotion, even if no transaction was lost. With `postgres.on_gap = \
          \"catch-up\"`, the polling relay does the catch-up by itself.",
@@ -289,7 +290,7 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         JOURNAL,
-        "The relay cannot write its [journal](../run/recovery.md#nats-has-lost-messages), from which it refills a \
+        "The relay cannot write its [journal](../run/recovery.md#repair), from which it refills a \
          stream that has lost messages. If the journal's tables or the privileges for them are missing, the relay \
          publishes events without a journal, and `waljet init` creates what is missing. After any other failure, the \
          relay tries again, and stores no checkpoint meanwhile. It also waits with this code at a \
@@ -304,9 +305,9 @@ pub const CODES: &[(Code, &str)] = &[
     (
         REFILL_REFUSED,
         "NATS has lost messages, and the relay has not stored them again. The message says why. If the stream is new, \
-         or if rows of the lost events were deleted, `waljet run --catch-up` allows the refill. In the other cases, \
+         or if rows of the lost events were deleted, `waljet repair --yes` allows the refill. In the other cases, \
          the same command makes a catch-up, which gives the events new sequences. See [NATS has lost \
-         messages](../run/recovery.md#nats-has-lost-messages).",
+         messages](../run/recovery.md#repair).",
     ),
     (
         POSITION_UNCLEAR,
@@ -319,14 +320,14 @@ pub const CODES: &[(Code, &str)] = &[
         POLL_START,
         "`postgres.source` is `poll`, but the checkpoint does not tell the relay where to start polling. Either a \
          relay that read a slot wrote the checkpoint, or the checkpoint was created after a relay had already run. Or \
-         the checkpoint does not cover a table that has rows. `waljet run --catch-up` publishes the rows that the \
+         the checkpoint does not cover a table that has rows. `waljet repair --yes` publishes the rows that the \
          stream lacks, and then polls. See [Change the source](../advanced/polling.md#change-the-source).",
     ),
     (
         POLL_ROWS,
         "A polling relay no longer finds rows that it had counted, and these rows are not known to be stored in the \
          stream. Either somebody deleted the rows, or their table was replaced or removed from the configuration. Or a \
-         partition with unread rows was detached; in that case, attach the partition again. `waljet run --catch-up` \
+         partition with unread rows was detached; in that case, attach the partition again. `waljet repair --yes` \
          publishes the rows that still exist, and you can [rebuild the others](../advanced/backfill.md). If this code \
          is only a warning, a partition was dropped or cannot be read, and it may have had unread rows.",
     ),
@@ -345,13 +346,13 @@ pub const CODES: &[(Code, &str)] = &[
          that time without an error. Usually you only have to correct the publication: the relay then publishes the \
          missing events from the table, and continues by itself. The relay ends with exit code 4 only if it cannot do \
          so, because its role lacks `SELECT` on the table, or because `outbox.columns.sequence` is not set. In that \
-         case, fix the cause and run `waljet run --catch-up`. Or continue without these events with `waljet run \
+         case, fix the cause and run `waljet repair --yes`. Or continue without these events with `waljet run \
          --accept-gap`.",
     ),
     (
         GAP_PENDING,
         "An earlier run of the relay detected that events may be missing, and nobody has decided yet how to continue. \
-         The message repeats what was detected. Run `waljet run --catch-up` to publish the missing events from the \
+         The message repeats what was detected. Run `waljet repair --yes` to publish the missing events from the \
          outbox table. Or run `waljet run --accept-gap` to continue without them.",
     ),
     (
@@ -361,7 +362,7 @@ pub const CODES: &[(Code, &str)] = &[
          the ids of the table's rows with the ids of the stream's messages. But the stream no longer has all messages \
          that it received, and the checkpoint does not show which rows were stored. So some events would be published \
          a second time. Compare the table with what your consumers have processed, and publish the missing events with \
-         `waljet replay`. Then continue with `waljet run --accept-gap`.",
+         `waljet replay`. Then continue with `waljet repair --yes --accept-gap`.",
     ),
     (
         ROWS_IN_DOUBT,

@@ -2,7 +2,7 @@
 
 use waljet_event::{History, Lsn, headers};
 use waljet_fault::Fault;
-use waljet_fault::Remedy::{AcceptGap, CatchUp, StartRelay};
+use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, StartRelay};
 
 use crate::error::{GAP_PENDING, OTHER_CLUSTER, PUBLICATION_CHANGED, SLOT_MOVED};
 use crate::{Checkpoint, pending_gap};
@@ -55,7 +55,8 @@ pub(crate) fn publication_changed(confirmed: Lsn) -> Fault {
         "the publication was changed: rows that were committed after {confirmed} may have been skipped by the server"
     );
     Fault::new(PUBLICATION_CHANGED, what)
-        .hint(format!("{StartRelay} publishes from the table what is missing; {AcceptGap} continues without it"))
+        .hint(format!("{StartRelay} publishes from the table what is missing, and so does {CatchUp}"))
+        .asking_for(CatchUp)
 }
 
 /// Creates the fault for a slot whose position is after the one that its relay confirmed.
@@ -67,16 +68,18 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
     );
     Fault::new(SLOT_MOVED, message).hint(format!(
         "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events \
-         from the table: {CatchUp}; or compare the table with the stream yourself and continue: {AcceptGap}"
-    ))
+         from the table: {CatchUp}"
+    )).asking_for(CatchUp)
 }
 
 /// Creates the fault for an address that now leads to another cluster.
 #[must_use]
 pub fn other_cluster(before: u64, now: u64) -> Fault {
     let message = format!("expected the cluster of system identifier {before}, found {now}");
-    Fault::new(OTHER_CLUSTER, message).hint(format!(
-        "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \
-         {CatchUp}; or continue without them: {AcceptGap}"
-    ))
+    Fault::new(OTHER_CLUSTER, message)
+        .hint(format!(
+            "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \
+         {ConfirmOriginal}"
+        ))
+        .asking_for(ConfirmOriginal)
 }

@@ -1,6 +1,6 @@
 //! The form in which a checkpoint stores a gap: what happened, and the code in brackets.
 
-use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Code, Fault};
 
 use crate::error::{DATABASE_CHANGED, GAP_PENDING};
@@ -42,7 +42,8 @@ pub(crate) fn follows_loss(text: &str) -> bool {
 #[must_use]
 pub fn pending_gap(text: &str) -> Fault {
     Fault::new(GAP_PENDING, format!("a gap was detected before: {text}"))
-        .hint(format!("{CatchUp} publishes from the table what the stream lacks; {AcceptGap} continues without it"))
+        .hint(format!("{CatchUp} publishes from the table what the stream lacks"))
+        .asking_for(CatchUp)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use waljet_event::Position;
 use waljet_fault::Fault;
-use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::Remedy::CatchUp;
 
 use crate::error::STREAM_WENT_BACK;
 
@@ -134,7 +134,8 @@ impl StreamMark {
 /// Creates the fault for a stream that lost acknowledged messages.
 pub(crate) fn stream_went_back(message: String) -> Fault {
     Fault::new(STREAM_WENT_BACK, message)
-        .hint(format!("{CatchUp} publishes from the table what the stream lost; {AcceptGap} continues without it"))
+        .hint(format!("{CatchUp} publishes from the table what the stream lost"))
+        .asking_for(CatchUp)
 }
 
 impl fmt::Display for StreamMark {

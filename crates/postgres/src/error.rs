@@ -3,7 +3,7 @@
 use std::{fmt, io};
 
 use waljet_event::History;
-use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Code, Fault};
 pub use waljet_pipeline::error::{
     CATCH_UP, PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
@@ -221,7 +221,7 @@ pub const CODES: &[(Code, &str)] = &[
         SLOT_MISSING,
         "The replication slot does not exist. If the relay has never run, create the slot with `waljet init`. If the \
          relay has run before, no slot can send the events since its last position, and `waljet run` ends with exit \
-         code 4. In that case, run `waljet run --catch-up`, which creates a new slot and publishes the missing events \
+         code 4. In that case, run `waljet repair --yes`, which creates a new slot and publishes the missing events \
          from the outbox table.",
     ),
     (
@@ -268,13 +268,13 @@ pub const CODES: &[(Code, &str)] = &[
     (
         SLOT_INVALIDATED,
         "PostgreSQL removed WAL that the slot still needed, and invalidated the slot. So the slot cannot send some \
-         events. `waljet run --catch-up` publishes these events from the outbox table, and continues with a new slot.",
+         events. `waljet repair --yes` publishes these events from the outbox table, and continues with a new slot.",
     ),
     (
         SLOT_MOVED,
         "The slot is ahead of the position that the relay stored in its checkpoint, so the events between the two \
          positions were not published. Either another program read or advanced the slot, or somebody dropped the slot \
-         and created it again. Find out who did this. Then run `waljet run --catch-up` to publish these events from \
+         and created it again. Find out who did this. Then run `waljet repair --yes` to publish these events from \
          the table, or `waljet run --accept-gap` to continue without them.",
     ),
     (
@@ -299,7 +299,7 @@ pub const CODES: &[(Code, &str)] = &[
         CATCH_UP,
         "A catch-up from the outbox table started but did not finish, so events of the lost slot may be missing from \
          the stream. If the relay only lost a connection, it repeats the catch-up by itself. If the relay has ended, \
-         run `waljet run --catch-up` again. If `postgres.on_gap` is \"catch-up\", it is enough to start the relay. \
+         run `waljet repair --yes` again. If `postgres.on_gap` is \"catch-up\", it is enough to start the relay. \
          Events that are already stored are not sent again.",
     ),
     (
@@ -319,13 +319,13 @@ pub const CODES: &[(Code, &str)] = &[
         WAL_BEHIND,
         "PostgreSQL's WAL ends before the position that this relay has confirmed. The database was restored from a \
          backup, or lost WAL in a failover. The events that the database lost are still in the stream. The relay \
-         stops, because it would skip new events if it continued from its old position. `waljet run --catch-up` \
+         stops, because it would skip new events if it continued from its old position. `waljet repair --yes` \
          publishes the events that the database has and the stream lacks.",
     ),
     (
         WAL_REMOVED,
-        "The server removed a WAL file that the slot needs, so events are missing from the slot. `waljet run \
-         --catch-up` publishes them from the table and continues with a new slot.",
+        "The server removed a WAL file that the slot needs, so events are missing from the slot. `waljet \
+         repair --yes` publishes them from the table and continues with a new slot.",
     ),
     (
         UNCONFIRMED,
@@ -374,7 +374,7 @@ pub const CODES: &[(Code, &str)] = &[
         "The publication does not exist, or did not exist yet at the slot's position in the WAL. Create the \
          publication with `waljet init`. PostgreSQL skips the rows that were written while the publication was \
          missing, and never sends them later. If the slot existed during that time, the relay ends with exit code 4. \
-         Then `waljet run --catch-up` publishes these rows from the table. A slot that another program has left \
+         Then `waljet repair --yes` publishes these rows from the table. A slot that another program has left \
          needs the publication of that program: name it with `--publication`, as the hint says.",
     ),
     (
@@ -418,9 +418,9 @@ pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
          restored, or lost WAL in a failover",
         history.timeline
     );
-    Fault::new(WAL_BEHIND, message).hint(format!(
-        "{CatchUp} publishes the events that the server has and the stream lacks; {AcceptGap} continues without them"
-    ))
+    Fault::new(WAL_BEHIND, message)
+        .hint(format!("{CatchUp} publishes the events that the server has and the stream lacks"))
+        .asking_for(CatchUp)
 }
 
 /// Returns the fault for a connection option that is not valid.

@@ -54,12 +54,15 @@ pub fn prepare<'a>(
     Box::pin(async move {
         if config.checkpoint.store == CheckpointStore::None {
             let what = "a catch-up needs a stored checkpoint, and checkpoint.store is \"none\"";
-            return Err(halt(CATCH_UP, what).hint("set checkpoint.store = \"postgres\" or \"nats\""));
+            let hint = format!("set checkpoint.store = \"postgres\" or \"nats\"; or give up the events: {AcceptGap}");
+            return Err(halt(CATCH_UP, what).hint(hint).asking_for(AcceptGap));
         }
         if config.outbox.tables.is_empty() {
             let what =
                 "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered";
-            return Err(halt(CATCH_UP, what).hint(format!("to continue without them: {AcceptGap}")));
+            return Err(halt(CATCH_UP, what)
+                .hint(format!("to continue without them: {AcceptGap}"))
+                .asking_for(AcceptGap));
         }
         let config = config.fitted().await?;
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;

@@ -5,7 +5,7 @@ use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::{Action, Check, Fault, Finding, command};
 use waljet_pipeline::error::{CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream};
 use waljet_pipeline::gap::{self, SlotView};
-use waljet_pipeline::{Checkpoint, Checkpoints, compare_stream, pending_gap};
+use waljet_pipeline::{BrokerView, Checkpoint, Checkpoints, compare_stream, database_went_back, pending_gap};
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
 use waljet_postgres::{SharedControl, SqlSession};
 
@@ -50,22 +50,29 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         fault.action = Action::Gap;
         fault.message.push_str(&format!("; events that were committed after {} are in no slot", stored.confirmed.lsn));
         gap::add_time(fault, &stored);
-        if fault.code == SLOT_MISSING {
-            fault.hint = Some(format!("{CatchUp} publishes what is missing from the table"));
-        }
+        ask_for_catch_up(fault);
+    }
+    // A slot does not move with its database.
+    if fault.action == Action::Gap
+        && let Ok(Some(stored)) = checkpoint::load(config).await
+        && let Ok(now) = waljet_postgres::identify(&config.source.connect).await
+        && now.system_id != stored.confirmed.history.system_id
+    {
+        let Fault { hint, remedy, .. } = gap::other_cluster(stored.confirmed.history.system_id, now.system_id);
+        (fault.hint, fault.remedy) = (hint, remedy);
     }
 }
 
 /// Names the repair in the fault of a slot that lacks WAL. The source only knows that the slot is useless.
 pub(crate) fn hint_at_catch_up(fault: &mut Fault) {
     if [SLOT_INVALIDATED, WAL_REMOVED].contains(&fault.code) {
-        let hint = format!(
-            "{CatchUp} publishes what is missing from the table; to continue without it: {}, {}, and {AcceptGap}",
-            command("slot drop --yes"),
-            command("slot create")
-        );
-        fault.hint = Some(hint);
+        ask_for_catch_up(fault);
     }
+}
+
+fn ask_for_catch_up(fault: &mut Fault) {
+    fault.hint = Some(format!("{CatchUp} replaces the slot, and publishes what is missing from the table"));
+    fault.remedy = CatchUp;
 }
 
 /// Returns the gap at which a relay has ended, or would end at its start. `None` also if the servers do not say.
@@ -119,10 +126,10 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
         return None;
     }
     let history = waljet_postgres::identify(&config.source.connect).await.ok()?;
-    let hint = if history.system_id != last.position.history.system_id {
-        other_databases_stream()
+    let (hint, remedy) = if history.system_id != last.position.history.system_id {
+        (other_databases_stream(), AcceptGap)
     } else if !config.polls() && last.position.commit_lsn > wal_end(config).await? {
-        format!("{CatchUp} publishes what this database has and the stream lacks")
+        (format!("{CatchUp} publishes what this database has and the stream lacks"), CatchUp)
     } else {
         return None;
     };
@@ -130,7 +137,45 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
         "the last event in stream {:?} is at {}, which is not part of the database's history {history}",
         now.stream, last.position
     );
-    Some(Fault::new(STREAM_AHEAD, what).hint(hint))
+    Some(Fault::new(STREAM_AHEAD, what).hint(hint).asking_for(remedy))
+}
+
+/// What the servers have beyond the checkpoint of a relay that does not run, and has no [`pending`] gap.
+#[derive(Debug)]
+pub enum Unconfirmed {
+    /// The checkpoint knows the database's history and the stream's last event.
+    Nothing,
+    /// Only a relay can tell whether this is from a crash, or from a restore.
+    Unproven,
+    /// The database may have lost what was published.
+    Gap(Fault),
+}
+
+/// Looks for the signs of a failover or a restore that no relay has stored.
+pub fn unconfirmed<'a>(
+    config: &'a RelayOptions,
+    stored: Option<&'a Checkpoint>,
+) -> Call<'a, Result<Unconfirmed, Fault>> {
+    Box::pin(async move {
+        let Some(stored) = stored else { return Ok(Unconfirmed::Unproven) };
+        let (connect, now) = (&config.source.connect, Broker::new(config, None).stream().await?);
+        let history = waljet_postgres::identify(connect).await?;
+        let is_known = |last| stored.stream.as_ref().is_some_and(|known| known.includes(&now.created, last));
+        let Some(last) = now.event.filter(|last| !is_known(*last)).map(|last| last.position) else {
+            let is_behind = !config.polls() && wal_end(config).await.is_some_and(|end| end < stored.confirmed.lsn);
+            let is_same = stored.confirmed.history == history && !is_behind;
+            return Ok(if is_same { Unconfirmed::Nothing } else { Unconfirmed::Unproven });
+        };
+        let lacks_round = format!(
+            "NOT EXISTS (SELECT FROM waljet.round WHERE lsn > '{0}') \
+             AND NOT EXISTS (SELECT FROM waljet.checkpoint WHERE confirmed_lsn > '{0}')",
+            last.commit_lsn
+        );
+        let may_be_lost = last.history != history
+            || config.polls() && SqlSession::read_only(connect).await?.holds("read the rounds", &lacks_round).await?;
+        let fault = database_went_back(&format!("it has no record of the event at {last}, which is in the stream"));
+        Ok(if may_be_lost { Unconfirmed::Gap(fault) } else { Unconfirmed::Unproven })
+    })
 }
 
 /// Reads where the WAL ends, without writing any.
@@ -172,21 +217,13 @@ pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
 
 /// Adds to the fault from which position events may be missing, and how to continue.
 fn describe_loss(fault: &mut Fault, slot: &str, stream: &str, last: &Position) {
-    let remedy = format!("{}, and {AcceptGap}", command("slot create"));
-    let (what, remedy) = if fault.code == SLOT_MISSING {
-        (format!("slot {slot:?} does not exist"), remedy)
-    } else {
-        (fault.message.clone(), format!("{}, {remedy}", command("slot drop --yes")))
-    };
+    let what = if fault.code == SLOT_MISSING { format!("slot {slot:?} does not exist") } else { fault.message.clone() };
     fault.action = Action::Gap;
     fault.message = format!(
         "{what}; the last event in stream {stream:?} is at {last}, and events that were committed later are in \
          no slot"
     );
-    fault.hint = Some(format!(
-        "{CatchUp} publishes what is missing from the table; or compare the ids in the table with Nats-Msg-Id in \
-         the stream from there on, and publish what is missing yourself; then {remedy}"
-    ));
+    ask_for_catch_up(fault);
 }
 
 #[cfg(test)]
@@ -204,11 +241,11 @@ mod tests {
         let message = "slot \"w\" does not exist; the last event in stream \"OUTBOX\" is at 7431:1:0/16B3748:0, and \
                        events that were committed later are in no slot";
         assert_eq!(fault.message, message);
-        assert!(fault.hint.unwrap().ends_with("then waljet slot create, and waljet run --accept-gap"));
+        assert!(fault.hint.unwrap().starts_with("waljet repair --yes replaces the slot"));
 
         let mut fault = Fault::new(SLOT_INVALIDATED, "slot \"w\" was invalidated (wal_removed)");
         describe_loss(&mut fault, "w", "OUTBOX", &last);
         assert!(fault.message.starts_with("slot \"w\" was invalidated (wal_removed); the last event"));
-        assert!(fault.hint.unwrap().contains("then waljet slot drop --yes, waljet slot create, and"));
+        assert_eq!(fault.remedy, CatchUp);
     }
 }

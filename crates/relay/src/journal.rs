@@ -13,7 +13,9 @@ use std::time::Duration;
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
-use waljet_pipeline::journal::{Change, Head, Holes, IdRule, Journal, Recorder, find_holes, upkeep};
+use waljet_pipeline::journal::{
+    Change, Head, Holes, IdRule, Journal, Origin, OutboxRows, Reader, Recorder, find_holes, upkeep,
+};
 use waljet_postgres::{JournalTable, SharedConnection};
 
 pub use self::archive::{OutboxArchive, archive};
@@ -91,6 +93,29 @@ pub fn holes(config: &RelayOptions) -> Call<'_, Result<Option<Holes>, Fault>> {
         let client = waljet_jetstream::connect(&config.nats).await?;
         find_holes(&journal, &StreamOfJournal::on_client(&client, &config.nats, &config.stream), waljet_job::now())
             .await
+    })
+}
+
+/// Gives up the events of the holes that the stream has now.
+pub fn accept_holes(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
+    Box::pin(async move {
+        let Some((journal, holes)) = table(config, None).zip(holes(config).await?) else { return Ok(()) };
+        waljet_pipeline::journal::accept_holes(&journal, holes).await
+    })
+}
+
+/// Counts the events after a sequence for which a refill would find no row. `None` if the journal allows no refill.
+pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option<u64>, Fault>> {
+    Box::pin(async move {
+        let Some(journal) = table(config, None) else { return Ok(None) };
+        let (Some(head), true) = (usable_head(&journal).await?, covers_stream(config).await?) else { return Ok(None) };
+        let mut reader = Reader::new(&journal, None, head.floor.max(after + 1)..=head.end);
+        let (mut tables, mut count) = (Tables::new(config), 0);
+        while let Some(mut entries) = reader.next_entries().await? {
+            entries.retain(|entry| entry.origin == Origin::Row && !head.is_deleted(entry.sequence));
+            count += tables.exist(&entries).await?.into_iter().filter(|exists| !exists).count() as u64;
+        }
+        Ok(Some(count + reader.unknown()))
     })
 }
 

@@ -5,6 +5,7 @@ mod catching_up;
 mod notify;
 mod publishing;
 mod refilling;
+mod repairing;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +20,8 @@ use waljet_pipeline::recovery::{CatchUps, Policy};
 
 pub use self::publishing::unreached;
 use self::refilling::Refilled;
+use self::repairing::Goal;
+pub use self::repairing::repair;
 use crate::assemble::{Gap, Views, assemble};
 use crate::drive::Ended;
 use crate::process_state::{self, ProcessState};
@@ -66,6 +69,8 @@ pub struct Service<'a> {
     on_gap: OnGap,
     /// Whether `on_gap` was used for accepting a gap, which it does only once.
     has_started: AtomicBool,
+    /// Where it ends, if it is the relay of a repair.
+    goal: Option<Goal>,
     process: ProcessState,
     handle: RelayHandle,
 }
@@ -76,7 +81,7 @@ impl<'a> Service<'a> {
         let process = ProcessState::default();
         process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
         let handle = RelayHandle(Arc::new(Mutex::new(assemble(config, Gap::Refuse, &process)?.views)));
-        Ok(Self { config, on_gap, has_started: AtomicBool::new(false), process, handle })
+        Ok(Self { config, on_gap, has_started: AtomicBool::new(false), goal: None, process, handle })
     }
 
     /// Shows that it does not run while it waits for `other`, which says why through [`Views::show_idle`].
@@ -124,6 +129,12 @@ impl<'a> Service<'a> {
             let Err(mut failure) = Box::pin(self.publish(gap, traces, shutdown)).await else { return Ok(()) };
             // --accept-gap is about what was found at the start only.
             gap = Gap::Refuse;
+            if Box::pin(self.waits_for_repair(&failure, shutdown)).await? {
+                if shutdown.has_begun() {
+                    return Ok(());
+                }
+                continue;
+            }
             let mut refusal = None;
             if self.config.against_journal().is_none() && catch_ups.needs_refill(&failure.faults) {
                 match Box::pin(self.refill(shutdown, reporter)).await? {

@@ -19,6 +19,7 @@ mod parts;
 mod plan;
 mod probes;
 pub mod process;
+pub mod repair;
 mod role;
 pub mod run;
 pub mod serve;

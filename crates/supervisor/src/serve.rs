@@ -5,6 +5,7 @@
 //! begins again with an empty store.
 
 mod after_dev;
+mod own_store;
 mod set_up;
 mod settings;
 mod state;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 
 use waljet_config::{Command, Config, Inputs};
 use waljet_job::{Failure, Job, Shutdown};
-use waljet_ops::init::Parts;
+use waljet_ops::init::{Parts, StepReporter};
 use waljet_ops::served::APPLICATION_NAME;
 use waljet_postgres::installation::served::Served;
 use waljet_relay::spans::Traces;
@@ -51,7 +52,7 @@ struct Context<'a> {
     base: &'a Base,
     database: &'a Served,
     request: &'a Request,
-    host: &'a dyn Host,
+    host: &'a dyn StepReporter,
 }
 
 impl Serve {

@@ -13,6 +13,7 @@ mod init;
 #[cfg(test)]
 #[allow(clippy::panic, reason = "a test may fail by panicking")]
 mod mentions;
+mod repair;
 mod replay;
 mod reset;
 mod retention;
@@ -258,6 +259,15 @@ pub(crate) enum Command {
     Check(check::Check),
     /// Show whether events flow, what stops them, the lag, and the state of the slot and the stream
     Status(status::Status),
+    /// Repair what an incident has left: a lost stream or slot, a restored database, stopped consumers or webhooks.
+    ///
+    /// Without `--yes`, the command shows what has happened, the steps, and what they cannot bring back. With it, the
+    /// command runs the steps, publishes the events that are committed by then, and ends. Then start your service as
+    /// usual. Give the command the configuration and the variables of that service.
+    ///
+    /// A relay that starts meanwhile stands by. The command fires no timer, and sends no webhook. If it is interrupted,
+    /// repeat it. The exit code is 0 if nothing is left to do, and 4 if a step or a decision is.
+    Repair(repair::Arguments),
     /// Print the events of the stream as they arrive
     Tail(tail::Tail),
     /// Show, create, drop or advance the replication slot
@@ -341,7 +351,7 @@ impl Command {
     fn needs_of_serve(&self) -> OfServe {
         match self {
             Self::Status(_) | Self::Trace(_) | Self::Wait(_) | Self::DeadLetters(_) => OfServe::Settings,
-            Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) => OfServe::Settings,
+            Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) | Self::Repair(_) => OfServe::Settings,
             Self::Init(_) | Self::Check(_) | Self::Slot(_) => OfServe::Source,
             Self::Retention(args) if args.yes => OfServe::Store("retention --yes"),
             Self::Retention(_) => OfServe::Settings,
@@ -365,6 +375,7 @@ impl Command {
                 Access::Deletes
             }
             Self::Copy(args) if args.yes => Access::Deletes,
+            Self::Repair(args) if args.yes && (args.replace_stream || args.accept_gap) => Access::Deletes,
             Self::Seek(args) if args.yes => Access::Deletes,
             Self::Retention(args) if args.yes => Access::Deletes,
             Self::DeadLetters(args) => args.access(),
@@ -396,6 +407,7 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<ExitCode, Failure> {
         Command::Schema(args) => schema::run(args),
         Command::Check(args) => check::run(&cli.global, args),
         Command::Status(args) => status::run(&cli.global, args),
+        Command::Repair(args) => repair::run(&cli.global, args),
         Command::Tail(args) => tail::run(&cli.global, args),
         Command::Slot(command) => slot::run(&cli.global, command),
         Command::Replay(args) => replay::run(&cli.global, args),

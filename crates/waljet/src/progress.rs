@@ -40,6 +40,26 @@ impl StepReporter for Terminal {
     }
 }
 
+/// Like [`Terminal`], and leaves standard output to the report of the command.
+#[derive(Debug)]
+pub(crate) struct Remarks;
+
+impl Reporter for Remarks {
+    fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
+        Terminal.begin(step)
+    }
+
+    fn remark(&self, text: &str) {
+        note(text);
+    }
+}
+
+impl StepReporter for Remarks {
+    fn step(&self, step: Step<'_>) {
+        note(&step.to_string());
+    }
+}
+
 /// Reports to the log of a running process.
 #[derive(Debug)]
 pub(crate) struct Log;

@@ -113,7 +113,7 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Bool,
         "true",
         "Whether the relay notes in PostgreSQL which event has which sequence in the stream, so that it can \
-         [refill](../run/recovery.md#nats-has-lost-messages) a stream that has lost messages.",
+         [refill](../run/recovery.md#repair) a stream that has lost messages.",
     ),
     key(
         "replay.window",

@@ -31,6 +31,9 @@ pub(super) struct Mark {
     /// Those of the owner's [`Lease`].
     #[serde(default)]
     pub(super) object_ids: Option<(u32, u32)>,
+    /// Where the stream ended when a repair wrote this mark. The database may have lost the events up to there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) repaired_to: Option<u64>,
 }
 
 /// Reads and writes the mark of one installation.
@@ -39,6 +42,7 @@ pub(super) struct Marks {
     subject: String,
     object_ids: (u32, u32),
     last_change: Option<ChangeId>,
+    pub(super) repaired_to: Option<u64>,
     /// The last mark, and when it was written.
     written: Option<(Mark, Instant)>,
     /// The save that becomes the next mark, and when it was sent to the database.
@@ -49,7 +53,7 @@ impl Marks {
     pub(super) fn new(source: &Source, lease: &Lease) -> Self {
         let subject = format!("_{ATTEMPTS_STREAM}.{}.saved", lease.installation);
         let (context, object_ids) = (source.context.clone(), lease.object_ids);
-        Self { context, subject, object_ids, last_change: None, written: None, next: None }
+        Self { context, subject, object_ids, last_change: None, repaired_to: None, written: None, next: None }
     }
 
     /// Returns the mark of the last owner, if there is one and it can be read.
@@ -91,7 +95,12 @@ impl Marks {
     }
 
     fn mark(&self, progress: Progress) -> Mark {
-        Mark { progress, last_change: self.last_change, object_ids: Some(self.object_ids) }
+        Mark {
+            progress,
+            last_change: self.last_change,
+            object_ids: Some(self.object_ids),
+            repaired_to: self.repaired_to,
+        }
     }
 
     async fn publish(&self, mark: Mark) -> bool {

@@ -56,7 +56,8 @@ impl Restore {
                 "the database has lost the last saves, but no event; these messages are sent again, with the same ids"
             );
         }
-        Ok(timeout(PATIENCE, lost_event(stream, database, saved.head)).await.ok().flatten().map(Self::Event))
+        let known_to = saved.head.max(mark.and_then(|mark| mark.repaired_to).unwrap_or(0));
+        Ok(timeout(PATIENCE, lost_event(stream, database, known_to)).await.ok().flatten().map(Self::Event))
     }
 
     /// Describes it as a gap.
@@ -68,10 +69,12 @@ impl Restore {
             }
             Self::Event(lost) => format!("its WAL ends before the event at {lost}, which is in the stream"),
         };
-        Fault::new(GAP, format!("the database went back to an earlier time: {what}")).hint(format!(
-            "rotations of secrets and deletions of targets since then may be undone: repeat them in waljet.target, \
+        Fault::new(GAP, format!("the database went back to an earlier time: {what}"))
+            .hint(format!(
+                "rotations of secrets and deletions of targets since then may be undone: repeat them in waljet.target, \
              then send the events since then again: {AcceptWebhookGap}"
-        ))
+            ))
+            .asking_for(AcceptWebhookGap)
     }
 }
 

@@ -16,6 +16,11 @@ use crate::rules::{Handover, Sequence, Time};
 /// Another process takes over when the owner has not saved for this long.
 pub(crate) const LEASE: Duration = Duration::from_secs(5);
 
+/// The members of a [`Lease`], for the row `d`.
+const COLUMNS: &str = "d.*, clock_timestamp() AS now, (SELECT owner IS NOT NULL FROM waljet.delivery) AS crashed,
+    (SELECT min(created_at) FROM waljet.target) AS first_target_at,
+    ARRAY[(SELECT oid FROM pg_database WHERE datname = current_database()), d.tableoid]::bigint[] AS object_ids";
+
 /// How far the deliverer has come. It never decreases, unless the database or the stream goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
@@ -78,15 +83,18 @@ impl Lease {
             WITH taken AS (
                 UPDATE waljet.delivery d SET owner = {}, token = gen_random_uuid(), saves = 0, {}
                 WHERE lease_until NOT BETWEEN now() AND now() + interval '1 min'
-                RETURNING d.*, clock_timestamp() AS now, (SELECT owner IS NOT NULL FROM waljet.delivery) AS crashed,
-                    (SELECT min(created_at) FROM waljet.target) AS first_target_at,
-                    ARRAY[(SELECT oid FROM pg_database WHERE datname = current_database()), d.tableoid]::bigint[]
-                        AS object_ids)
+                RETURNING {COLUMNS})
             SELECT to_json(taken) FROM taken",
             quote_literal(owner),
             renewal()
         );
         Ok(database.rows("take over the delivery", &sql).await?.pop())
+    }
+
+    /// Reads where the last owner has stopped, without becoming the owner. `None` if there has never been one.
+    pub(crate) async fn read(database: &Database) -> Result<Option<Self>, Fault> {
+        let query = format!("SELECT {COLUMNS} FROM waljet.delivery d WHERE token IS NOT NULL");
+        Ok(database.select("read the position of the webhooks", &query).await?.pop())
     }
 
     pub(crate) fn handover(&self) -> Handover {

@@ -1,16 +1,18 @@
-//! Applies the `--accept-gap` of a process to the consumers that its dispatcher serves.
+//! Applies the `--accept-gap` of a process, or of a repair, to the consumers of workers.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use waljet_dispatch::store::ConsumerTables;
-use waljet_dispatch::{Monitor, UNSURE_TYPE_GAP};
+use waljet_dispatch::{Monitor, UNSURE_TYPE_GAP, gap_id, removed_id};
 use waljet_fault::{Fault, command};
 use waljet_postgres::ConnectOptions;
+use waljet_stream::gap::can_begin;
 
 use super::given_up;
-use super::reading::{connect, database_name};
+use super::reading::{ahead_of, connect, database_name};
+use crate::streams::Streams;
 
 /// For how long gaps count as found at the start. A dispatcher takes a consumer over within half of this time.
 const START_LASTS: Duration = Duration::from_secs(30);
@@ -43,13 +45,7 @@ async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables
     };
     for declaration in tables.declarations().await? {
         let Some(gap) = &declaration.gap else { continue };
-        if gap.starts_with(UNSURE_TYPE_GAP) {
-            // The flag follows a loss of data, and this choice skips no event.
-            tables.decide_unsure_types(&declaration.name, true).await?;
-        } else {
-            given_up::note(&tables, &declaration.name, gap, None, None).await?;
-        }
-        tables.accept_gap(&declaration.name, gap, &[]).await?;
+        accept_gap(&tables, &declaration.name, gap).await?;
         let (consumer, database) = (&declaration.name, database_name(database));
         warn!(
             consumer,
@@ -58,4 +54,35 @@ async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables
     }
     *kept = Some(tables);
     Ok(())
+}
+
+/// Lets a consumer continue without the events of a gap.
+pub(crate) async fn accept_gap(tables: &ConsumerTables, name: &str, gap: &str) -> Result<(), Fault> {
+    if gap.starts_with(UNSURE_TYPE_GAP) {
+        // The flag follows a loss of data, and this choice skips no event.
+        tables.decide_unsure_types(name, true).await?;
+    } else {
+        given_up::note(tables, name, gap, None, None).await?;
+    }
+    tables.accept_gap(name, gap, &[]).await
+}
+
+/// Returns the ids of the gaps at which a dispatcher has stopped with a consumer, or would stop.
+pub(crate) async fn undecided(tables: &ConsumerTables, streams: &Streams, name: &str) -> Result<Vec<String>, Fault> {
+    let declaration = tables.declarations().await?.into_iter().find(|declaration| declaration.name == name);
+    let mut gaps = Vec::from_iter(declaration.and_then(|declaration| declaration.gap));
+    let Some(row) = tables.consumers().await?.into_iter().find(|row| row.name == name) else { return Ok(gaps) };
+    let (created, position) = (row.stream_created.0, row.stream_position());
+    let broker = streams.broker(&row.stream, row.subjects.clone()).await?;
+    let seen = broker.inspect_to_begin(position).await.map_err(|refused| refused.fault("look for gaps"))?;
+    let at_start = can_begin(created, position, &seen).err();
+    let created = if at_start.is_some() { seen.created } else { created };
+    let last_removed = ahead_of(streams, &row).await?.removed.into_iter().map(|(_, to)| to).max();
+    let found = [at_start.map(|gap| gap_id(gap, position, created)), last_removed.map(|to| removed_id(created, to))];
+    for gap in found.into_iter().flatten() {
+        if !gaps.contains(&gap) && !tables.has_accepted(name, &gap).await? {
+            gaps.push(gap);
+        }
+    }
+    Ok(gaps)
 }

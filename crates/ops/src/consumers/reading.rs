@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, LateType, Settings};
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
-use waljet_fault::Remedy::{CatchUp, Init};
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Fault, command, shell_option};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{DurableConsumer, Gap};
@@ -369,7 +369,7 @@ pub(super) async fn removed_after(streams: &Streams, row: &ConsumerRow) -> Resul
     Ok(ahead_of(streams, row).await?.removed.iter().map(|(first, last)| last - first + 1).sum())
 }
 
-async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<Seen, Fault> {
+pub(super) async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<Seen, Fault> {
     let broker = streams.broker(&row.stream, row.subjects.clone()).await?;
     let seen = broker.inspect_ahead(StreamPosition::default(), row.position, u64::MAX).await;
     seen.map_err(|refused| refused.fault("look for removed messages"))
@@ -379,7 +379,7 @@ async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<Seen, Fault> {
 pub(crate) async fn stream_of(streams: &Streams, row: &ConsumerRow, after: u64) -> Result<StreamTimes, Fault> {
     let hint = format!(
         "check that nats.url names the consumer's server; if that server has lost the stream, run in the service that \
-         publishes to it: {Init}, and then {CatchUp}"
+         publishes to it: {CatchUp}"
     );
     let stream = streams.times_after(&row.stream, after).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })

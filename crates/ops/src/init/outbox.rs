@@ -62,10 +62,7 @@ pub(super) async fn create(
     for done in waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await? {
         if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
             if !relay.catches_up && !matches!(Invocation::current().runner, Runner::Dev) {
-                reporter.warn(&format!(
-                    "{} replaces a lost one; to refill it, start the relay once as: {CatchUp}",
-                    done.what
-                ));
+                reporter.warn(&format!("{} replaces a lost one; to refill it: {CatchUp}", done.what));
             }
             // The operator can still prevent what the refill would do to other streams.
             let checks = waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await;

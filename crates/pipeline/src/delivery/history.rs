@@ -100,10 +100,12 @@ fn went_back(last: LastCommit) -> Fault {
 #[must_use]
 pub fn database_went_back(what: &str) -> Fault {
     let message = format!("the database went back to an earlier time: {what}");
-    Fault::new(error::DATABASE_CHANGED, message).hint(format!(
-        "{CatchUp} publishes what the database has and the stream lacks; events that the database lost stay in the \
+    Fault::new(error::DATABASE_CHANGED, message)
+        .hint(format!(
+            "{CatchUp} publishes what the database has and the stream lacks; events that the database lost stay in the \
          stream"
-    ))
+        ))
+        .asking_for(CatchUp)
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 use waljet_event::{Position, Timestamp};
-use waljet_fault::Remedy::{AcceptGap, CatchUp, Init};
-use waljet_fault::{Fault, shell_word};
+use waljet_fault::Remedy::{AcceptGap, ReplaceStream};
+use waljet_fault::{Fault, command};
 
 use super::floor::{READ_BYTES, first_younger};
 use super::{Change, Entry, Head, Journal, JournaledStream, Page, Source, StreamState, sequences};
@@ -41,22 +41,20 @@ pub struct Holes {
 impl Holes {
     pub(super) fn of(stream: &str, ranges: &[RangeInclusive<u64>]) -> Option<Self> {
         let (first_sequence, last_sequence) = (*ranges.first()?.start(), *ranges.last()?.end());
-        let hint = format!(
-            "if they were removed on purpose, and there is no other gap, start the relay once as: {AcceptGap}; \
-             otherwise {}",
-            how_to_replace(stream)
-        );
+        let hint = format!("{}; but if they were removed on purpose: {AcceptGap}", how_to_replace());
         let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
         Some(Self { stream: stream.to_owned(), events, first_sequence, last_sequence, hint, sequences })
     }
 
-    pub(super) fn into_fault(self) -> Fault {
-        Fault::new(JOURNAL, self.describe()).hint(self.hint)
+    /// Describes them as a fault.
+    #[must_use]
+    pub fn into_fault(self) -> Fault {
+        Fault::new(JOURNAL, self.describe()).hint(self.hint).asking_for(ReplaceStream)
     }
 
-    /// A catch-up has another gap. `--accept-gap` would give up the events of that one, and leave the holes.
+    /// If these holes were accepted, a catch-up would give their events second sequences.
     pub(super) fn into_fault_of_catch_up(self) -> Fault {
-        Self { hint: how_to_replace(&self.stream), ..self }.into_fault()
+        Self { hint: how_to_replace(), ..self }.into_fault()
     }
 
     /// Returns whether a source that resumes at a position sends one of the last missing events again.
@@ -79,11 +77,11 @@ impl Holes {
     }
 }
 
-fn how_to_replace(stream: &str) -> String {
-    let name = shell_word(stream);
+fn how_to_replace() -> String {
     format!(
-        "replace the stream, which loses all messages without a row, and its durable consumers (nats consumer ls \
-         {name}): stop the relay, and run: nats stream rm {name} && {Init} && {CatchUp}"
+        "replace the stream, which loses its durable consumers and all messages without a row ({} names them): stop \
+         the relay, and run: {ReplaceStream}",
+        command("repair")
     )
 }
 

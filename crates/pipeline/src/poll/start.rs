@@ -1,7 +1,7 @@
 //! Decides whether polling may continue at the stored checkpoint, and where it continues after a gap.
 
 use waljet_event::{History, Lsn, Timestamp};
-use waljet_fault::Remedy::{CatchUp, Init};
+use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, Init};
 use waljet_fault::{Action, Fault, command};
 
 use super::servers::{Claim, POLLED, Range, Round, Tables};
@@ -31,8 +31,8 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
              other",
             before.system_id, now.system_id
         );
-        let hint = format!("correct postgres.url; if the database was restored into this cluster, {}", catch_up());
-        return Err(Fault::new(OTHER_CLUSTER, what).hint(hint));
+        let hint = format!("correct postgres.url; if the database was restored into this cluster: {ConfirmOriginal}");
+        return Err(Fault::new(OTHER_CLUSTER, what).hint(hint).asking_for(ConfirmOriginal));
     }
     if let Some(gap) = &checkpoint.gap {
         return Err(pending_gap(gap));
@@ -40,7 +40,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     let Some(snapshot) = polled(checkpoint) else {
         let what =
             "the checkpoint was not stored by a polling relay, and does not show exactly which rows are published";
-        return Err(Fault::new(POLL_START, what).hint(catch_up()));
+        return Err(Fault::new(POLL_START, what).hint(catch_up()).asking_for(CatchUp));
     };
     if before.timeline != now.timeline {
         let what = format!(
@@ -48,7 +48,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
              published",
             before.timeline, now.timeline
         );
-        return Err(Fault::new(DATABASE_CHANGED, what).hint(catch_up()));
+        return Err(Fault::new(DATABASE_CHANGED, what).hint(catch_up()).asking_for(CatchUp));
     }
     Ok(snapshot)
 }

@@ -1,6 +1,7 @@
 //! Decides what a recovery does.
 
 use waljet_event::Lsn;
+use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::{Code, Fault};
 
 use super::{KeptSlot, Policy, ServerState};
@@ -86,7 +87,7 @@ pub(super) fn plan(
         let stream = stream.map_or("", |stream| &stream.stream);
         let what =
             format!("the last event in stream {stream:?} is at {tail}, of another cluster than {}", server.history);
-        return Err(Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()));
+        return Err(Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap));
     }
     let Some(StoredCheckpoint { checkpoint, own_wal, in_database, same_tables }) = stored else {
         let history = if tail.is_some() { Past::Unknown } else { Past::Whole };

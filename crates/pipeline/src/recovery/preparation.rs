@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Remedy};
 
 use super::loss::Loss;
 use super::plan::{Past, Plan, StoredCheckpoint, plan};
@@ -231,7 +231,8 @@ impl Situation {
         } else if let (Some(stored), None) = (covering, known) {
             ledger.inherit(stored).await?;
         }
-        ledger.settled(site, known, (self.found.server.history, self.terms.in_doubt)).await
+        let repeat = if self.has_moved() { Remedy::ConfirmOriginal } else { Remedy::CatchUp };
+        ledger.settled(site, known, (self.found.server.history, self.terms.in_doubt, repeat)).await
     }
 
     /// Logs what the stream has lost. Once the recovery is stored, nothing shows any more what it had.

@@ -184,21 +184,25 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
         "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows \
          of {tables} are stored"
     );
-    Err(Fault::new(CATCH_UP_BLIND, what).hint(format!(
-        "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take a \
+    Err(Fault::new(CATCH_UP_BLIND, what)
+        .hint(format!(
+            "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take a \
          replay only if you name its --run in deliver.replays or .replay() before), then continue with {AcceptGap}; if \
          the slot is lost, {} and {} come before that",
-        command("replay --since TIME --yes"),
-        command("slot drop --yes"),
-        command("slot create")
-    )))
+            command("replay --since TIME --yes"),
+            command("slot drop --yes"),
+            command("slot create")
+        ))
+        .asking_for(AcceptGap))
 }
 
 /// Refuses two rows with one id: the second one would count as stored.
 pub(super) async fn check_unique_ids(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
     let Some(RowId { table, id }) = site.repeated_id(stored).await? else { return Ok(()) };
     let what = format!("several rows of table {table} have the id {id:?}, and only one of them would be published");
-    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(format!("give these rows different ids, {}", repeat())))
+    Err(Fault::acting(SAME_ID, Action::Gap, what)
+        .hint(format!("give these rows different ids, {}", repeat()))
+        .asking_for(AcceptGap))
 }
 
 /// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
@@ -231,7 +235,9 @@ pub(super) struct ReusedIds<'a> {
 impl ReusedIds<'_> {
     /// Returns an error if there is such a row.
     pub(super) async fn check(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(format!("{COMPARE}; {}", repeat()))))
+        self.find(site, stored)
+            .await?
+            .map_or(Ok(()), |fault| Err(fault.hint(format!("{COMPARE}; {}", repeat())).asking_for(AcceptGap)))
     }
 
     async fn find(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {

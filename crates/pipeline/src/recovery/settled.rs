@@ -91,7 +91,7 @@ impl<'a> Ledger<'a> {
         self,
         site: &mut impl Rows,
         known: Option<&Visible>,
-        (history, in_doubt): (History, InDoubt),
+        (history, in_doubt, repeat): (History, InDoubt, Remedy),
     ) -> Result<HashSet<IdDigest>, Fault> {
         let Boundary { settled_to, limits, except, inherited } = self.boundary.clone();
         if let Some(limits) = limits.as_ref().filter(|_| known.is_none() && except.is_empty()) {
@@ -128,7 +128,7 @@ impl<'a> Ledger<'a> {
             rows.retain(|id, _| !stored.contains(id));
         }
         let newest = rows.values().filter_map(|(_, age)| age.created_at).max();
-        if !rows.is_empty() && !publishes(in_doubt, doubt(&site.table_names(), rows.len(), newest))? {
+        if !rows.is_empty() && !publishes(in_doubt, doubt(&site.table_names(), rows.len(), newest, repeat))? {
             settled.extend(rows.into_keys());
         }
         Ok(settled)
@@ -196,7 +196,7 @@ impl Evidence {
     }
 }
 
-fn doubt(tables: &str, rows: usize, newest: Option<i64>) -> Fault {
+fn doubt(tables: &str, rows: usize, newest: Option<i64>, repeat: Remedy) -> Fault {
     let newest = newest.and_then(|time| headers::commit_time(Timestamp::from_unix_micros(time)));
     let newest = newest.map(|time| format!("; the newest is from {time}")).unwrap_or_default();
     let what = format!(
@@ -204,9 +204,8 @@ fn doubt(tables: &str, rows: usize, newest: Option<i64>) -> Fault {
          shows which{newest}"
     );
     Fault::new(ROWS_IN_DOUBT, what).hint(format!(
-        "to publish them, so that up to {rows} events take effect twice: WALJET_POSTGRES__IN_DOUBT=publish {catch_up}; \
-         to publish only the other missing events: WALJET_POSTGRES__IN_DOUBT=skip {catch_up}",
-        catch_up = Remedy::CatchUp
+        "to publish them, so that up to {rows} events take effect twice: WALJET_POSTGRES__IN_DOUBT=publish {repeat}; \
+         to publish only the other missing events: WALJET_POSTGRES__IN_DOUBT=skip {repeat}"
     ))
 }
 

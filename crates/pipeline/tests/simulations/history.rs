@@ -208,7 +208,7 @@ impl World {
     /// Follows the hint of a catch-up that has stopped at holes.
     async fn replace_stream(&mut self, fault: &Fault) {
         let hint = fault.hint.as_deref().unwrap_or_default();
-        assert!(hint.contains("nats stream rm") && !hint.contains("--accept-gap"), "{hint}\n{}", self.log.join("\n"));
+        assert!(hint.contains("--replace-stream") && !hint.contains("--accept-gap"), "{hint}\n{}", self.log.join("\n"));
         self.log.push(format!("the stream is replaced: {}", fault.message));
         self.reported.extend(self.servers.database.deleted_rows());
         self.servers.broker.recreate(0);

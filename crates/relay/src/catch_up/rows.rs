@@ -16,6 +16,7 @@
 use std::collections::{HashMap, HashSet};
 
 use waljet_event::{Position, Timestamp};
+use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::{Fault, Finding};
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
@@ -103,7 +104,9 @@ impl Rows for Servers {
             return Ok(());
         };
         let what = format!("a catch-up needs to know in which order the rows of {name} were inserted");
-        Err(halt(CATCH_UP, what).hint("set outbox.columns.sequence to a column that grows with each insert"))
+        let hint =
+            format!("set outbox.columns.sequence to a column that grows with each insert; or give up: {AcceptGap}");
+        Err(halt(CATCH_UP, what).hint(hint).asking_for(AcceptGap))
     }
 
     fn broker(&self) -> impl BrokerView {

@@ -7,7 +7,7 @@ use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
 use waljet_pipeline::Part;
 use waljet_pipeline::recovery::{CatchUps, NextStep, Terms};
-use waljet_postgres::Failover;
+use waljet_postgres::{Failover, SharedControl};
 
 use super::refilling::Refilled;
 use super::{Service, staying_alive};
@@ -35,19 +35,20 @@ impl Service<'_> {
             warn!(code = %fault.code, error = fault.summary(), "{what}");
             self.process.changes.note(Part::Relay, Some(fault.code.name()), what);
         }
-        let mut last_warned = None;
+        let (mut last_warned, mut attempts) = (None, 0);
         loop {
+            attempts += 1;
             let failure = match Box::pin(self.catch_up_once(shutdown, reporter)).await {
                 Ok(ended) => return Ok(ended),
                 Err(failure) => failure,
             };
             match catch_ups.failed(&failure.faults) {
-                NextStep::Repeat => {}
+                NextStep::Repeat if !self.gives_up(attempts) => {}
                 NextStep::StandBy => {
                     tokio::time::sleep(CATCH_UP_AGAIN).await;
                     return Ok(Ended::Done);
                 }
-                NextStep::GiveUp => {
+                NextStep::Repeat | NextStep::GiveUp => {
                     // Report both the gap and why the catch-up could not close it.
                     lost.extend(failure.faults);
                     return Err(Failure { exit: Exit::Gap, faults: lost });
@@ -63,6 +64,10 @@ impl Service<'_> {
             tokio::select! {
                 () = shutdown.draining() => return Ok(Ended::Stopped),
                 () = tokio::time::sleep(CATCH_UP_AGAIN) => {}
+            }
+            // This catch-up may wait at a hole, for which a repair replaces the stream.
+            if self.other_repair(&SharedControl::default()).await.is_some() {
+                return Ok(Ended::Done);
             }
             // The catch-up would give new sequences to the messages that the stream has lost meanwhile.
             if self.config.against_journal().is_none()

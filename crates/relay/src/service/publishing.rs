@@ -50,15 +50,23 @@ impl Service<'_> {
         let control = relay.pipeline.source().control();
         // With `--catch-up`, as with the setting, a slot that was lost before the first event is a gap.
         let for_checks = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
+        let checks = async {
+            let checked = checked(&for_checks, control.clone()).await;
+            self.other_repair(&control).await.map_or(checked, |fault| Err(fault.into()))
+        };
         tokio::select! {
             biased;
             () = shutdown.draining() => return Err(unreached()),
-            checked = staying_alive(&relay.views, checked(&for_checks, control.clone())) => checked?,
+            checked = staying_alive(&relay.views, checks) => checked?,
         }
         if gap == Gap::Accept
             && let Err(fault) = Box::pin(journal::note_accepted(config, crate::gap::pending(config))).await
         {
             warn!(code = %fault.code, error = fault.summary(), "the journal has no note of what was accepted");
+        }
+        if let Some(goal) = &self.goal {
+            let reached = Box::pin(goal.reached(config, &relay.views));
+            return confirmed(Box::pin(pipeline(relay.pipeline, reached, shutdown)).await?, &relay.views);
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
         let boundary = Box::pin(boundary::keep(config, relay.pipeline.source().shared_connection(), &relay.views));
@@ -100,10 +108,11 @@ async fn checked(config: &RelayOptions, control: SharedControl) -> Result<(), Fa
     Err(Failure { exit: if gap { Exit::Gap } else { Exit::CheckFault }, faults })
 }
 
-/// Runs the pipeline and the `timers`. The first signal ends these, and then lets it drain. The second drops it.
+/// Runs the pipeline, and lets it drain when `until` ends: at the goal of a repair, or when the first signal has ended
+/// the timers. The second signal drops it.
 async fn pipeline(
     pipeline: Pipeline<RelaySource, JetStreamSink, Store, RelayDeadLetters>,
-    mut timers: impl Future<Output = ()> + Unpin,
+    mut until: impl Future<Output = ()> + Unpin,
     aborting: &mut Shutdown,
 ) -> Result<Stopped, Failure> {
     let (stop, stopped) = watch::channel(false);
@@ -119,7 +128,7 @@ async fn pipeline(
                 return Err(fault.hint("nothing is lost: events that were not confirmed are read again at the next start").into());
             }
             // 2. The first signal is passed on once.
-            () = &mut timers, if !*stop.borrow() => drop(stop.send_replace(true)),
+            () = &mut until, if !*stop.borrow() => drop(stop.send_replace(true)),
             // 3. The work itself.
             Some(ended) = running.join_next() => {
                 let ended = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));

@@ -39,25 +39,29 @@ impl Service<'_> {
         tokio::select! {
             biased;
             () = shutdown.draining() => Ok(Refilled::Stopped),
-            refilled = staying_alive(&views, self.refill_until_done(&views, reporter)) => Ok(refilled),
+            refilled = staying_alive(&views, self.refill_until_done(&views, reporter)) => refilled,
         }
     }
 
-    async fn refill_until_done(&self, views: &Views, reporter: &dyn Reporter) -> Refilled {
-        let mut last_logged = None;
+    async fn refill_until_done(&self, views: &Views, reporter: &dyn Reporter) -> Result<Refilled, Fault> {
+        let (mut last_logged, mut attempts) = (None, 0);
         loop {
+            attempts += 1;
             let fault = match Box::pin(self.refill_once(views, reporter)).await {
-                Ok(Ok(())) => return Refilled::Completely,
-                Ok(Err(Obstacle::NoJournal)) => return Refilled::Not(None),
-                Ok(Err(obstacle)) => return Refilled::Not(Some(self.refused(obstacle))),
+                Ok(Ok(())) => return Ok(Refilled::Completely),
+                Ok(Err(Obstacle::NoJournal)) => return Ok(Refilled::Not(None)),
+                Ok(Err(obstacle)) => return Ok(Refilled::Not(Some(self.refused(obstacle)))),
                 Err(fault) if fault.code == SLOT_ACTIVE => {
                     info!(code = %fault.code, error = fault.summary(), "the repair waits for another relay");
                     tokio::time::sleep(REFILL_AGAIN).await;
-                    return Refilled::ByAnother;
+                    return Ok(Refilled::ByAnother);
                 }
                 Err(fault) if fault.action == Action::Retry => fault,
-                Err(fault) => return Refilled::Not(Some(self.failed(fault))),
+                Err(fault) => return Ok(Refilled::Not(Some(self.failed(fault)))),
             };
+            if self.gives_up(attempts) {
+                return Err(fault);
+            }
             // Some faults last until a person fixes them, so do not repeat the warning.
             if last_logged.replace(fault.code) == Some(fault.code) {
                 debug!(code = %fault.code, error = fault.summary(), "the refill starts again");

@@ -17,6 +17,7 @@ use waljet_ops::served::APPLICATION_NAME;
 use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::Progress;
 use waljet_postgres::installation::served::STORE_LEASE;
+use waljet_postgres::{RepairLock, SharedControl};
 use waljet_relay::assemble::{Idle, Views};
 use waljet_relay::journal::{self, Filled, Spare};
 use waljet_relay::service::Service;
@@ -225,6 +226,11 @@ impl<'a> ServeTurn<'a> {
     }
 
     async fn take_lease(&self, waiting: &mut Waiting<'_>) -> Result<Option<Waited>, Fault> {
+        // A repair needs the lease for a store of its own. With a shared server, only the relay stands by for it.
+        let source = &self.prepared.config.relay.source;
+        if waiting.spare.is_some() && RepairLock::holder(source, &SharedControl::default()).await?.is_some() {
+            return Ok(None);
+        }
         if !self.context.database.take_lease(self.context.base.store(), &self.place).await? {
             return Ok(None);
         }

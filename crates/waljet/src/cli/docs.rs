@@ -165,7 +165,7 @@ In a terminal, add `--help` to a command to get its section of this page.
 | run on a server | [serve](#waljet-serve), [run](#waljet-run), [dispatch](#waljet-dispatch), [deliver](#waljet-deliver) |
 | see what happens | [status](#waljet-status), [trace](#waljet-trace), [verify](#waljet-verify), [route](#waljet-route) |
 | manage workers and webhooks | [consumers](#waljet-consumers), [targets](#waljet-targets) |
-| repair | [dead-letters](#waljet-dead-letters), [replay](#waljet-replay), [seek](#waljet-seek) |
+| repair | [repair](#waljet-repair), [dead-letters](#waljet-dead-letters), [replay](#waljet-replay), [seek](#waljet-seek) |
 | maintain | [slot](#waljet-slot), [retention](#waljet-retention), [copy](#waljet-copy), [timers](#waljet-timers) |
 
 Commands take the addresses of PostgreSQL and NATS from the [configuration](config.md). In a usage line, `<NAME>` is required, `[NAME]` is

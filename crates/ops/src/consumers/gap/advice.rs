@@ -88,8 +88,8 @@ impl Advice<'_> {
         let fill = [self.replay(&run), command(format!("consumers accept-gap --replay {run} --yes {name}"))];
         let choice = match (&self.loss.outbox, self.loss.damage) {
             (Outbox::RelayHasGap, _) => format!(
-                "the relay has a gap of its own. First let it store the lost events again, with {CatchUp}. When its \
-                 log says \"caught up\", repeat this command"
+                "the relay has a gap of its own. First let it store the lost events again, with {CatchUp}. Then \
+                 repeat this command"
             ),
             (Outbox::Compared(Comparison { lost: 0, .. }), _) => {
                 let why = if self.cannot_be_filled() {

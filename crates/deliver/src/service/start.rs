@@ -1,0 +1,152 @@
+//! Decides where a new owner begins in the stream, and which gaps it may pass.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{info, warn};
+use waljet_fault::Fault;
+use waljet_stream::reader::{Gap, Stream};
+
+use super::restore::Restore;
+use crate::rules::Time;
+use crate::store::{Database, Lease};
+use crate::stream::{Source, stream_fault};
+
+/// The first start reads from this long before the oldest target, since the clocks of the two servers may differ.
+const CLOCKS_MAY_DIFFER: Duration = Duration::from_secs(3600);
+
+/// How long a new store of `waljet serve` may end before the head. The last messages need not come back at all: they may
+/// be copies of a replay.
+const REFILL_OF_THE_END: Duration = Duration::from_secs(5);
+
+/// What happens if the stream has lost events that were not read, or the database was restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnGap {
+    /// The deliverer stops.
+    Stop,
+    /// It continues, if it finds the gap at its start.
+    Accept,
+}
+
+/// What else runs in the deliverer's process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Company {
+    /// Nothing. So the deliverer ends at a gap, and at a fault of its first start, and the exit code tells of it.
+    Alone,
+    /// A relay, which has to continue. Nobody would start the deliverer again, so it never ends by itself.
+    Relay,
+    /// A relay that publishes the events which the stream lacks. The deliverer continues after the gaps that this
+    /// closes.
+    RelayThatCatchesUp,
+}
+
+/// What the start of a deliverer, or a repair, is allowed to do.
+pub(super) struct Start<'a> {
+    pub(super) source: &'a Source,
+    pub(super) on_gap: OnGap,
+    pub(super) company: Company,
+}
+
+impl Start<'_> {
+    /// Returns whether a catch-up is all that a restore needs. It cannot repeat a change of a target.
+    pub(super) fn catch_up_follows(&self, restore: Restore) -> bool {
+        self.company == Company::RelayThatCatchesUp && !matches!(restore, Restore::Targets)
+    }
+
+    pub(super) fn pass_restore(&self, restore: Restore) -> Result<(), Fault> {
+        let consequence = "rotations of secrets and deletions of targets may be undone";
+        self.pass(restore.fault(), self.catch_up_follows(restore), consequence)
+    }
+
+    /// Returns whether the relay of this process publishes again what the stream has lost. It leaves out what expired.
+    pub(super) fn catch_up_closes(&self, gap: Gap) -> bool {
+        self.company == Company::RelayThatCatchesUp && matches!(gap, Gap::Recreated | Gap::WentBack)
+    }
+
+    /// Returns a gap as the error, unless a catch-up closes it or the operator has accepted it.
+    fn pass(&self, gap: Fault, is_closed: bool, consequence: &str) -> Result<(), Fault> {
+        let (code, error) = (gap.code, &gap.message);
+        if is_closed {
+            warn!(%code, error, "continuing because the relay catches up; targets may get events again");
+        } else if self.on_gap == OnGap::Accept {
+            warn!(%code, error, "continuing because of --accept-gap; {consequence}");
+        } else {
+            return Err(gap);
+        }
+        Ok(())
+    }
+
+    /// Goes back to the last position that the journal covered, if the stream differs only after that.
+    pub(super) async fn return_to_journal(
+        &self,
+        stream: &Stream,
+        database: &Database,
+        lease: &mut Lease,
+        short_since: &mut Option<Instant>,
+    ) -> Result<(), Fault> {
+        let Some((created, journaled)) = lease.stream_created.zip(lease.journaled()) else { return Ok(()) };
+        if stream.gap(created.0, journaled).await.map_err(stream_fault)?.is_some() {
+            return Ok(());
+        }
+        let head = lease.head();
+        match stream.gap(created.0, head).await {
+            Ok(Some(Gap::WentBack)) => {}
+            Ok(_) => return Ok(()),
+            Err(fault) => {
+                let is_overdue = short_since.get_or_insert_with(Instant::now).elapsed() >= REFILL_OF_THE_END;
+                if !is_overdue || !database.journal_end(&self.source.stream).await?.is_some_and(|end| end.is_built_in) {
+                    return Err(stream_fault(fault));
+                }
+            }
+        }
+        info!(
+            after = journaled.sequence,
+            messages = head.sequence - journaled.sequence,
+            "the last messages have other sequences now; their events are sent again, with the same ids"
+        );
+        lease.return_to(database, created, journaled).await
+    }
+
+    /// Proves that the stream continues where the last owner has stopped, or sets a new position.
+    pub(super) async fn find_position(
+        &self,
+        stream: &Stream,
+        database: &Database,
+        lease: &mut Lease,
+    ) -> Result<(), Fault> {
+        let since = match lease.stream_created {
+            None => lease.first_target_at.unwrap_or(lease.now).before(CLOCKS_MAY_DIFFER),
+            Some(created) => {
+                let Some(gap) = stream.gap(created.0, lease.head()).await.map_err(stream_fault)? else {
+                    lease.identify_head(stream.identified(lease.head()).await.map_err(stream_fault)?);
+                    return Ok(());
+                };
+                if !is_harmless(gap, self.source, database, lease).await? {
+                    self.pass(self.source.gap_fault(gap), self.catch_up_closes(gap), "targets may miss events")?;
+                    if !self.catch_up_closes(gap) {
+                        lease.note_given_up(database, gap).await?;
+                    }
+                }
+                Time(lease.head().stored_at)
+            }
+        };
+        let position = stream.position_at(since.0).await.map_err(stream_fault)?;
+        if let (None, Some(Time(added))) = (lease.stream_created, lease.first_target_at) {
+            let then = stream.position_at(added).await.map_err(stream_fault)?;
+            // The position has exactly this time if the message before it is gone.
+            if then.sequence > 0 && then.stored_at == added {
+                warn!(code = %crate::error::EXPIRED, up_to = then.sequence, "events of the first targets may have left the stream before a deliverer ran");
+            }
+        }
+        lease.begin_at(database, Time(stream.created), position).await
+    }
+}
+
+/// The clean-up waits only for the targets that exist, and a later one misses none of those events.
+pub(super) async fn is_harmless(gap: Gap, source: &Source, database: &Database, lease: &Lease) -> Result<bool, Fault> {
+    match (gap, lease.first_target_at) {
+        (Gap::Expired { .. }, None) => Ok(true),
+        (Gap::Expired { to, .. }, Some(added)) => database.expired_are_older(&source.stream, to, added).await,
+        _ => Ok(false),
+    }
+}

@@ -1,0 +1,134 @@
+//! What has happened to an installation, and the steps of `waljet repair`. Each fault asks for a [`Remedy`], and the
+//! flags say which remedies are allowed. The supervisor runs the steps, since one of them needs a relay.
+
+mod diagnosis;
+mod readers;
+mod servers;
+
+use serde::{Serialize, Serializer};
+use waljet_fault::{Fault, Remedy, command};
+use waljet_jetstream::Copier;
+use waljet_job::Exit;
+
+pub use self::diagnosis::diagnose;
+pub use self::readers::repair_readers;
+pub use self::servers::{create_stream, delete_stream, lock, replace_lost_slot, require_no_relay};
+use crate::{Effect, Outcome};
+
+/// What the operator allows.
+#[derive(Clone, Copy, Debug)]
+pub struct Request {
+    /// Whether anything may change.
+    pub effect: Effect,
+    /// A stream with a hole may be deleted, and created again.
+    pub replaces_stream: bool,
+    /// What cannot be repaired may be given up.
+    pub accepts_gap: bool,
+    /// The database is no copy.
+    pub is_original: bool,
+}
+
+impl Request {
+    fn allows(self, remedy: Remedy) -> bool {
+        match remedy {
+            Remedy::CatchUp => true,
+            Remedy::ReplaceStream => self.replaces_stream,
+            Remedy::AcceptGap | Remedy::AcceptWebhookGap => self.accepts_gap,
+            Remedy::ConfirmOriginal => self.is_original,
+            _ => false,
+        }
+    }
+}
+
+/// The kinds of steps, in their order. Scripts rely on the serialized names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StepKind {
+    /// Stores what `waljet serve --is-original` does.
+    ConfirmOriginal,
+    /// Deletes a stream that has holes.
+    DeleteStream,
+    /// Gives up the events of these holes instead.
+    AcceptHoles,
+    /// Creates the stream, and the relay's buckets.
+    CreateStream,
+    /// Runs `waljet init`, and leaves the slot alone.
+    CreatePublication,
+    /// Runs a relay, which refills the stream and catches up as far as that is needed.
+    CatchUp,
+    /// Lets a consumer continue after its gap.
+    ContinueConsumer,
+    /// Lets the webhooks continue after theirs.
+    ContinueWebhooks,
+}
+
+/// One step. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+pub struct Step {
+    /// Its kind.
+    pub kind: StepKind,
+    /// What it does, for people.
+    pub what: String,
+    /// Whether it was done.
+    pub done: bool,
+}
+
+/// The plan of a repair, and how far it has come. Scripts rely on the member names.
+#[derive(Debug, Default, Serialize)]
+pub struct Repair {
+    /// What has happened.
+    #[serde(serialize_with = "faults")]
+    pub found: Vec<Fault>,
+    /// What repairs that.
+    pub steps: Vec<Step>,
+    /// What the steps delete, or cannot bring back.
+    pub losses: Vec<String>,
+    /// Who may get the events of a refill a second time.
+    pub copiers: Vec<Copier>,
+    /// The process that has to stop first.
+    pub in_the_way: Option<String>,
+    /// What could not be examined, and why.
+    pub unchecked: Vec<String>,
+    /// Whether readers have to wait for a refill, so that their gaps cannot be judged yet.
+    #[serde(skip)]
+    pub awaits_refill: bool,
+}
+
+fn faults<S: Serializer>(faults: &[Fault], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(faults.iter().map(|fault| {
+        let needs = fault.remedy.repair_flag();
+        serde_json::json!({ "code": fault.code, "message": fault.summary(), "hint": fault.hint, "needs": needs })
+    }))
+}
+
+impl Repair {
+    /// Returns whether a request allows the remedies of all that was found so far.
+    #[must_use]
+    pub fn is_allowed_by(&self, request: Request) -> bool {
+        self.found.iter().all(|fault| request.allows(fault.remedy))
+    }
+
+    /// Adds the exit code, the faults that need more than the request allows, and what to type next.
+    #[must_use]
+    pub fn into_outcome(self, request: Request) -> Outcome<Self> {
+        let open = self.found.iter().filter(|fault| !request.allows(fault.remedy));
+        let faults: Vec<Fault> =
+            open.map(|fault| Fault { hint: fault.hint.clone(), ..Fault::new(fault.code, fault.summary()) }).collect();
+        let has_steps_left = self.steps.iter().any(|step| !step.done);
+        let next = if has_steps_left {
+            let mut flags: Vec<&str> = self.found.iter().filter_map(|fault| fault.remedy.repair_flag()).collect();
+            flags.sort_unstable();
+            flags.dedup();
+            Some(format!("to run the steps that are left: {}", command(format!("repair --yes {}", flags.join(" ")))))
+        } else {
+            let is_repaired = faults.is_empty() && !self.steps.is_empty();
+            is_repaired.then(|| "repaired: start the service as usual, without any further flag".to_owned())
+        };
+        let exit = if has_steps_left || !faults.is_empty() { Exit::Gap } else { Exit::Done };
+        Outcome { report: self, remarks: Vec::from_iter(next), exit, faults }
+    }
+
+    fn plan(&mut self, kind: StepKind, what: impl Into<String>) {
+        self.steps.push(Step { kind, what: what.into(), done: false });
+    }
+}

@@ -1,0 +1,202 @@
+//! Finds out what keeps the relay from continuing, and plans the steps. It changes nothing.
+
+use waljet_config::Config;
+use waljet_fault::Remedy::{AcceptGap, CatchUp, Other};
+use waljet_fault::{Action, Fault, Finding};
+use waljet_jetstream::Copier;
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_job::{Exit, Failure, Job};
+use waljet_pipeline::Checkpoint;
+use waljet_pipeline::error::{OTHER_CLUSTER, PUBLICATION_CHANGED};
+use waljet_pipeline::gap::other_cluster;
+use waljet_pipeline::recovery::CatchUps;
+use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
+use waljet_postgres::{SharedControl, identify, slot};
+use waljet_relay::gap::Unconfirmed;
+use waljet_relay::preflight::Preflight;
+use waljet_relay::{RelayOptions, checkpoint, gap, journal};
+
+use super::servers::running_relay;
+use super::{Repair, Request, StepKind};
+use crate::admission::{Applicant, admit};
+use crate::error::MAY_BE_COPY;
+use crate::problem::{counted, why_unread};
+use crate::streams::Streams;
+use crate::{copy, served};
+
+/// Plans the steps for the relay. It fails at a fault that no repair fixes, such as a server that does not answer.
+pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
+    Box::pin(async move {
+        let (relay, mut repair) = (&config.relay, Repair::default());
+        // The checks report a store that is missing.
+        let stored = checkpoint::load(relay).await.or_else(|fault| match fault.action {
+            Action::Retry => Err(fault),
+            _ => Ok(None),
+        })?;
+        let damage = Box::pin(damage(relay, stored.as_ref())).await?;
+        let running = running_relay(config).await?;
+        repair.ask_for_original(config, stored.as_ref(), running.is_some()).await?;
+        // A running relay repairs a changed publication by itself.
+        let is_news =
+            |fault: &Fault| fault.code != OTHER_CLUSTER && (running.is_none() || fault.code != PUBLICATION_CHANGED);
+        repair.found.extend(damage.into_iter().filter(is_news));
+        if repair.found.iter().any(|fault| fault.code == PUBLICATION_MISSING) {
+            repair.plan(StepKind::CreatePublication, format!("create publication {:?}", relay.source.publication));
+        }
+        let mut is_unproven = false;
+        if repair.found.is_empty() && running.is_none() && !relay.has_own_broker {
+            match gap::unconfirmed(relay, stored.as_ref()).await? {
+                Unconfirmed::Nothing => {}
+                Unconfirmed::Unproven => is_unproven = true,
+                Unconfirmed::Gap(fault) => repair.found.push(fault),
+            }
+        }
+        let needs_table = repair.found.iter().any(|fault| !is_loss_of_stream(fault));
+        // The built-in server gets a new store at each start.
+        if !relay.has_own_broker {
+            Box::pin(repair.examine_stream(config, request)).await?;
+        }
+        if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
+            repair.plan_catch_up(relay, needs_table);
+            repair.in_the_way = running;
+        } else if is_unproven {
+            let why =
+                "the checkpoint does not cover the newest state, as after a crash; a start compares it, as does --yes";
+            repair.unchecked.push(why.to_owned());
+        }
+        repair.steps.sort_by_key(|step| step.kind);
+        Ok(repair)
+    })
+}
+
+/// Returns the lost objects and the gaps, each with its remedy.
+async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec<Fault>, Failure> {
+    let control = SharedControl::default();
+    let checks = if relay.has_own_broker {
+        waljet_postgres::check(&relay.source, &control).await
+    } else {
+        let Preflight { postgres, nats, .. } = Preflight::make(relay, &control).await;
+        postgres.into_iter().chain(nats).collect()
+    };
+    // An installation that never existed has lost nothing. It needs `waljet init`.
+    let has_existed = stored.is_some() || slot::show(&relay.source.connect, &relay.source.slot).await?.is_some();
+    let (mut found, mut faults) = (Vec::new(), Vec::new());
+    for check in checks {
+        let Finding::Fault(fault) = check.finding else { continue };
+        let is_lost = [SLOT_MISSING, SLOT_INVALIDATED, STREAM_MISSING, PUBLICATION_MISSING].contains(&fault.code);
+        if is_lost && (has_existed || fault.action == Action::Gap) {
+            found.push(fault.asking_for(CatchUp));
+        } else if fault.code != SLOT_ACTIVE {
+            faults.push(fault);
+        }
+    }
+    // The set-up of `waljet serve` fixes some of them, for example by polling, and reports the others.
+    if !faults.is_empty() && !relay.has_own_broker {
+        return Err(Failure { exit: Exit::CheckFault, faults });
+    }
+    let pending = if relay.has_own_broker { None } else { gap::pending(relay).await };
+    let pending = if pending.is_some() { pending } else { gap::find(relay).await };
+    let pending = pending.filter(|gap| found.iter().all(|known| known.code != gap.code));
+    found.extend(pending.map(|gap| if gap.remedy == Other { gap.asking_for(CatchUp) } else { gap }));
+    Ok(found)
+}
+
+fn is_loss_of_stream(fault: &Fault) -> bool {
+    fault.code == STREAM_MISSING || CatchUps::is_closed_by_refill(std::slice::from_ref(fault))
+}
+
+impl Repair {
+    async fn ask_for_original(
+        &mut self,
+        config: &Config,
+        stored: Option<&Checkpoint>,
+        runs: bool,
+    ) -> Result<(), Failure> {
+        // A process that runs was admitted, perhaps at another address than this command has.
+        let is_served = !runs && served::has_used(config).await.unwrap_or(false);
+        match admit(config, if is_served { Applicant::Serve } else { Applicant::Other }).await {
+            Err(fault) if fault.code == MAY_BE_COPY => {
+                self.found.push(fault);
+                self.plan(StepKind::ConfirmOriginal, "store that the database is the original, at its present address");
+            }
+            admitted => drop(admitted?),
+        }
+        let now = identify(&config.relay.source.connect).await?.system_id;
+        if let Some(before) = stored.map(|stored| stored.confirmed.history.system_id).filter(|before| *before != now) {
+            let mut fault = other_cluster(before, now);
+            copy::add_to_hint(&mut fault);
+            self.found.push(fault);
+        }
+        Ok(())
+    }
+
+    async fn examine_stream(&mut self, config: &Config, request: Request) -> Result<(), Fault> {
+        let (relay, name) = (&config.relay, &config.relay.stream.stream);
+        let mut is_new = self.found.iter().any(|fault| fault.code == STREAM_MISSING);
+        if !self.found.iter().any(is_loss_of_stream) {
+            self.found.extend(gap::stream_loss(relay).await);
+        }
+        match if is_new { None } else { journal::holes(relay).await? } {
+            Some(holes) if request.accepts_gap && !request.replaces_stream => {
+                self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
+                self.losses.push(format!("{}, which --replace-stream could refill", counted(holes.events, "event")));
+                self.found.push(holes.into_fault().asking_for(AcceptGap));
+            }
+            Some(holes) => {
+                is_new = true;
+                self.plan(StepKind::DeleteStream, format!("delete stream {name:?}"));
+                self.found.push(holes.into_fault());
+                self.name_what_is_deleted(config).await;
+            }
+            None => {}
+        }
+        if is_new {
+            self.plan(StepKind::CreateStream, format!("create stream {name:?} at {}", relay.nats.describe()));
+        }
+        self.awaits_refill = is_new || self.found.iter().any(is_loss_of_stream);
+        if !self.awaits_refill {
+            return Ok(());
+        }
+        let kept = if is_new { 0 } else { Streams::new(config).end(name).await? };
+        self.losses.extend(match journal::without_rows(relay, kept).await? {
+            Some(0) => None,
+            Some(count) => Some(format!(
+                "{} without a row in the outbox; a reader that has not passed them stops",
+                counted(count, "message")
+            )),
+            None => Some(
+                "messages without a row, and the old sequences, since no journal has them; consumers stop".to_owned(),
+            ),
+        });
+        let inherited = journal::for_new_stream(relay).await?;
+        self.copiers = waljet_jetstream::copiers(&relay.nats, name, ">", inherited.as_ref()).await?;
+        self.copiers.retain(Copier::repeats_refill);
+        Ok(())
+    }
+
+    async fn name_what_is_deleted(&mut self, config: &Config) {
+        self.losses.push("any messages of other publishers in the stream, and the copies of replays".to_owned());
+        match Streams::new(config).durable_consumers(&config.relay.stream.stream).await {
+            Ok(all) => {
+                self.losses.extend(all.consumers.iter().map(|durable| format!("durable consumer {:?}", durable.name)));
+            }
+            Err(fault) => self.losses.push(format!("all durable consumers of the stream ({})", why_unread(&fault))),
+        }
+    }
+
+    fn plan_catch_up(&mut self, relay: &RelayOptions, needs_table: bool) {
+        let lacks_slot = self.found.iter().any(|fault| [SLOT_MISSING, SLOT_INVALIDATED].contains(&fault.code));
+        let parts = [
+            self.awaits_refill.then(|| "refill the stream".to_owned()),
+            lacks_slot.then(|| format!("replace slot {:?}", relay.source.slot)),
+            Some("publish the committed events that the stream lacks".to_owned()),
+        ];
+        self.plan(StepKind::CatchUp, parts.into_iter().flatten().collect::<Vec<_>>().join(", then "));
+        if needs_table {
+            self.losses.push("any unpublished event whose row was deleted, or is in a detached partition".to_owned());
+            if relay.outbox.message_prefix.is_some() {
+                self.losses.push("any logical message that a lost slot had not sent".to_owned());
+            }
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Applies the decisions of a repair to consumers and webhooks, whether or not their processes run.
+
+use waljet_config::Config;
+use waljet_deliver::{OnGap, WebhookRepair};
+use waljet_fault::Remedy::AcceptGap;
+use waljet_fault::{Action, Code, Fault, command, shell_operand};
+use waljet_job::Job;
+use waljet_postgres::ConnectOptions;
+
+use super::{Repair, Request, Step, StepKind};
+use crate::consumers::reading::{Reader, connect};
+use crate::consumers::{Consumers, database_name, gaps_at_start};
+use crate::problem::why_unread;
+use crate::streams::Streams;
+use crate::{served, webhooks};
+
+/// Adds the gaps of all readers, and lets these continue as far as the request allows.
+pub fn repair_readers<'a>(config: &'a Config, request: Request, repair: &'a mut Repair) -> Job<'a, (), Fault> {
+    Box::pin(async move {
+        if repair.awaits_refill {
+            repair.unchecked.push("consumers and webhooks, until the stream is refilled".to_owned());
+            return Ok(());
+        }
+        repair.unchecked.extend(served::unseen_consumers(config).as_ref().map(why_unread));
+        for database in &Consumers::new(config, None).databases {
+            Box::pin(repair.continue_consumers(config, database, request)).await?;
+        }
+        if !config.servers.is_store_elsewhere {
+            Box::pin(repair.continue_webhooks(config, request)).await?;
+        } else if config.deliver.is_used() {
+            repair
+                .unchecked
+                .push("webhooks: that needs the machine and the folder of a running waljet serve".to_owned());
+        }
+        Ok(())
+    })
+}
+
+impl Repair {
+    async fn continue_consumers(
+        &mut self,
+        config: &Config,
+        database: &ConnectOptions,
+        request: Request,
+    ) -> Result<(), Fault> {
+        let streams = Streams::new(config);
+        let (consumers, unread) = Reader::new(database, streams.clone()).read().await;
+        if let Some(fault) = unread {
+            self.note_unread(&format!("consumers of {}", database_name(database)), fault);
+        }
+        for consumer in consumers {
+            let (name, Some(code)) = (&consumer.name, consumer.gap) else { continue };
+            let what =
+                format!("consumer {name:?} of {} stops at a gap: it may miss or repeat events", consumer.database);
+            let fault = Fault::new(Code::gap(code), what);
+            if consumer.of_workers.is_none() {
+                self.found.push(fault.hint("start its service, whose error says how to continue"));
+                continue;
+            }
+            let tables = connect(database).await?;
+            let gaps = gaps_at_start::undecided(&tables, &streams, name).await?;
+            if gaps.is_empty() {
+                continue;
+            }
+            let advice = command(format!("consumers accept-gap {}", shell_operand(name)));
+            let hint = format!(
+                "while its dispatcher runs, this shows how to fill the gap: {advice}; to continue without that: \
+                 {AcceptGap}"
+            );
+            self.found.push(fault.hint(hint).asking_for(AcceptGap));
+            self.losses.push(format!("the events that consumer {name:?} has not read, and that the stream lacks"));
+            let done = request.effect.is_confirmed() && request.allows(AcceptGap);
+            for gap in gaps.iter().filter(|_| done) {
+                gaps_at_start::accept_gap(&tables, name, gap).await?;
+            }
+            let what = format!("let consumer {name:?} continue after its gap");
+            self.steps.push(Step { kind: StepKind::ContinueConsumer, what, done });
+        }
+        Ok(())
+    }
+
+    async fn continue_webhooks(&mut self, config: &Config, request: Request) -> Result<(), Fault> {
+        let webhooks = WebhookRepair {
+            database: &config.relay.source.connect,
+            source: webhooks::source(config).await?,
+            replays: &config.deliver.options.replays,
+            is_configured: config.deliver.is_used(),
+        };
+        let gaps = webhooks.gaps().await.map_err(|fault| self.note_unread("webhooks", fault)).unwrap_or_default();
+        if gaps.is_empty() {
+            return Ok(());
+        }
+        let done = request.effect.is_confirmed() && gaps.iter().all(|gap| request.allows(gap.remedy));
+        self.found.extend(gaps);
+        if done {
+            webhooks.continue_after_gaps(if request.accepts_gap { OnGap::Accept } else { OnGap::Stop }).await?;
+        }
+        let what = "let the webhooks continue; targets may get events again, with the same ids".to_owned();
+        self.steps.push(Step { kind: StepKind::ContinueWebhooks, what, done });
+        Ok(())
+    }
+
+    /// The relay's role need not be allowed to see other parts. But a server that does not answer may hide a gap.
+    fn note_unread(&mut self, readers: &str, fault: Fault) {
+        self.unchecked.push(format!("{readers}: {}", why_unread(&fault)));
+        self.found.extend((fault.action == Action::Retry).then_some(fault));
+    }
+}

@@ -1,0 +1,137 @@
+//! The relay of `waljet repair`, which ends, and how other relays make way for it.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+use waljet_event::Lsn;
+use waljet_fault::{Action, Fault, command};
+use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, Trigger, halt};
+use waljet_pipeline::ConnectionState;
+use waljet_pipeline::error::{NOT_DRAINED, SLOT_ACTIVE};
+use waljet_postgres::{PolledDatabase, RepairLock, SharedControl, SqlSession};
+
+use super::{OnGap, Service, staying_alive};
+use crate::assemble::{Gap, Views, assemble};
+use crate::{RelayOptions, checkpoint};
+
+/// The pause between two looks at the progress of a repair.
+const LOOK: Duration = Duration::from_millis(200);
+/// The pause between two looks of a relay that stands by.
+const LOOK_FOR_LOCK: Duration = Duration::from_secs(1);
+/// How long a relay waits for such a look. Its pipeline reports a database that does not answer.
+const ANSWER: Duration = Duration::from_secs(2);
+/// How long a repair waits at a fault, for which a relay would wait without limit.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// How often it tries a refill or a catch-up.
+const ATTEMPTS: u32 = 10;
+
+/// What was committed at the start of a repair.
+pub(super) enum Goal {
+    Snapshot(String),
+    Position(Lsn),
+}
+
+/// Runs a relay without timers and clean-up until all is stored that is committed now. The caller has the
+/// [`RepairLock`]. If the job is dropped, a gap that is not closed yet stays pending.
+pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Reporter) -> Job<'a, ()> {
+    Box::pin(async move {
+        let service = Service { goal: Some(Goal::read(config).await?), ..Service::new(config, on_gap)? };
+        let (_, mut never) = Trigger::new();
+        tokio::select! {
+            ended = service.publish_and_catch_up(&mut never, None, reporter) => ended,
+            fault = service.until_stuck() => Err(fault.into()),
+        }
+    })
+}
+
+impl Goal {
+    async fn read(config: &RelayOptions) -> Result<Self, Fault> {
+        const CONTEXT: &str = "note what is committed now";
+        let session = SqlSession::read_only(&config.source.connect).await?;
+        if config.polls() {
+            return Ok(Self::Snapshot(session.first_column(CONTEXT, "SELECT pg_current_snapshot()").await?.concat()));
+        }
+        let query = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+                     ELSE pg_current_wal_flush_lsn() END";
+        let position = session.first_column(CONTEXT, query).await?.concat().parse();
+        position.map(Self::Position).map_err(|error| halt(NOT_DRAINED, format!("could not {CONTEXT}")).cause(error))
+    }
+
+    /// Waits until a relay has compared both servers with its checkpoint, and has stored all events up to here.
+    pub(super) async fn reached(&self, config: &RelayOptions, views: &Views) {
+        loop {
+            sleep(LOOK).await;
+            let status = views.snapshot().pipeline;
+            let is_reached = match self {
+                _ if [status.source.state, status.sink.state] != [ConnectionState::Open; 2] => false,
+                Self::Position(position) => status.source.confirmed_lsn >= Some(*position),
+                // The relay reports a database that does not answer.
+                Self::Snapshot(snapshot) => has_polled(config, snapshot).await.unwrap_or(false),
+            };
+            if is_reached {
+                return;
+            }
+        }
+    }
+}
+
+async fn has_polled(config: &RelayOptions, snapshot: &str) -> Result<bool, Fault> {
+    let Some(stored) = checkpoint::load(config).await?.and_then(|stored| stored.visible) else { return Ok(false) };
+    Ok(!PolledDatabase::new(config.source.clone()).has_rows_between(&stored.snapshot, snapshot).await?)
+}
+
+impl Service<'_> {
+    /// Returns whether this is a repair, and ends after so many failed attempts.
+    pub(super) fn gives_up(&self, attempts: u32) -> bool {
+        self.goal.is_some() && attempts >= ATTEMPTS
+    }
+
+    /// Waits until a fault has kept the pipeline from storing anything for too long.
+    async fn until_stuck(&self) -> Fault {
+        let (mut settled, mut since) = (0, Instant::now());
+        loop {
+            sleep(LOOK).await;
+            let status = self.handle.views().snapshot().pipeline;
+            let has_moved = std::mem::replace(&mut settled, status.events.settled()) != settled;
+            // A refill, the preparation of a catch-up and the opening of a large stream take long without any fault.
+            let has_fault = status.source.fault.is_some() || status.sink.fault.is_some();
+            let is_open = [status.source.state, status.sink.state] == [ConnectionState::Open; 2];
+            match status.reason.filter(|_| (has_fault || is_open) && !has_moved) {
+                None => since = Instant::now(),
+                Some(reason) if since.elapsed() >= PATIENCE => {
+                    let fault = halt(NOT_DRAINED, format!("the repair cannot continue: {reason}"));
+                    return fault.hint(status.hint.unwrap_or_else(|| command("check")));
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Returns why this relay has to stand by, if another process repairs the installation.
+    pub(super) async fn other_repair(&self, control: &SharedControl) -> Option<Fault> {
+        if self.goal.is_some() {
+            return None;
+        }
+        let holder = timeout(ANSWER, Box::pin(RepairLock::holder(&self.config.source, control))).await.ok()?.ok()??;
+        let fault = Fault::new(SLOT_ACTIVE, format!("a repair is running: {holder}"));
+        Some(fault.hint("nothing has to be done: this relay stands by, and starts when the repair has ended"))
+    }
+
+    /// Stands by while a repair runs, which may remove the cause of a failure. Returns whether to start again.
+    pub(super) async fn waits_for_repair(&self, failure: &Failure, shutdown: &mut Shutdown) -> Result<bool, Fault> {
+        let control = SharedControl::default();
+        let found = if failure.exit == Exit::Gap { self.other_repair(&control).await } else { None };
+        let at_start =
+            failure.faults.first().filter(|fault| (fault.code, fault.action) == (SLOT_ACTIVE, Action::Retry));
+        let Some(fault) = found.as_ref().or(at_start) else { return Ok(false) };
+        info!(code = %fault.code, reason = fault.message, "standing by");
+        let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
+        views.show_obstacle(fault);
+        self.handle.show(&views);
+        let is_held = async || matches!(RepairLock::holder(&self.config.source, &control).await, Ok(Some(_)));
+        let wait = async { while timeout(LOOK_FOR_LOCK, shutdown.draining()).await.is_err() && is_held().await {} };
+        staying_alive(&views, wait).await;
+        Ok(true)
+    }
+}

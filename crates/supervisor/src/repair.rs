@@ -1,0 +1,116 @@
+//! `waljet repair`: runs the steps that [`waljet_ops::repair`] has planned, and ends.
+
+use waljet_config::{Config, Inputs};
+use waljet_fault::{Action, Fault, Remedy};
+use waljet_job::{Failure, Job, Shutdown};
+use waljet_ops::init::{self, Changes, InitRequest, StepReporter};
+use waljet_ops::repair::{self, Repair, Request, StepKind};
+use waljet_ops::{Effect, Outcome};
+use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
+use waljet_relay::service::{self, OnGap};
+use waljet_relay::{RelayOptions, journal};
+
+use crate::serve::Serve;
+
+/// One call of the command.
+pub struct Run<'a> {
+    /// The configuration.
+    pub config: &'a Config,
+    /// Where `waljet serve` would read its own.
+    pub inputs: Inputs,
+    /// What the command line allows.
+    pub request: Request,
+    /// Who shows the progress.
+    pub reporter: &'a dyn StepReporter,
+}
+
+impl Run<'_> {
+    /// Runs until all is repaired that may be, or until a signal comes. Each step survives a crash, so none is drained.
+    pub fn run(&self, mut signals: Shutdown) -> Job<'_, Outcome<Repair>> {
+        Box::pin(async move {
+            tokio::select! {
+                outcome = self.plan_and_repair() => outcome,
+                () = signals.draining() => {
+                    let what = "the repair was interrupted: a gap that it has not closed stays pending";
+                    Err(Fault::acting(NOT_DRAINED, Action::Gap, what).hint("repeat the command").into())
+                }
+            }
+        })
+    }
+
+    async fn plan_and_repair(&self) -> Result<Outcome<Repair>, Failure> {
+        let Self { config, mut request, .. } = *self;
+        let _lock = if request.effect.is_confirmed() { Some(repair::lock(&config.relay).await?) } else { None };
+        let mut plan = repair::diagnose(config, request).await?;
+        if !plan.is_allowed_by(request) {
+            request.effect = Effect::DryRun;
+        }
+        let steps = async {
+            if request.effect.is_confirmed() && !plan.steps.is_empty() {
+                Box::pin(self.repair_relay(&mut plan)).await?;
+            }
+            Ok::<_, Failure>(repair::repair_readers(config, request, &mut plan).await?)
+        };
+        let ended = steps.await;
+        Ok(match ended {
+            Ok(()) => plan.into_outcome(request),
+            failed => Outcome::of(plan).and(failed),
+        })
+    }
+
+    async fn repair_relay(&self, plan: &mut Repair) -> Result<(), Failure> {
+        let (config, relay) = (self.config, &self.config.relay);
+        repair::require_no_relay(config).await?;
+        plan.in_the_way = None;
+        for copier in &plan.copiers {
+            self.reporter.warn(&format!("the refill may repeat events for {copier}"));
+        }
+        let (count, losses) = (plan.steps.len(), &mut plan.losses);
+        for (index, step) in plan.steps.iter_mut().enumerate() {
+            self.reporter.remark(&format!("step {} of {count}: {}", index + 1, step.what));
+            match step.kind {
+                StepKind::ConfirmOriginal => drop(self.serve()?.confirm_original().await?),
+                StepKind::DeleteStream => repair::delete_stream(relay).await?,
+                StepKind::AcceptHoles => journal::accept_holes(relay).await?,
+                StepKind::CreateStream => repair::create_stream(relay, self.reporter).await?,
+                StepKind::CreatePublication if !relay.has_own_broker => {
+                    let request = InitRequest { keeps_position: true, ..InitRequest::default() };
+                    init::init(config, &request, &Changes(self.reporter)).await?;
+                }
+                StepKind::CatchUp if relay.has_own_broker => {
+                    let catch_up = async |relay: &RelayOptions| self.catch_up(relay, &mut *losses).await;
+                    Box::pin(self.serve()?.with_own_store(relay, self.reporter, catch_up)).await?;
+                }
+                StepKind::CatchUp => self.catch_up(relay, losses).await?,
+                // The set-up of the built-in store creates the publication, and the readers come later.
+                StepKind::CreatePublication | StepKind::ContinueConsumer | StepKind::ContinueWebhooks => {}
+            }
+            step.done = true;
+        }
+        plan.awaits_refill = false;
+        Ok(())
+    }
+
+    /// Accepts the relay's gap only if the catch-up itself says that it cannot close it.
+    async fn catch_up(&self, relay: &RelayOptions, losses: &mut Vec<String>) -> Result<(), Failure> {
+        let Err(mut failure) = service::repair(relay, OnGap::CatchUp, self.reporter).await else { return Ok(()) };
+        let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };
+        if refusal.code == OTHER_CLUSTER && self.request.is_original {
+            refusal.remedy = Remedy::AcceptGap;
+            refusal.hint = Some(format!(
+                "a catch-up follows only a checkpoint in PostgreSQL; to continue without one: {} --accept-gap",
+                Remedy::ConfirmOriginal
+            ));
+        }
+        if refusal.remedy != Remedy::AcceptGap || !self.request.accepts_gap {
+            return Err(failure);
+        }
+        losses.push(format!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
+        repair::replace_lost_slot(relay).await?;
+        service::repair(relay, OnGap::Accept, self.reporter).await
+    }
+
+    fn serve(&self) -> Result<Serve, Failure> {
+        Serve::open(self.inputs.clone())
+    }
+}

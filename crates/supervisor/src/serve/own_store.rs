@@ -1,0 +1,54 @@
+//! Gives `waljet repair` a built-in NATS server. What it publishes there stays in the journal, for the next store.
+
+use tokio::time::sleep;
+use waljet_fault::Fault;
+use waljet_job::{Failure, halt};
+use waljet_ops::error::SERVE;
+use waljet_ops::init::StepReporter;
+use waljet_postgres::installation::served::STORE_LEASE;
+use waljet_relay::RelayOptions;
+
+use super::set_up::SetUp;
+use super::{Context, Request, Serve};
+use crate::nats::{Nats, Server};
+
+impl Serve {
+    /// Sets up as a start does, and runs `work` with the lease of the store. `stored` has the settings of the service.
+    pub(crate) async fn with_own_store(
+        &self,
+        stored: &RelayOptions,
+        host: &dyn StepReporter,
+        work: impl AsyncFnOnce(&RelayOptions) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let Self { base, database } = self;
+        let own = &base.config.relay;
+        let is_same = own.outbox == stored.outbox && own.stream.stream == stored.stream.stream;
+        let Some(login) = base.own_nats.as_ref().filter(|_| is_same) else {
+            let fault = halt(SERVE, "waljet serve has other settings for the outbox or for NATS than this command");
+            return Err(fault.hint("repeat it with the variables and the configuration file of that service").into());
+        };
+        let (nats, place) = (Nats::Temporary(login), base.place());
+        let mut server = Server::new(&nats);
+        server.start().await?;
+        let context = &Context { base, database, request: &Request::default(), host };
+        let prepared = Box::pin(SetUp { context }.attempt()).await?;
+        let taken = || halt(SERVE, "a process of waljet serve has taken over").hint("stop it, and repeat this command");
+        if !database.take_lease(base.store(), &place).await? {
+            return Err(taken().into());
+        }
+        let keep_lease = async {
+            while database.renew_lease(&place, None).await? {
+                sleep(STORE_LEASE / 4).await;
+            }
+            Err::<(), Fault>(taken())
+        };
+        let ended = tokio::select! {
+            ended = work(&prepared.config.relay) => ended,
+            lost = keep_lease => lost.map_err(Failure::from),
+        };
+        // If this fails, the lease ends by itself.
+        let _ = database.end_lease().await;
+        server.stop().await;
+        ended
+    }
+}

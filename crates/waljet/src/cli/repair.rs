@@ -1,0 +1,60 @@
+//! `waljet repair`: the one command after an incident.
+
+use clap::Args;
+use waljet_config::Inputs;
+use waljet_job::{Exit, Failure};
+use waljet_ops::repair::{Repair, Request};
+use waljet_ops::servers::Choice;
+use waljet_supervisor::repair::Run;
+
+use super::{Global, effect, read_quietly, until_stopped};
+use crate::progress::Remarks;
+use crate::render::{lines, print};
+
+/// Repair after an incident.
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// Run the steps; without this flag, the command is a dry run
+    #[arg(long)]
+    pub(super) yes: bool,
+    /// If the stream has a hole, delete it, create it again and refill it. The dry run names what that deletes
+    #[arg(long)]
+    pub(super) replace_stream: bool,
+    /// Give up what cannot be repaired, for the relay, all consumers and the webhooks. Events may then be missing or
+    /// take effect twice
+    #[arg(long)]
+    pub(super) accept_gap: bool,
+    /// Confirm that the database is the original and no copy, although it has moved or was restored
+    #[arg(long)]
+    is_original: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
+    let Choice { config, inputs } = global.settle(read_quietly(global.inputs())?)?;
+    let request = Request {
+        effect: effect(args.yes),
+        replaces_stream: args.replace_stream,
+        accepts_gap: args.accept_gap,
+        is_original: args.is_original,
+    };
+    let run = Run { config: &config, inputs: Inputs { stored: None, ..inputs }, request, reporter: &Remarks };
+    print(until_stopped(async |signals| run.run(signals).await)?, args.json, text)
+}
+
+fn text(repair: &Repair) -> String {
+    let mut rows = Vec::new();
+    rows.extend(repair.found.iter().map(|fault| ("found", format!("{} [{}]", fault.summary(), fault.code))));
+    rows.extend(repair.steps.iter().map(|step| (if step.done { "done" } else { "to do" }, step.what.clone())));
+    if rows.is_empty() {
+        rows.push(("found", "nothing to repair".to_owned()));
+    }
+    rows.extend(repair.losses.iter().map(|loss| ("lost", loss.clone())));
+    rows.extend(repair.copiers.iter().map(|copier| ("repeats", format!("the refill may repeat events for {copier}"))));
+    rows.extend(repair.in_the_way.iter().map(|process| ("stop first", process.clone())));
+    rows.extend(repair.unchecked.iter().map(|what| ("not checked", what.clone())));
+    lines(rows)
+}
