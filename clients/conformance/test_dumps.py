@@ -1,5 +1,7 @@
 """A database moves by a dump when its first events have expired, and the relay is behind."""
 
+import contextlib
+import json
 import re
 import shlex
 import subprocess
@@ -143,16 +145,57 @@ def test_run_is_exact_with_numbered_rows_and_otherwise_offers_those_in_doubt(
             assert relay.stop() == 0
             shop.place(7)
             move(shop, allows_slot=True)
-            command = "waljet run --catch-up"
+            command = "waljet repair --yes --is-original"
             assert command in shop.waljet("run", code=4)
             if choice:
-                refusal = shop.waljet("run", "--catch-up", code=4)
+                refusal = shop.waljet(*command.split()[1:], code=4)
                 assert f"{in_doubt} rows of public.outbox are in doubt" in refusal
                 command = re.findall(rf"WALJET_POSTGRES__IN_DOUBT={choice} [^;\n]*", refusal)[-1]
             relay = start(command)
-            is_done = "waljet.checkpoint WHERE gap IS NULL AND stream_sequence > 10"
-            relay.wait_until("to catch up", lambda: shop.count(is_done))
+            assert relay.wait() == 0, relay.log.read_text()
+            assert shop.count("waljet.checkpoint WHERE gap IS NULL")
             assert shop.sql("SELECT stream_sequence FROM waljet.checkpoint") == [(27 if choice == "publish" else 17,)]
         finally:
             relay.kill()
             nats.kill()
+
+
+@pytest.mark.parametrize(
+    ("is_shared", "has_slot"),
+    [
+        (False, True),
+        pytest.param(False, False, marks=pytest.mark.long),
+        pytest.param(True, True, marks=pytest.mark.long),
+        pytest.param(True, False, marks=pytest.mark.long),
+    ],
+)
+def test_in_another_cluster_a_repair_needs_to_know_that_it_has_the_original(*, is_shared: bool, has_slot: bool) -> None:
+    with installed(has_slot=has_slot) as shop, contextlib.ExitStack() as cleanup:
+        # So the service closes no gap that the repair has left.
+        shop.variables["WALJET_POSTGRES__ON_GAP"] = "halt"
+        if is_shared:
+            nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+            cleanup.callback(nats.kill)
+            shop.variables["NATS_URL"] = nats.url
+        serve = shop.lead()
+        shop.add_target()
+        shop.place(10)
+        shop.check_effects()
+        assert "nothing to repair" in shop.waljet("repair", "--yes")
+        assert serve.stop() == 0
+        shop.place(5)
+        move(shop, allows_slot=has_slot)
+        shop.place(5)
+
+        before = shop.sql("TABLE waljet.checkpoint")
+        for flags in [], ["--yes", "--accept-gap"]:
+            assert "waljet repair --yes --is-original" in shop.waljet("repair", *flags, code=4)
+        assert shop.sql("TABLE waljet.checkpoint") == before
+        shop.waljet("repair", "--yes", "--is-original")
+        assert shop.sql("SELECT gap, stream_sequence FROM waljet.checkpoint") == [(None, 20)]
+        assert json.loads(shop.waljet("repair", "--yes", "--json"))["steps"] == []
+
+        shop.lead()
+        shop.place(5)
+        shop.check_effects()
+        shop.check_webhooks()

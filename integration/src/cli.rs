@@ -166,3 +166,10 @@ pub async fn follow_hint(rig: &Rig, warning: &str) -> Result<String> {
     sql_on(rig, sql).await.with_context(|| format!("do what is recommended: {sql}"))?;
     Ok(sql.to_owned())
 }
+
+/// Runs `waljet repair --yes`, which must leave nothing to do.
+pub async fn repair(rig: &Rig, flags: &[&str]) -> Result<()> {
+    let output = run_cli(rig, &[&["repair", "--yes"], flags].concat()).await?;
+    ensure!(output.code == 0, "waljet repair ended with {}:\n{}{}", output.code, output.out, output.err);
+    Ok(())
+}

@@ -23,8 +23,8 @@ use waljet_testbed::{Pair, Rig, RigOptions, SLOT, connect, wait_for};
 
 pub use browser::Browser;
 pub use cli::{
-    CliOutput, PrintedFault, fails, follow_hint, found, found_warning, good, not_ready, remedy, run_cli, run_cli_with,
-    run_ends,
+    CliOutput, PrintedFault, fails, follow_hint, found, found_warning, good, not_ready, remedy, repair, run_cli,
+    run_cli_with, run_ends,
 };
 pub use database::{
     CONFIRMED, END, as_printed, confirmed_at_most, confirmed_lsn, insert, load, position, sql_on, until_true, wal_end,

@@ -252,7 +252,7 @@ async fn without_the_policy_the_operator_decides() -> Result<()> {
     let exit = rig.relay()?.wait(LIMIT)?;
     let log = rig.log();
     ensure!(exit.code() == Some(4) && log.contains("[slot-missing]"), "{exit}: {log}");
-    ensure!(log.contains("waljet run --catch-up"), "the remedy is not named: {log}");
+    ensure!(log.contains("waljet repair --yes"), "the remedy is not named: {log}");
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
     judge(&rig, workload).await

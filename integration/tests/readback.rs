@@ -277,7 +277,7 @@ async fn a_broker_that_was_started_again_after_a_purge_does_not_know_the_ids_any
     rig.nats.restart().await?;
     // A power cut leaves the same state, so the relay publishes nothing until the operator has decided.
     rig.start_relay()?;
-    not_ready_for(&rig, "waljet run --accept-gap").await?;
+    not_ready_for(&rig, "waljet repair --yes --accept-gap").await?;
     assert_eq!(rig.stored().await?, 0);
     rig.relay()?.kill()?;
     rig.start_relay_with(&["run", "--accept-gap"])?;

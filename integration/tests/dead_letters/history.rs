@@ -51,7 +51,7 @@ async fn until_checkpoint_shows(rig: &Rig, rows: u64) -> Result<()> {
 }
 
 async fn catch_up(rig: &mut Rig, code: &str) -> Result<()> {
-    run_ends(rig, 4, code).await?.hints(&["waljet run --catch-up"]);
+    run_ends(rig, 4, code).await?.hints(&["waljet repair --yes"]);
     slot_free(rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;

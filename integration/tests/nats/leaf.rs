@@ -71,7 +71,7 @@ async fn hub_goes_back(pair: &Pair, mode: &str, others: u64) -> Result<()> {
     rig.relay()?.signal(libc::SIGCONT)?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4) && rig.stored().await? == others, "{exit}:\n{}", rig.log());
-    PrintedFault::find(&rig.log(), "stream-went-back")?.says(&["lost messages"]).hints(&["waljet run --catch-up"]);
+    PrintedFault::find(&rig.log(), "stream-went-back")?.says(&["lost messages"]).hints(&["waljet repair --yes"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     let complete = wait_for("the stream to have all events", LIMIT, async || {

@@ -47,7 +47,7 @@ async fn no_row_is_deleted_while_the_broker_is_away_or_the_stream_is_new() -> Re
     rig.nats.start_again().await?;
     recreate_stream(&rig).await?;
     let refused = fails(&rig, &["retention", "--yes"], 4, "stream-went-back").await?;
-    refused.says(&["no row is deleted"]).hints(&["waljet run --catch-up"]);
+    refused.says(&["no row is deleted"]).hints(&["waljet repair --yes"]);
     assert_eq!(rows(&rig).await?, 30);
     catch_up(&mut rig).await?;
     events(&rig, 30).await?;

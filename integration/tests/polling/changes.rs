@@ -61,7 +61,7 @@ async fn rows_of_a_table_that_was_not_polled_are_kept_and_published() -> Result<
     rig.set("outbox.table", "public.second")?;
     done(&rig, &["retention", "--yes"]).await?;
     assert_eq!(count(&rig, "second").await?, 5);
-    run_ends(&mut rig, 4, "gap-pending").await?.says(&["public.second has rows"]).hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, "gap-pending").await?.says(&["public.second has rows"]).hints(&["waljet repair --yes"]);
     catch_up(&mut rig, 6).await?;
     done(&rig, &["retention", "--yes"]).await?;
     assert_eq!(count(&rig, "second").await?, 0);
@@ -80,7 +80,7 @@ async fn the_first_checkpoint_has_a_gap_if_a_relay_ran_before() -> Result<()> {
         insert(&rig, last - 4..=last).await?;
         rig.set("postgres.slot", name)?;
         let printed = run_cli(&rig, &["init"]).await?;
-        ensure!(printed.code == 0 && printed.err.contains("waljet run --catch-up"), "{}", printed.err);
+        ensure!(printed.code == 0 && printed.err.contains("waljet repair --yes"), "{}", printed.err);
         run_ends(&mut rig, 4, "gap-pending").await?;
         catch_up(&mut rig, last.into()).await?;
         rig.relay()?.terminate(LIMIT)?;

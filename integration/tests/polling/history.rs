@@ -33,7 +33,7 @@ async fn a_restored_database_and_a_new_timeline_are_gaps_that_a_catch_up_closes(
     rig.relay()?.kill()?;
     take_database_back(&rig, &kept).await?;
     insert(&rig, 31..=200).await?;
-    run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet repair --yes"]);
     run_ends(&mut rig, 4, "gap-pending").await?;
     catch_up(&mut rig, 20).await?;
 
@@ -99,7 +99,7 @@ async fn restore_a_dump(into: PostgresOptions, on_gap: &str, code: &str) -> Resu
     // Positions do not show it any more.
     waljet_integration::unrelated_wal(&to, 1).await?;
     rig.set("postgres.on_gap", on_gap)?;
-    run_ends(&mut rig, 4, code).await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, code).await?.hints(&["waljet repair --yes"]);
     rig.start_relay_with(&["run", "--catch-up"])?;
     stored(&rig, 20).await?;
     wait_for_count(&rig, "waljet.checkpoint WHERE gap IS NULL", 1).await?;

@@ -195,7 +195,7 @@ async fn a_slot_that_lost_its_wal_is_a_gap_whether_the_relay_starts_or_only_chec
 
     let message = format!("slot \"waljet\" was invalidated (wal_removed); events committed since {at} are not in it");
     let stored = "the last event in stream \"OUTBOX\" is at ";
-    let hint = "waljet slot drop --yes, waljet slot create, and waljet run --accept-gap";
+    let hint = "waljet repair --yes replaces the slot";
     found(&rig, "slot-invalidated").await?.says(&[&message, stored]).hints(&[hint]);
     run_ends(&mut rig, 4, "slot-invalidated").await?.says(&[&message, stored]).hints(&[hint]);
     ensure!(rig.stored().await? == 3, "something was stored past the gap");

@@ -38,7 +38,7 @@ async fn a_slot_that_was_idle_for_too_long_is_a_gap_with_its_reason() -> Result<
     run_ends(&mut rig, 4, "slot-invalidated")
         .await?
         .says(&["slot \"waljet\"", "idle_timeout"])
-        .hints(&["waljet run --catch-up"]);
+        .hints(&["waljet repair --yes"]);
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;

@@ -44,7 +44,7 @@ async fn new_slot(rig: Rig, store: &str) -> Result<()> {
         run_ends(&mut rig, 4, "slot-moved")
             .await?
             .says(&["slot \"waljet\"", &before, &after, "the last checkpoint is from 20"])
-            .hints(&["compare the table with the stream", "waljet run --accept-gap"]);
+            .hints(&["find out who did it", "waljet repair --yes"]);
         found(&rig, "slot-moved").await?.says(&[&before, &after, "the last checkpoint is from 20"]);
     }
     ensure!(rig.stored().await? == 3, "published over a gap");
@@ -104,7 +104,7 @@ async fn a_stream_that_was_recreated_while_no_relay_ran_is_a_gap() -> Result<()>
     insert(&rig, 4..=6).await?;
     run_ends(&mut rig, 4, "stream-went-back").await?.says(&["stream \"OUTBOX\" was recreated"]);
     // The gap is stored, so that a restart does not skip it. It is reported before the stream is checked.
-    run_ends(&mut rig, 4, "gap-pending").await?.says(&["was recreated"]).hints(&["waljet run --accept-gap"]);
+    run_ends(&mut rig, 4, "gap-pending").await?.says(&["was recreated"]).hints(&["waljet repair --yes"]);
     found(&rig, "gap-pending").await?.says(&["was recreated", "stream-went-back"]);
     ensure!(rig.stored().await? == 0, "published over a gap");
     rig.start_relay_with(&["run", "--accept-gap"])?;
@@ -149,8 +149,7 @@ async fn another_cluster_is_a_gap_until_the_address_is_corrected() -> Result<()>
     for _ in 0..2 {
         run_ends(&mut rig, 4, "other-cluster").await?.hints(&[
             "correct postgres.url",
-            "waljet run --catch-up",
-            "waljet run --accept-gap",
+            "waljet repair --yes --is-original",
             "waljet copy",
         ]);
         found(&rig, "other-cluster").await?.hints(&["waljet copy"]);

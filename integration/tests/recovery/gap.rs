@@ -34,9 +34,9 @@ async fn status_fails_from_the_loss_of_a_stream_until_the_catch_up() -> Result<(
     broker(&rig).await?.delete_stream(STREAM).await?;
     rig.init().await?;
     // No relay has noticed the loss yet.
-    status_names_the_gap(&rig, "stream-went-back", "waljet run --catch-up").await?;
+    status_names_the_gap(&rig, "stream-went-back", "waljet repair --yes").await?;
     run_ends(&mut rig, 4, "stream-went-back").await?;
-    status_names_the_gap(&rig, "stream-went-back", "waljet run --catch-up").await?;
+    status_names_the_gap(&rig, "stream-went-back", "waljet repair --yes").await?;
 
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
@@ -52,7 +52,7 @@ async fn a_slot_that_was_dropped_before_the_first_event_is_caught_up_as_the_hint
     let mut rig = delivered(0).await?;
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
     insert(&rig, 1..=3).await?;
-    run_ends(&mut rig, 3, "slot-missing").await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 3, "slot-missing").await?.hints(&["waljet repair --yes"]);
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
@@ -65,11 +65,11 @@ async fn a_slot_that_was_dropped_after_events_were_stored_is_a_gap() -> Result<(
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
     insert(&rig, 4..=6).await?;
     let message = ["slot \"waljet\" does not exist; the last event in stream \"OUTBOX\" is at ", "are in no slot"];
-    let hint = ["Nats-Msg-Id", "waljet slot create, and waljet run --accept-gap"];
+    let hint = ["waljet repair --yes replaces the slot"];
     run_ends(&mut rig, 4, "slot-missing").await?.says(&message).hints(&hint);
     found(&rig, "slot-missing").await?.says(&message).hints(&hint);
-    status_names_the_gap(&rig, "slot-missing", "waljet run --catch-up").await?;
-    fails(&rig, &["slot", "drop"], 1, "slot-missing").await?.hints(&["waljet run --catch-up"]);
+    status_names_the_gap(&rig, "slot-missing", "waljet repair --yes").await?;
+    fails(&rig, &["slot", "drop"], 1, "slot-missing").await?.hints(&["waljet repair --yes"]);
     stored(&rig, 3).await?;
 
     // A slot that `init` recreates is not treated as the old one.
@@ -104,7 +104,7 @@ async fn another_database_behind_the_same_stream_is_a_gap_until_the_operator_say
     let reported = run_ends(&mut rig, 4, "stream-not-of-this-database").await?;
     reported
         .says(&["stream \"OUTBOX\"", &position, &format!("{new}:1")])
-        .hints(&["another stream", "waljet run --accept-gap"]);
+        .hints(&["another stream", "waljet repair --yes --accept-gap"]);
     status_names_the_gap(&rig, "stream-not-of-this-database", "another stream").await?;
     stored(&rig, 3).await?;
     rig.start_relay_with(&["run", "--accept-gap"])?;

@@ -79,10 +79,10 @@ async fn database_goes_back_under_a_relay(pair: &Pair, store: &str) -> Result<()
     rig.relay()?.signal(libc::SIGCONT)?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
-    PrintedFault::find(&rig.log(), "database-changed")?.says(&["went back"]).hints(&["waljet run --catch-up"]);
+    PrintedFault::find(&rig.log(), "database-changed")?.says(&["went back"]).hints(&["waljet repair --yes"]);
     slot_free(&rig).await?;
     // It does not continue without the operator's decision.
-    run_ends(&mut rig, 4, "gap-pending").await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, "gap-pending").await?.hints(&["waljet repair --yes"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 40).await?;
@@ -112,7 +112,7 @@ async fn a_database_that_went_back_while_no_relay_ran_is_a_gap_by_what_the_strea
     rig.relay()?.terminate(LIMIT)?;
     take_database_back(&rig, &kept).await?;
     insert(&rig, 101..=300).await?;
-    run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet repair --yes"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 40).await
@@ -172,7 +172,7 @@ async fn stream_goes_back(mut rig: Rig, mode: &str, runs: bool) -> Result<()> {
     insert(&rig, 41..=45).await?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
-    PrintedFault::find(&rig.log(), "stream-went-back")?.says(&["stream \"OUTBOX\""]).hints(&["waljet run --catch-up"]);
+    PrintedFault::find(&rig.log(), "stream-went-back")?.says(&["stream \"OUTBOX\""]).hints(&["waljet repair --yes"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 50).await
@@ -227,7 +227,7 @@ async fn a_stream_that_was_recreated_gets_every_event_of_the_table() -> Result<(
     context.delete_stream(STREAM).await?;
     context.create_stream(config).await?;
     insert(&rig, 21..=25).await?;
-    run_ends(&mut rig, 4, "stream-went-back").await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, "stream-went-back").await?.hints(&["waljet repair --yes"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.settle(LIMIT).await?;
@@ -269,7 +269,7 @@ async fn a_database_that_went_back_directly_after_a_catch_up_is_a_gap() -> Resul
     take_database_back(&rig, &kept).await?;
     // More WAL than was lost, so that the position alone does not show the loss.
     insert(&rig, 101..=700).await?;
-    run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet repair --yes"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 40).await
@@ -411,7 +411,7 @@ async fn a_changed_publication_does_not_hide_that_the_stream_was_recreated() -> 
     broker(&rig).await?.delete_stream(STREAM).await?;
     rig.init().await?;
     sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox; ALTER PUBLICATION waljet ADD TABLE outbox").await?;
-    run_ends(&mut rig, 4, "stream-went-back").await?.hints(&["waljet run --catch-up"]);
+    run_ends(&mut rig, 4, "stream-went-back").await?.hints(&["waljet repair --yes"]);
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 0).await
 }

@@ -53,7 +53,7 @@ async fn a_number_that_is_used_again_is_a_gap_however_much_was_written_since() -
     sql_on(&rig, DROP_SLOT).await?;
     insert(&rig, 101..=105).await?;
     let fault = catch_up_is_refused(&mut rig, "same-id").await?;
-    fault.says(&["5 rows of table public.outbox", "\"11\""]).hints(&["waljet run --catch-up"]);
+    fault.says(&["5 rows of table public.outbox", "\"11\""]).hints(&["waljet repair --yes"]);
     // Now the database has more WAL than before.
     insert(&rig, 106..=300).await?;
     catch_up_is_refused(&mut rig, "same-id").await?.says(&["10 rows of table public.outbox"]);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, run_cli, sql_on, until_true, wal_end};
+use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, repair, run_cli, sql_on, until_true, wal_end};
 use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
 use super::losses::{SMALL_FILES, by_sequence, cut_power, damage_first_file, until_holes, until_journaled};
@@ -46,12 +46,11 @@ async fn a_loss_that_nats_shows_as_deletions_is_reported_and_the_printed_repair_
     rig.nats.stop().await?;
     rig.nats.start_again().await?;
     cut_power(&rig.nats, 0.45).await?;
-    until_status_says(&rig, "nats stream rm OUTBOX && waljet init && waljet run --catch-up").await?;
+    until_status_says(&rig, "waljet repair --yes --replace-stream").await?;
     ensure!(rig.get("/metrics").await?.body.contains("\nwaljet_stream_missing_events 5\n"));
     rig.relay()?.terminate(LIMIT)?;
-    broker(&rig).await?.delete_stream(STREAM).await?;
-    rig.init().await?;
-    rig.start_relay_with(&["run", "--catch-up"])?;
+    repair(&rig, &["--replace-stream"]).await?;
+    rig.start_relay()?;
     until_journaled(&rig, 10).await?;
     assert_eq!(by_sequence(&rig.nats.url()).await?, before);
     assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
@@ -82,6 +81,21 @@ async fn removals_that_no_relay_has_seen_are_reported_until_they_are_accepted() 
     until_true(&rig, "SELECT floor = 3 AND deleted = '{[5,5]}' FROM waljet.journal").await?;
     let status = run_cli(&rig, &["status"]).await?;
     ensure!(status.code == 0 && status.out.contains("without up to 3 events"), "{}", status.out);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_that_accepts_holes_still_publishes_what_a_lost_slot_has_missed() -> Result<()> {
+    let mut rig = with_ten_events().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    broker(&rig).await?.get_stream(STREAM).await?.delete_message(5).await?;
+    rig.nats.restart().await?;
+    until_status_says(&rig, "on purpose: waljet repair --yes --accept-gap").await?;
+    lose_slot(&rig).await?;
+    repair(&rig, &["--accept-gap"]).await?;
+    rig.start_relay()?;
+    until_journaled(&rig, 11).await?;
+    assert_eq!((rig.stored().await?, run_cli(&rig, &["status"]).await?.code), (10, 0));
     Ok(())
 }
 

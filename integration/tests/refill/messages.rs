@@ -56,9 +56,9 @@ async fn a_new_stream_is_refilled_only_after_the_printed_command() -> Result<()>
     let before = by_sequence(&rig.nats.url()).await?;
     lose_disk(&rig.nats).await?;
     let init = run_cli(&rig, &["init"]).await?;
-    ensure!(init.code == 0 && init.err.contains("start the relay once as: waljet run --catch-up"), "{}", init.err);
+    ensure!(init.code == 0 && init.err.contains("to refill it: waljet repair --yes"), "{}", init.err);
     assert_eq!(rig.relay()?.wait(LIMIT)?.code(), Some(4), "{}", rig.log());
-    PrintedFault::find(&rig.log(), "refill-refused")?.says(&["the stream is new"]).hints(&["waljet run --catch-up"]);
+    PrintedFault::find(&rig.log(), "refill-refused")?.says(&["the stream is new"]).hints(&["waljet repair --yes"]);
     assert_eq!(rig.stored().await?, 0);
     rig.start_relay_with(&["run", "--catch-up"])?;
     until_journaled(&rig, 10).await?;
@@ -171,7 +171,7 @@ async fn without_the_rows_of_lost_messages_the_relay_ends_and_says_how_many_they
     assert_eq!(rig.relay()?.wait(LIMIT)?.code(), Some(4), "{}", rig.log());
     PrintedFault::find(&rig.log(), "refill-refused")?
         .says(&["no rows for 2 of the lost messages"])
-        .hints(&["--catch-up"]);
+        .hints(&["waljet repair --yes"]);
     rig.start_relay_with(&["run", "--catch-up"])?;
     until_journaled(&rig, 10).await?;
     assert_eq!(by_sequence(&rig.nats.url()).await?.into_keys().collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6, 7, 10]);

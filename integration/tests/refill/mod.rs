@@ -10,6 +10,7 @@ mod losses;
 mod messages;
 mod power_cuts;
 mod readers;
+mod repair;
 mod rows;
 mod settings;
 mod shop;

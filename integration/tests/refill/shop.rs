@@ -107,20 +107,19 @@ impl Shop {
         self.rig.start_relay_with(command)
     }
 
-    /// Runs the commands that the hint of a hole names for its repair.
+    /// Follows the hint of a hole. The user of the process may not delete the stream, so a second hint follows.
     pub(super) async fn repair(&mut self, hint: &str) -> Result<()> {
-        let (_, commands) = hint.split_once("stop the relay, and run: ").with_context(|| hint.to_owned())?;
         self.rig.relay()?.terminate(LIMIT)?;
-        for command in commands.split(" && ") {
-            // The rig names its own configuration.
-            let words: Vec<_> = command.split(' ').take_while(|word| *word != "--config").collect();
-            match words[..] {
-                ["nats", "stream", "rm", stream] => _ = broker(&self.rig).await?.delete_stream(stream).await?,
-                ["waljet", "run", ..] => self.rig.start_relay_with(&words[1..])?,
-                _ => self.as_administrator(&self.rig.postgres.url(), &words[1..]).await?,
-            }
-        }
-        Ok(())
+        let refused = run_cli(&self.rig, &printed(hint, "stop the relay, and run: waljet ")?).await?.err;
+        broker(&self.rig).await?.delete_stream(printed(&refused, "nats stream rm ")?[0]).await?;
+        let output = run_cli(&self.rig, &printed(&refused, "then: waljet ")?).await?;
+        ensure!(output.code == 0, "{}{}", output.out, output.err);
+        self.rig.relay()?.start_again()
+    }
+
+    /// Returns how many requests the target has got.
+    pub(super) fn webhooks(&self) -> usize {
+        self.webhooks.lock().unwrap().len()
     }
 
     /// Runs a test beside the readers, and starts them again when one stops at a gap, as a platform would.
@@ -202,6 +201,12 @@ impl Shop {
         until_all("the webhooks", events, count).await.with_context(|| self.rig.log())?;
         repeats(self.webhooks.lock().unwrap().iter().copied())
     }
+}
+
+/// Returns the arguments that a hint has after some words.
+fn printed<'a>(hint: &'a str, after: &str) -> Result<Vec<&'a str>> {
+    let (_, rest) = hint.split_once(after).with_context(|| hint.to_owned())?;
+    Ok(rest.split([';', '\n']).next().unwrap_or(rest).split(' ').collect())
 }
 
 /// Runs a reader that notes each event as an effect.

@@ -153,7 +153,7 @@ async fn continues_after_the_decision(rig: &mut Rig) -> Result<()> {
     let exit = rig.relay()?.wait(LIMIT)?;
     let log = rig.log();
     ensure!(exit.code() == Some(4) && log.contains("[publication-missing]"), "{exit}: {log}");
-    ensure!(log.contains("waljet run --catch-up"), "the remedy is not named: {log}");
+    ensure!(log.contains("waljet repair --yes"), "the remedy is not named: {log}");
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await
 }

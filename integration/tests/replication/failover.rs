@@ -344,14 +344,17 @@ async fn without_the_slot_and_the_last_event(store: &str) -> Result<(Rig, Postgr
 async fn after_a_failover_without_the_slot_and_the_last_event_the_named_command_completes_the_stream() -> Result<()> {
     let (mut rig, standby, client) = without_the_slot_and_the_last_event("postgres").await?;
     // Both the running relay and a restarted one name the command, while services keep writing.
-    for next in [&["run"][..], &["run", "--catch-up"]] {
+    for repairs in [false, true] {
         commit_singly(&client, 10).await?;
         let exit = rig.relay()?.wait(LIMIT)?;
         let log = rig.log();
         let hint = log.lines().rfind(|line| line.trim_start().starts_with("hint: ")).unwrap_or_default();
         let command = hint.split("waljet ").nth(1).unwrap_or_default();
-        ensure!(exit.code() == Some(4) && command.starts_with("run --catch-up"), "{exit}: {log}");
-        rig.start_relay_with(next)?;
+        ensure!(exit.code() == Some(4) && command.starts_with("repair --yes"), "{exit}: {log}");
+        if repairs {
+            waljet_integration::repair(&rig, &[]).await?;
+        }
+        rig.start_relay()?;
     }
     rig.ready().await?;
     commit_singly(&client, 10).await?;

@@ -15,11 +15,8 @@ async fn the_repair_of_a_lost_slot_fits_run_and_serve() -> Result<()> {
     std::fs::write(rig.config().with_file_name("my shop.toml"), "[postgres]\non_gap = \"halt\"\n")?;
     terminal.run(&format!("waljet init --with dispatch {flags}"))?;
     let mut events = 0;
-    for (start, repair) in [
-        ("waljet run --with dispatch", "waljet run --catch-up --with dispatch"),
-        ("waljet serve", "WALJET_POSTGRES__ON_GAP=catch-up waljet serve"),
-    ] {
-        let [start, repair] = [start, repair].map(|command| format!("{command} {flags}"));
+    for start in ["waljet run --with dispatch", "waljet serve"] {
+        let [start, repair] = [start, "waljet repair --yes"].map(|command| format!("{command} {flags}"));
         let mut process = terminal.start(&start)?;
         sql_on(&rig, EVENT).await?;
         stored(&rig, events + 1).await.with_context(|| process.log())?;
@@ -39,12 +36,11 @@ async fn the_repair_of_a_lost_slot_fits_run_and_serve() -> Result<()> {
         } else {
             halted.wait(LIMIT)?;
         }
-        let mut repaired = terminal.start(&repair)?;
+        terminal.run(&repair)?;
+        let mut repaired = terminal.start(&start)?;
         events += 2;
         stored(&rig, events).await.with_context(|| repaired.log())?;
         rig.ready().await?;
-        // A catch-up is ready while it publishes. If it is stopped before its end, the next start needs it again.
-        until_true(&rig, "(SELECT gap IS NULL FROM waljet.checkpoint)").await?;
         repaired.terminate(LIMIT)?;
     }
     Ok(())

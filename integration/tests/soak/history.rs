@@ -48,10 +48,7 @@ async fn repaired(rig: &mut Rig, allowed: u32) -> Result<u32> {
                 "after {times} repairs, the relay ended with {exit}:\n{log}"
             );
             let hint = log.lines().rfind(|line| line.trim_start().starts_with("hint: "));
-            ensure!(
-                hint.is_some_and(|hint| hint.contains("waljet run --catch-up")),
-                "the command is not named:\n{log}"
-            );
+            ensure!(hint.is_some_and(|hint| hint.contains("waljet repair --yes")), "the command is not named:\n{log}");
             let active = "SELECT FROM pg_replication_slots WHERE active";
             let free = async || Ok::<_, anyhow::Error>(client.query(active, &[]).await?.is_empty());
             wait_for("the slot to be free or gone", LIMIT, free).await?;

@@ -71,7 +71,7 @@ impl Run {
             ensure!(exit.code() == Some(4) && std::mem::take(&mut self.may_report), "the relay ended with {exit}");
             let log = rig.log();
             let hint = log.lines().rfind(|line| line.trim_start().starts_with("hint: "));
-            ensure!(hint.is_some_and(|hint| hint.contains("waljet run --catch-up")), "the command is not named");
+            ensure!(hint.is_some_and(|hint| hint.contains("waljet repair --yes")), "the command is not named");
             no_slot_is_active(rig).await?;
             rig.start_relay_with(&["run", "--catch-up"])?;
             self.catch_ups += 1;

@@ -99,7 +99,7 @@ async fn after_a_catch_up_no_replay_is_advised() -> Result<()> {
     let (mut shop, mut billing) = after_a_power_cut().await?;
     shop.publish("created", ONE, 2).await?;
     let (said, commands) = advice(&shop).await?;
-    ensure!(commands.is_empty() && said.contains("waljet run --catch-up"), "{said}");
+    ensure!(commands.is_empty() && said.contains("waljet repair --yes"), "{said}");
 
     shop.rig.start_relay_with(&["run", "--catch-up"])?;
     stored(&shop.rig, 5).await?;
@@ -110,6 +110,27 @@ async fn after_a_catch_up_no_replay_is_advised() -> Result<()> {
     assert_eq!(follow(&shop, &commands).await?.0, 0);
     assert_eq!(rest(&shop, &mut billing, 6).await?, [2, 3, 4, 5, 6]);
     assert_eq!(given_up(&shop).await?, json!([]));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_lets_a_consumer_pass_a_gap_that_no_dispatcher_has_seen_only_with_the_flag() -> Result<()> {
+    let (mut shop, mut billing) = after_one_event("true").await?;
+    shop.dispatcher.terminate(LIMIT)?;
+    shop.publish("created", ONE, 4).await?;
+    shop.until("(SELECT stream_sequence = 5 FROM waljet.checkpoint)").await?;
+    let stream = broker(&shop.rig).await?.get_stream(STREAM).await?;
+    stream.purge().sequence(3).await?;
+    stream.delete_message(4).await?;
+    let refused = waljet_integration::fails(&shop.rig, &["repair", "--yes"], 4, "consumer-events-expired").await?;
+    refused.says(&["\"billing\""]).hints(&["waljet repair --yes --accept-gap"]);
+    assert_eq!(given_up(&shop).await?, json!([]));
+
+    waljet_integration::repair(&shop.rig, &["--accept-gap"]).await?;
+    assert_eq!(run_cli(&shop.rig, &["repair"]).await?.code, 0);
+    shop.dispatcher.start_again()?;
+    assert_eq!(rest(&shop, &mut billing, 6).await?, [3, 5, 6]);
+    assert_eq!(given_up(&shop).await?[0]["consumer"], "billing");
     Ok(())
 }
 
