@@ -14,3 +14,4 @@ mod repair;
 mod rows;
 mod settings;
 mod shop;
+mod whole_machine;

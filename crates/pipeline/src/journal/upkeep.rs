@@ -107,8 +107,8 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// A fault of a server that may pass, or a hole whose events the source may send again. A reader that has seen them
-    /// would get them at a second sequence. `resume` has the last sequence that counts as stored, and where the source
+    /// A fault of a server that may pass, or a hole whose events the lane would publish again. A reader that has seen
+    /// them would get them at a second sequence. `resume` has the last sequence that counts as stored, and where the lane
     /// continues, which can be before that sequence.
     pub(crate) async fn check_holes(&self, resume: Option<(u64, Position)>, now: Timestamp) -> Result<(), Fault> {
         if self.status() != Status::On || !self.has_disk {

@@ -30,7 +30,7 @@ impl Queue {
         let is_attached = is_known && self.takeover.tail_checked && recorder.status() != Status::Off;
         let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
         let stored_to = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
-        let (resume, now) = ((!is_accepted).then(|| (stored_to, self.resume_from())), (self.clock)());
+        let (resume, now) = ((!is_accepted).then(|| (stored_to, self.publish_from())), (self.clock)());
         let has_own_notes = self.takeover.tail_checked;
         let attach = async {
             if !is_attached {

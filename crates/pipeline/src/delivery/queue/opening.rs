@@ -90,6 +90,21 @@ impl Queue {
         self.window.oldest().map_or(start, |entry| entry.position)
     }
 
+    /// Returns the first position whose event is published if the stream lacks it.
+    ///
+    /// A crash of PostgreSQL sets the slot back, so the window can begin before the checkpoint. Each generation skips
+    /// those events without asking the stream. Only a dead letter that returns is published from there.
+    pub(super) fn publish_from(&self) -> Position {
+        let from = self.resume_from();
+        let is_dead_letter = self.window.oldest().is_some_and(|entry| entry.dead_letter.is_some());
+        match self.checkpoint {
+            Some(commit_lsn) if from.commit_lsn < commit_lsn && !is_dead_letter => {
+                Position { commit_lsn, ordinal: 0, ..from }
+            }
+            _ => from,
+        }
+    }
+
     /// Returns the position to read the stream back from.
     pub(crate) fn read_from(&self) -> Position {
         self.begin_from.unwrap_or_else(|| self.resume_from())
