@@ -368,7 +368,7 @@ pub const CODES: &[(Code, &str)] = &[
         ROWS_IN_DOUBT,
         "A catch-up has published nothing, because it cannot tell whether some old rows were published. Their events \
          may have expired. This happens after a dump if the table has no integer column that grows with each insert. \
-         The message counts the rows. Start once with `postgres.in_doubt` set to `publish` or `skip`. Both publish \
+         The message counts the rows. Repair with `postgres.in_doubt` set to `publish` or `skip`. Both publish \
          all rows that are certainly missing. Choose `skip` only if all counted rows were published before.",
     ),
     (

@@ -53,8 +53,8 @@ pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
         Ok(match (found.configured, earlier) {
             (Configured::Missing, Some(earlier)) => Verdict::Use(earlier.name),
             (Configured::Missing, None) => Verdict::Warn(format!(
-                "slot {:?} cannot send what was written while its publication was missing; start the relay once \
-                 with: {CatchUp}",
+                "slot {:?} cannot send what was written while its publication was missing; these rows are \
+                 published by: {CatchUp}",
                 relay.source.slot
             )),
             _ => Verdict::Ready,
