@@ -203,10 +203,13 @@ async fn with_ten_events(polls: bool, settings: &[(&str, &str)]) -> Result<Rig> 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_repair_is_repeated_while_services_write_and_a_relay_stands_by() -> Result<()> {
     const WAITS: &str = "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'transactionid')";
-    let mut rig = with_ten_events(false, &[]).await?;
+    let mut rig = rig(|_| {}).await?;
+    rig.up().await?;
+    let writers = load(&rig, 5.0).await?;
+    until_journaled(&rig, 1).await?;
     stop(&mut rig).await?;
     sql_on(&rig, DROP_SLOT).await?;
-    let (writers, older) = (load(&rig, 20.0).await?, connect(&rig.postgres.url()).await?);
+    let older = connect(&rig.postgres.url()).await?;
     for signal in [Some(libc::SIGKILL), Some(libc::SIGTERM), None] {
         // The new slot waits for this transaction.
         older.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
