@@ -2,6 +2,7 @@
 
 mod beside_dev;
 mod built_in;
+mod child_tables;
 mod choice;
 mod existing_slot;
 mod hints;

@@ -14,7 +14,7 @@ use waljet_deliver::error::SETTINGS;
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Action, Check, Code, Finding};
 use waljet_postgres::error::COLUMN_MISSING;
-use waljet_postgres::{Duty, SharedControl, subscribers};
+use waljet_postgres::{Duty, SharedControl, risks, subscribers};
 use waljet_relay::preflight::Preflight;
 
 pub use self::standby::StandbyChecks;
@@ -103,6 +103,10 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             let of_admission = Box::pin(admission::check(config)).await;
             preflight.postgres.splice(1..1, of_admission);
             preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
+            match risks::read(source).await {
+                Ok(risks) => preflight.postgres.extend(risks.problems.into_iter().chain(risks.remarks)),
+                Err(fault) => preflight.postgres.push(Check::warning("slot", fault.summary(), "repeat the command")),
+            }
         }
         Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
         let of_dispatcher = dispatcher::check(config, duties.dispatch).await;

@@ -22,7 +22,7 @@ use waljet_postgres::installation::copied_at;
 use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::{
-    Done, ExistingRows, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants,
+    Done, ExistingRows, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants, standby,
     subscribers,
 };
 use waljet_relay::retention::cleans_up;
@@ -182,12 +182,19 @@ async fn check_and_create(
         }
         Ok(is_new_slot)
     };
-    let is_new_slot = create.await.inspect_err(|_: &Failure| {
+    let mut created: Result<bool, Failure> = create.await;
+    if let Err(failure) = &mut created {
         reporter.remark(
             "stopped: the steps above are done; fix the error below, then repeat the command, which continues \
              from here",
         );
-    })?;
+        failure.faults.iter_mut().for_each(standby::explain_refusal);
+        if options.create_slot {
+            warnings::warn_of_unread_slot(relay, reporter).await;
+        }
+    }
+    let is_new_slot = created?;
+    warnings::warn_of_risks(relay, reporter).await;
     Ok((is_new_slot, unsent))
 }
 

@@ -75,7 +75,12 @@ pub fn create(relay: &RelayOptions, failover: Failover) -> Operation<'_, SlotSta
         let before = Box::pin(BeforeNewSlot::read(relay)).await;
         let state = slot::create(&relay.source.connect, &relay.source.slot, failover, DEFAULT_CREATE_WAIT).await?;
         let warning = Box::pin(before.compare(relay)).await;
-        Ok(Outcome::of(state).remarks(warning.map(|warning| format!("warning: {warning}"))))
+        let unreadable = identify(&relay.source.connect).await.err().map(|fault| {
+            let (why, drop) = (fault.summary(), command("slot drop --yes"));
+            format!("the slot could not be read at this address ({why}); unless the relay has another one: {drop}")
+        });
+        Ok(Outcome::of(state)
+            .remarks(warning.into_iter().chain(unreadable).map(|warning| format!("warning: {warning}"))))
     })
 }
 

@@ -7,11 +7,11 @@ use serde::Serialize;
 use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_event::headers::POSITION;
-use waljet_fault::Fault;
+use waljet_fault::{Check, Fault, Finding};
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
 use waljet_pipeline::poll::Lease;
-use waljet_postgres::{PolledDatabase, SlotState, slot};
+use waljet_postgres::{PolledDatabase, SlotState, risks, slot};
 use waljet_relay::{RelayOptions, gap, journal};
 
 use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
@@ -29,6 +29,9 @@ pub const STANDBY_TOO: &str = "standby=ok";
 /// How long a database may take to say whose it is, and which events were given up. If it does not answer, a
 /// problem says so.
 const NOTES_WITHIN: Duration = Duration::from_secs(3);
+
+/// How long all hosts of the database may take to say what they have. Each has a shorter limit of its own.
+const HOSTS_WITHIN: Duration = Duration::from_secs(6);
 
 /// The status, and who was asked for it.
 #[derive(Debug, Serialize)]
@@ -129,6 +132,9 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         // The faults already say that a server cannot be read.
         let is_news = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
         relay.report.problems.extend(problems.into_iter().filter(is_news));
+        if relay.faults.is_empty() {
+            relay.report.problems.extend(problems_of_slot(&config.relay).await);
+        }
         // All other problems follow from this one, and their hints would start the parts in a copy.
         if let Some(objection) = objection {
             let Fault { message, code, hint, .. } = &objection;
@@ -149,6 +155,20 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         };
         Ok(relay)
     })
+}
+
+/// Finds slots without a reader, and rows that the slot does not show. Other problems say if the database is away.
+async fn problems_of_slot(relay: &RelayOptions) -> Vec<Problem> {
+    let Ok(Ok(risks)) = timeout(HOSTS_WITHIN, risks::read(&relay.source)).await else { return Vec::new() };
+    let problem = |check: Check| {
+        let (condition, what, hint) = match check.finding {
+            Finding::Good(_) => return None,
+            Finding::Warning { message, hint } => (Condition::Attention, message, Some(hint)),
+            Finding::Fault(fault) => (Condition::Stuck, fault.message, fault.hint),
+        };
+        Some(Problem { hint, ..Problem::new(Part::Outbox, "", condition, "not read", what) })
+    };
+    risks.problems.into_iter().chain(risks.left_over).filter_map(problem).collect()
 }
 
 /// The problems have no errors, because the page shows them without a token.

@@ -72,7 +72,7 @@ pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, pl
 pub use setup::publication::{are_same_tables, columns};
 pub use setup::slot::{Advanced, Failover, SlotLifetime, SlotState};
 pub use setup::timers::{has_insert_policy, init_timers, producers_without_timers};
-pub use setup::{existing_slot, presence, provision, publication, slot, subscribers};
+pub use setup::{existing_slot, presence, provision, publication, risks, slot, standby, subscribers};
 pub use source::catch_up_lock::CatchUpLock;
 pub use source::polling::PolledDatabase;
 pub use source::replay::{ReplaySource, end_of_wal, provoke_checkpoint, publication_of, server_time, slots_of_stream};

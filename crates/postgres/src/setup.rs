@@ -15,6 +15,8 @@ pub(crate) mod polling;
 pub mod presence;
 pub mod provision;
 pub mod publication;
+pub mod risks;
 pub mod slot;
+pub mod standby;
 pub mod subscribers;
 pub(crate) mod timers;

@@ -9,6 +9,7 @@ mod slot;
 mod slot_changes;
 mod table_changes;
 mod transactions;
+mod unread_slots;
 mod values;
 
 pub(crate) use slot::start_another;

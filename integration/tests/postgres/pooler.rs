@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use waljet_integration::{LIMIT, found, newest, run_ends};
+use waljet_integration::{LIMIT, fails, found, newest, run_cli, run_ends, sql_on, stored, until_true};
 
 /// What the pooler does with replication connections.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -13,6 +13,10 @@ enum Replication {
     Refused,
     /// Passes them on, except for messages of the extended protocol, which it cannot follow there.
     Simple,
+    /// Opens an ordinary session, because it drops the parameters of each login, as Supavisor does.
+    Ignored,
+    /// Closes them without an answer.
+    Closed,
 }
 
 /// Messages that a client sends in a session without prepared statements.
@@ -41,11 +45,16 @@ async fn serve(mut client: TcpStream, upstream: u16, replication: Replication) -
         // A request for TLS or GSS: not here.
         if packet.len() == 4 {
             client.write_all(b"N").await?;
+        } else if replication == Replication::Ignored {
+            break b"\0\x03\0\0user\0postgres\0\0".to_vec();
         } else {
             break packet;
         }
     };
     let replicates = start.windows(12).any(|window| window == b"replication\0");
+    if replicates && replication == Replication::Closed {
+        return Ok(());
+    }
     if replicates && replication == Replication::Refused {
         let fields = b"SERROR\0C08P01\0Munsupported startup parameter: replication\0\0";
         client.write_all(b"E").await?;
@@ -99,7 +108,12 @@ async fn a_pooler_is_recognised_by_check_and_ends_the_start() -> Result<()> {
     let (port, task) = pooler(rig.postgres.port(), Replication::Refused).await?;
     let url = rig.postgres.url_at(port);
     rig.set("postgres.url", &url)?;
-    // Plain SQL passes, so that everything up to the replication connection looks well.
+    fails(&rig, &["init"], 1, "postgres-pooler").await?;
+    // The relay of another role has another URL, and `slot create` asks for a slot in any case.
+    sql_on(&rig, "CREATE ROLE relay LOGIN").await?;
+    ensure!(run_cli(&rig, &["init", "--grant-to", "relay"]).await?.code == 0);
+    sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+    ensure!(run_cli(&rig, &["slot", "create"]).await?.err.contains("waljet slot drop --yes"));
     rig.init().await?;
     let reported = found(&rig, "postgres-pooler").await?.hints(&["connect to PostgreSQL directly, not to a pooler"]);
     ensure!(reported.causes.contains("unsupported startup parameter: replication"), "{reported:?}");
@@ -112,4 +126,22 @@ async fn a_pooler_is_recognised_by_check_and_ends_the_start() -> Result<()> {
     rig.ready().await?;
     waljet_integration::insert(&rig, 1..=3).await?;
     rig.settle(LIMIT).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_working_replication_command_init_creates_no_slot_and_serve_polls() -> Result<()> {
+    for (replication, reason) in [(Replication::Ignored, "[postgres-pooler]"), (Replication::Closed, "SOURCE=poll")] {
+        let mut rig = newest().await?;
+        let (port, task) = pooler(rig.postgres.port(), replication).await?;
+        rig.set("postgres.url", &rig.postgres.url_at(port))?;
+        let refused = run_cli(&rig, &["init"]).await?;
+        ensure!(refused.code == 1 && refused.err.contains(reason), "{}", refused.err);
+        rig.start_relay_with(&["serve"])?;
+        rig.ready().await?;
+        waljet_integration::insert(&rig, 1..=3).await?;
+        stored(&rig, 3).await?;
+        until_true(&rig, "NOT EXISTS (TABLE pg_replication_slots)").await?;
+        task.abort();
+    }
+    Ok(())
 }

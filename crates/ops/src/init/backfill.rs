@@ -10,6 +10,7 @@ use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
 use waljet_relay::{RelayOptions, checkpoint};
 
+use super::warnings::warn_of_unread_slot;
 use super::{InitRequest, Step, StepReporter};
 
 /// Publishes what is in the table, and creates the slot that continues from there.
@@ -45,7 +46,11 @@ pub fn backfill<'a>(
             reporter.remark("nothing is missing in the stream");
             return Ok(Exit::Done);
         };
-        if prepared.run(&mut shutdown, reporter.begin("backfill")).await? == Ended::Stopped {
+        let ended = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
+        if !matches!(ended, Ok(Ended::Done)) {
+            warn_of_unread_slot(relay, reporter).await;
+        }
+        if ended? == Ended::Stopped {
             reporter.remark(&format!("stopped; {} continues, and publishes nothing twice", command("init --backfill")));
             return Ok(Exit::Failed);
         }

@@ -17,7 +17,11 @@ use super::{Step, StepReporter};
 pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn StepReporter) -> Result<(), Fault> {
     let Some(outbox) = outbox(relay) else { return Ok(()) };
     match Box::pin(create_and_grant(&relay.source.connect, &outbox, roles, reporter)).await {
-        Err(fault) if [PRIVILEGE, STANDBY].contains(&fault.code) => {
+        Err(fault) if fault.code == STANDBY => {
+            reporter.remark("timers are not set up, because a relay that reads a standby cannot fire them");
+            Ok(())
+        }
+        Err(fault) if fault.code == PRIVILEGE => {
             let hint = fault.hint.as_deref().unwrap_or("let the owner of the database repeat the command");
             reporter.warn(&format!("timers are not set up: {}; to use them: {hint}", fault.summary()));
             Ok(())

@@ -4,6 +4,7 @@
 
 use waljet_fault::{Check, Fault, Finding, command};
 use waljet_job::{Job, Reporter};
+use waljet_postgres::risks::{self, Risks};
 use waljet_postgres::{
     ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
 };
@@ -29,6 +30,30 @@ pub(super) fn warn_of(checks: Vec<Check>, reporter: &dyn Reporter) {
         if let Finding::Warning { message, hint } = check.finding {
             reporter.warn(&format!("{message}; {hint}"));
         }
+    }
+}
+
+/// Warns of Patroni, of slots without a reader, and of rows that the slot will not show.
+pub(super) async fn warn_of_risks(relay: &RelayOptions, reporter: &dyn Reporter) {
+    let checks = match risks::read(&relay.source).await {
+        Ok(Risks { problems, remarks, left_over }) => problems.into_iter().chain(remarks).chain(left_over),
+        Err(fault) => return reporter.warn(&format!("{}; run {}", fault.summary(), command("check"))),
+    };
+    for check in checks {
+        if let Finding::Warning { message, hint } | Finding::Fault(Fault { message, hint: Some(hint), .. }) =
+            check.finding
+        {
+            reporter.warn(&format!("{message}; {hint}"));
+        }
+    }
+}
+
+/// Names the slot that an unfinished `init` leaves. It stays, because it may have events already.
+pub(super) async fn warn_of_unread_slot(relay: &RelayOptions, reporter: &dyn Reporter) {
+    let SourceOptions { connect, slot: name, .. } = &relay.source;
+    if !relay.polls() && matches!(slot::show(connect, name).await, Ok(Some(slot)) if slot.active_pid.is_none()) {
+        let drop = command("slot drop --yes");
+        reporter.warn(&format!("slot {name:?} keeps all WAL until a relay reads it; if none ever will: {drop}"));
     }
 }
 

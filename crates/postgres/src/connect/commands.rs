@@ -5,13 +5,14 @@ use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
 use waljet_pipeline::Identity;
 
+use crate::connect::server_error::at_replication_command;
 use crate::connect::wire::Wire;
 use crate::error;
 use crate::sql::quote_ident;
 
 /// Reads the cluster, its timeline, and the end of the flushed WAL.
 pub(crate) async fn identify_system<S: AsyncRead + AsyncWrite + Unpin>(wire: &mut Wire<S>) -> Result<Identity, Fault> {
-    let rows = wire.query("identify the system", "IDENTIFY_SYSTEM").await?;
+    let rows = wire.query("identify the system", "IDENTIFY_SYSTEM").await.map_err(at_replication_command)?;
     let parse = || {
         let mut values = rows.first()?.iter();
         let mut text = || values.next()?.as_deref();

@@ -17,6 +17,8 @@ use crate::error::{
     SLOTS_EXHAUSTED, STANDBY, TABLE_MISSING, TOO_MANY_CONNECTIONS, UNAVAILABLE, UNSUPPORTED, WAL_LEVEL, WAL_REMOVED,
 };
 
+const CONNECT_DIRECTLY: &str = "connect to PostgreSQL directly, not to a pooler";
+
 /// An error or a notice as the server reported it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerError {
@@ -171,7 +173,7 @@ impl ServerError {
                  in with a line in pg_hba.conf"
             }
             (DATABASE_MISSING, _) => "correct the database in postgres.url or postgres.dbname, or create the database",
-            (POOLER, _) => "connect to PostgreSQL directly, not to a pooler",
+            (POOLER, _) => CONNECT_DIRECTLY,
             // The server refuses these to a role without the attribute.
             (PRIVILEGE, Some("InitPostgres" | "CheckSlotPermissions" | "check_permissions")) => {
                 "give the role that waljet connects as the REPLICATION attribute: ALTER ROLE … REPLICATION;"
@@ -240,6 +242,16 @@ pub(crate) fn at_login(fault: Fault) -> Fault {
     let hint = "correct the options of postgres.url (options=-c name=value), or ALTER ROLE … RESET the setting that \
                 the message names";
     Fault { code: CONNECT_OPTIONS, action: CONNECT_OPTIONS.action(), ..fault }.hint(hint)
+}
+
+/// Returns the fault for the first command of a replication session. It is a syntax error only in an ordinary session,
+/// which a pooler such as Supavisor opens by dropping the parameters of the login.
+pub(crate) fn at_replication_command(fault: Fault) -> Fault {
+    if !ServerError::is_behind(&fault, "42601") {
+        return fault;
+    }
+    let what = "expected a replication session, found an ordinary one, as a pooler opens it";
+    Fault::new(POOLER, what).cause(fault).hint(CONNECT_DIRECTLY)
 }
 
 impl fmt::Display for ServerError {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
@@ -18,13 +18,20 @@ use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
+use crate::error::{TOO_MANY_CONNECTIONS, UNAVAILABLE};
 use crate::options::SourceOptions;
 use crate::setup::check::pooler::shares_sessions;
-use crate::setup::check::{check, why_no_slot};
+use crate::setup::check::{check, why_no_slot, why_untried};
+use crate::setup::risks::child_tables::ChildTables;
 use crate::sql::quote_literal;
 
 /// A lease ends so long after its last renewal.
 pub const STORE_LEASE: Duration = Duration::from_secs(4);
+
+/// How often a new installation tries a replication command before it polls, and the pause in between. Some proxies
+/// just close such a connection, which looks like a temporary fault.
+const REPLICATION_TRIES: u32 = 3;
+const REPLICATION_PAUSE: Duration = Duration::from_secs(1);
 
 /// The name of the store of all processes with a shared NATS server.
 pub const SHARED_STORE: &str = "shared";
@@ -201,17 +208,35 @@ impl Served {
         if !self.rows(CONTEXT, &sql).await?.is_empty() {
             return Ok(Source::Kept { polls: false });
         }
-        let reason = self.why_no_slot(with_slot).await?;
-        Ok(match had_slot {
-            true => reason.map_or(Source::Kept { polls: false }, Source::NoSlotHere),
-            false => reason.map_or(Source::Slot, Source::Polling),
-        })
+        if had_slot {
+            let reason = self.why_no_slot(with_slot, &check(with_slot, &SharedControl::default()).await).await?;
+            return Ok(reason.map_or(Source::Kept { polls: false }, Source::NoSlotHere));
+        }
+        Box::pin(self.first_source(with_slot)).await
     }
 
-    async fn why_no_slot(&self, with_slot: &SourceOptions) -> Result<Option<String>, Fault> {
+    /// Chooses a slot only after a replication command has worked, and only if it would show the events.
+    async fn first_source(&self, with_slot: &SourceOptions) -> Result<Source, Fault> {
+        for tries in 1.. {
+            let checks = check(with_slot, &SharedControl::default()).await;
+            if let Some(reason) = self.why_no_slot(with_slot, &checks).await? {
+                return Ok(Source::Polling(reason));
+            }
+            match why_untried(checks) {
+                None => break,
+                Some(fault) if [TOO_MANY_CONNECTIONS, UNAVAILABLE].contains(&fault.code) => return Err(fault),
+                Some(fault) if tries == REPLICATION_TRIES => return Ok(Source::Polling(fault.summary())),
+                Some(_) => tokio::time::sleep(REPLICATION_PAUSE).await,
+            }
+        }
+        let routed = ChildTables::routed(&Control::connect(&with_slot.connect).await?, with_slot).await?;
+        Ok(routed.map_or(Source::Slot, |fault| Source::Polling(fault.message)))
+    }
+
+    async fn why_no_slot(&self, with_slot: &SourceOptions, checks: &[Check]) -> Result<Option<String>, Fault> {
         const CONTEXT: &str = "find out whether a slot can be read";
         let slot = &self.slot;
-        if let Some(reason) = check(with_slot, &SharedControl::default()).await.iter().find_map(why_no_slot) {
+        if let Some(reason) = checks.iter().find_map(why_no_slot) {
             return Ok(Some(reason.to_owned()));
         }
         for table in &with_slot.tables {

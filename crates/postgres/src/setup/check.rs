@@ -3,14 +3,14 @@
 //! A problem does not stop the other checks. The role only needs `LOGIN` and `REPLICATION`.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Action, Check, Fault, Finding};
+use waljet_fault::{Action, Check, Fault, Finding, command};
 
 use crate::connect::commands::identify_system;
 use crate::connect::control::{Control, SharedControl};
 use crate::connect::wire::Wire;
 use crate::error::{POOLER, PRIVILEGE, SLOTS_EXHAUSTED, WAL_LEVEL};
 use crate::options::SourceOptions;
-use crate::setup::findings::result;
+use crate::setup::findings::{fault_of, result};
 use crate::setup::{install, polling};
 
 pub(crate) mod access;
@@ -26,6 +26,10 @@ mod slot;
 mod table;
 mod wal;
 
+/// The check of the connection for SQL.
+const CONNECTION: &str = "connection";
+/// The check that fails if the settings of the server cannot be read.
+const SERVER: &str = "server";
 /// The check of the replication connection.
 const REPLICATION: &str = "replication connection";
 
@@ -45,7 +49,13 @@ pub fn check<'a>(options: &'a SourceOptions, shared: &'a SharedControl) -> BoxFu
 /// Suggests polling if the checks show that no slot can be read.
 fn suggest_polling(checks: &[Check]) -> Option<Check> {
     let reason = checks.iter().find_map(why_no_slot)?;
-    Some(Check::warning("source", format!("no slot can be read ({reason}), but the table can be polled"), POLL_INSTEAD))
+    let hint = format!("{POLL_INSTEAD}; if the slot exists, drop it after that change: {}", command("slot drop --yes"));
+    Some(Check::warning("source", format!("no slot can be read ({reason}), but the table can be polled"), hint))
+}
+
+/// Returns the fault that has kept the checks from completing a replication command.
+pub(crate) fn why_untried(checks: Vec<Check>) -> Option<Fault> {
+    checks.into_iter().filter(|check| [CONNECTION, SERVER, REPLICATION].contains(&&*check.name)).find_map(fault_of)
 }
 
 /// Returns why no slot can be read, if a check shows that.
@@ -71,9 +81,9 @@ async fn check_polling(control: &Control, options: &SourceOptions, checks: &mut 
 async fn check_source(options: &SourceOptions, shared: &SharedControl) -> Vec<Check> {
     let control = match Control::connect(&options.connect).await {
         Ok(control) => control,
-        Err(fault) => return vec![Check::fault("connection", fault)],
+        Err(fault) => return vec![Check::fault(CONNECTION, fault)],
     };
-    let mut checks = vec![Check::good("connection", options.connect.describe())];
+    let mut checks = vec![Check::good(CONNECTION, options.connect.describe())];
     run("schema", install::check(&control).await, &mut checks);
     run("commits", durability::check(&control).await, &mut checks);
     if options.polled.is_some() {
@@ -83,7 +93,7 @@ async fn check_source(options: &SourceOptions, shared: &SharedControl) -> Vec<Ch
     let settings = match server::check(&control, options, &mut checks).await {
         Ok(settings) => settings,
         Err(fault) => {
-            checks.push(Check::fault("server", fault));
+            checks.push(Check::fault(SERVER, fault));
             return checks;
         }
     };

@@ -65,10 +65,15 @@ pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Res
     }
     let mut checks = vec![Check::good("source", "the tables are polled; no slot is needed")];
     if flag(&row, "has_slot") {
-        let what = format!("slot {name:?} exists and keeps WAL, but a polling relay does not read it");
-        checks.push(Check::warning("slot", what, command("slot drop --yes")));
+        checks.push(left_over(name));
     }
     Ok(checks)
+}
+
+/// Returns the warning for the slot that remains after a change to polling.
+pub(super) fn left_over(slot: &str) -> Check {
+    let what = format!("slot {slot:?} exists and keeps WAL, but a polling relay does not read it");
+    Check::warning("slot", what, command("slot drop --yes"))
 }
 
 /// Returns why a relay with this role would refuse to poll the tables.

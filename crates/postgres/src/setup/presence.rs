@@ -90,7 +90,8 @@ pub fn note(database: &ConnectOptions, variable: Variable) -> BoxFuture<'_, Resu
 pub(super) async fn add_mark(database: &ConnectOptions, context: &str, kept: &str, mark: &str) -> Result<(), Fault> {
     let sql = format!(
         "SELECT format('COMMENT ON SCHEMA %I IS %L', nspname, ltrim({kept} || ' ' || {mark})) AS sql
-        FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE') AND strpos({COMMENT}, {mark}) = 0"
+        FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE') AND strpos({COMMENT}, {mark}) = 0
+            AND NOT pg_is_in_recovery()"
     );
     let control = database.turn().await?;
     for row in control.rows(context, &sql).await? {

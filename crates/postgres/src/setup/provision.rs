@@ -18,7 +18,7 @@ use crate::setup::install::{Done, Outcome};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_WAIT, Failover};
-use crate::setup::{install, publication, slot};
+use crate::setup::{install, publication, slot, standby};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::{CHECKPOINT_TABLE, HAS_EVENT};
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -400,7 +400,8 @@ async fn create_slot(control: &Control, options: &ProvisionOptions) -> Result<Ou
     if let Some(state) = slot::read(control, &options.slot).await? {
         return state.unusable(options.connect.dbname()).map_or(Ok(Outcome::Existed), Err);
     }
-    slot::create_with(control, &options.connect, &options.slot, options.failover, options.create_wait).await?;
+    let wait = if control.standby { standby::CREATE_WAIT } else { options.create_wait };
+    slot::create_with(control, &options.connect, &options.slot, options.failover, wait).await?;
     Ok(Outcome::Created)
 }
 

@@ -165,7 +165,7 @@ pub(crate) async fn blocked(control: &Control, context: &str, limit: Duration, f
     if control.standby {
         let what = format!("{what}: the server is a standby and waits until the primary reports its open transactions");
         return Fault::new(STANDBY, what)
-            .hint("connect to the primary; or run there: SELECT pg_log_standby_snapshot();")
+            .hint("repeat the command; while it waits, connect to the primary, and run: SELECT pg_log_standby_snapshot();")
             .cause(fault);
     }
     match held_back::oldest_transaction(control).await {

@@ -1,6 +1,7 @@
 //! The source for a replication slot. One replication connection reads the slot, and one control connection watches it.
 
 mod batch;
+mod child_monitor;
 mod decode;
 mod pacing;
 mod reader;
@@ -109,7 +110,7 @@ impl ReplicationSource {
         let limits = Limits::read(&control, &options).await?;
         let slot = self.verify_slot(&control, resume.map(|resume| resume.confirmed.lsn)).await?;
         let position = ServerPosition::read(&control, &options, &self.state).await?;
-        let (reading, published) = Reading::take(&control, &options, position.wal_end, &self.state).await?;
+        let (reading, published) = Reading::take(&control, &options, position.wal_end, &self.state, None).await?;
         let mut comparison = Comparison::Waiting;
         self.evidence.send_modify(|evidence| comparison = evidence.compare(&reading));
         let relations = Relations::read(&control, &options).await?;
@@ -204,6 +205,7 @@ impl ReplicationSource {
             end: end_sender,
             ends: VecDeque::new(),
             unchanged_at: None,
+            child_monitor: child_monitor::ChildMonitor::default(),
             slot_monitor: SlotMonitor::new(self.options.heartbeat, Instant::now()),
             logged: FailureLog::default(),
         };

@@ -3,10 +3,10 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, Finding, command, shell_word};
 
-use super::{POLL_INSTEAD, server, slot as room, why_no_slot};
+use super::{POLL_INSTEAD, replication_connection, server, slot as room, why_no_slot};
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
-use crate::error::{PRIVILEGE, STANDBY, protocol};
+use crate::error::{PRIVILEGE, protocol};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::grant::{Grant, RoleKind};
@@ -14,7 +14,8 @@ use crate::setup::polling::conditions::Conditions;
 use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::{OTHER_PROGRAM, ProvisionOptions, ProvisionTable};
 use crate::setup::publication::{Membership, Published};
-use crate::setup::{grant, publication, slot};
+use crate::setup::risks::child_tables::ChildTables;
+use crate::setup::{grant, publication, slot, standby};
 use crate::sql::quote_literal;
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -74,8 +75,7 @@ async fn collect_faults(
     slot::validate_name(&options.slot)?;
     let control = options.connect.turn().await?;
     if control.standby {
-        let what = "the server is a standby, where nothing can be created";
-        return Err(Fault::new(STANDBY, what).hint("connect to the primary"));
+        standby::check(&control, options).await?;
     }
     let (source, polls) = (options.source(), options.polled.is_some());
     // Whether a checkpoint is new shows when it is stored.
@@ -106,6 +106,10 @@ async fn collect_faults(
         }
     }
 
+    if is_new && !polls && options.create_slot && faults.is_empty() {
+        faults.extend(Box::pin(why_useless(&control, &source, grantees)).await?);
+    }
+
     let mut rows = Vec::new();
     // What is unfit may be a view, whose owner decides what a query runs.
     if is_new && options.create_slot && faults.is_empty() {
@@ -134,12 +138,33 @@ async fn check_slot(control: &Control, source: &SourceOptions, faults: &mut Vec<
     checks.retain(|check| found.is_none() || check.name != server::ROLE);
     let last_reason = checks.iter_mut().rfind(|check| why_no_slot(check).is_some());
     if let Some(Check { finding: Finding::Fault(fault), .. }) = last_reason {
-        let remedy = fault.hint.as_deref().unwrap_or_default().trim_end_matches(';');
-        fault.hint = Some(format!("{remedy}; {POLL_INSTEAD}"));
+        suggest_polling(fault);
     }
     faults.extend(checks.into_iter().filter_map(fault_of));
     faults.extend(found.as_ref().and_then(|slot| slot.unusable(source.connect.dbname())));
     Ok(found.is_some())
+}
+
+/// Returns why a new slot would get no reader, or would not show the events.
+async fn why_useless(
+    control: &Control,
+    source: &SourceOptions,
+    grantees: &[Grantee<'_>],
+) -> Result<Option<Fault>, Fault> {
+    let routed = ChildTables::routed(control, source).await?;
+    let mut fault = routed.map(|fault| fault.hint("use declarative partitions instead"));
+    // A relay with another role has another URL, which may well lead past a pooler.
+    let is_other = |grantee: &Grantee<'_>| matches!(grantee.kind, RoleKind::WalRelay) && grantee.role != control.role;
+    if fault.is_none() && !grantees.iter().any(is_other) {
+        fault = fault_of(replication_connection(control, source).await);
+    }
+    fault.iter_mut().for_each(suggest_polling);
+    Ok(fault)
+}
+
+fn suggest_polling(fault: &mut Fault) {
+    let remedy = fault.hint.as_deref().map(|hint| format!("{}; ", hint.trim_end_matches(';')));
+    fault.hint = Some(remedy.unwrap_or_default() + POLL_INSTEAD);
 }
 
 /// Returns why a table cannot be an outbox, as far as `init` does not create it.

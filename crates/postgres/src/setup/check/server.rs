@@ -105,7 +105,10 @@ fn standby(control: &Control) -> Check {
             NAME,
             "the server is a standby: the slot is lost if the primary lowers wal_level, or removes catalogue rows that \
              the slot needs",
-            "connect to the primary, or set hot_standby_feedback = on",
+            format!(
+                "set hot_standby_feedback = on; if you change to the primary, drop the slot here: {}",
+                command("slot drop --yes")
+            ),
         ),
         (true, false) => Check::fault(
             NAME,
@@ -116,7 +119,7 @@ fn standby(control: &Control) -> Check {
                     control.version_text
                 ),
             )
-            .hint("connect to the primary"),
+            .hint("let all commands and the relay connect to the primary"),
         ),
     }
 }

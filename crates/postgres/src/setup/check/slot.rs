@@ -7,6 +7,7 @@ use super::server::Settings;
 use crate::connect::control::{Control, flag};
 use crate::error::{SLOTS_EXHAUSTED, TOO_MANY_CONNECTIONS};
 use crate::options::SourceOptions;
+use crate::setup::risks::patroni;
 use crate::setup::slot;
 use crate::setup::slot::SlotState;
 use crate::sql::quote_literal;
@@ -94,8 +95,8 @@ fn described(state: &SlotState) -> String {
         text.push_str(&format!(", not read since {since}"));
     }
     match state.failover {
-        Some(true) => text.push_str(", copied to standbys"),
-        Some(false) => text.push_str(", not copied to standbys"),
+        Some(true) => text.push_str(", marked for failover"),
+        Some(false) => text.push_str(", not marked for failover"),
         None => {}
     }
     text
@@ -110,16 +111,20 @@ async fn failover(control: &Control, state: &SlotState) -> Result<Option<Check>,
     if control.standby || !flag(&control.row("look for standbys", sql).await?, "standby") {
         return Ok(None);
     }
+    // Patroni copies slots itself, and has its own check.
+    if patroni::is_connected(control).await? {
+        return Ok(None);
+    }
     let (name, version) = (&state.name, &control.version_text);
     let message = if control.version >= COPIED_SINCE {
-        format!("there is a standby without a copy of slot {name:?}: a failover loses the slot")
+        format!("it seems that there is a standby without a copy of slot {name:?}: a failover loses the slot")
     } else {
         format!(
             "there is a standby, but PostgreSQL {version} cannot copy logical slots to it: a failover loses slot \
              {name:?}"
         )
     };
-    Ok(Some(Check::warning(NAME, message, remedy)))
+    Ok(Some(Check::warning(NAME, format!("{message}, unless another tool copies it"), remedy)))
 }
 
 /// Warns if the publication is newer than the slot's position. The server uses the publication as it was when a row was

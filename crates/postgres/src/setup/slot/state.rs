@@ -143,7 +143,7 @@ impl SlotState {
                 let copy = suffixed(name, "_pgoutput");
                 hint.push_str(&format!(
                     " to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', \
-                     false, 'pgoutput'); then {}",
+                     false, 'pgoutput'); then {}; then drop the old slot, unless it has a reader",
                     Invocation { slot: Some(copy.clone()), ..Invocation::current() }.remedy(Init)
                 ));
             }

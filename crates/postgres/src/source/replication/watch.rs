@@ -29,8 +29,10 @@ use crate::error::UNAVAILABLE;
 use crate::options::SourceOptions;
 use crate::setup::held_back::WalHolder;
 use crate::setup::publication::Published;
+use crate::setup::risks::child_tables::ChildTables;
 use crate::setup::slot::SlotState;
 use crate::setup::{held_back, slot};
+use crate::source::replication::child_monitor::ChildMonitor;
 use crate::source::replication::slot_monitor::{HEARTBEAT, SlotMonitor};
 use crate::sql::{SEPARATOR, quote_literal};
 
@@ -215,6 +217,7 @@ pub(crate) struct Watcher {
     /// The end of the WAL, if two valid readings of the catalogue have proven it. While it stays the same, the
     /// catalogue cannot have changed.
     pub(crate) unchanged_at: Option<Lsn>,
+    pub(crate) child_monitor: ChildMonitor,
     pub(crate) slot_monitor: SlotMonitor,
     /// The failures that were logged.
     pub(crate) logged: FailureLog,
@@ -278,6 +281,9 @@ impl Watcher {
                 self.slot_monitor.log_holders(&slot, &holders);
                 self.state
                     .send_if_modified(|state| std::mem::replace(&mut state.held_back, holders.clone()) != holders);
+                if self.child_monitor.update(ChildTables::read(control, &self.options).await?) {
+                    self.unchanged_at = None;
+                }
             }
             if self.slot_monitor.needs_heartbeat(&slot, wal_end, Instant::now())
                 && let Err(fault) = control.rows("emit a heartbeat", HEARTBEAT).await
@@ -290,7 +296,8 @@ impl Watcher {
         let (comparison, fault) = if self.unchanged_at == Some(wal_end) {
             (Comparison::Proven(proven), None)
         } else {
-            let (reading, published) = Reading::take(control, &self.options, wal_end, &self.state).await?;
+            let (reading, published) =
+                Reading::take(control, &self.options, wal_end, &self.state, self.child_monitor.fault()).await?;
             let mut comparison = Comparison::Waiting;
             self.evidence.send_modify(|evidence| comparison = evidence.compare(&reading));
             (comparison, published.fault(&self.options))
@@ -418,17 +425,19 @@ impl ServerPosition {
 }
 
 impl Reading {
-    /// Reads the catalogue. `wal_end` must have been read before.
+    /// Reads the catalogue. `wal_end` must have been read before. The fault of child tables is only shown in `state`,
+    /// because the rows of the outbox itself still arrive.
     pub(crate) async fn take(
         control: &Control,
         options: &SourceOptions,
         wal_end: Lsn,
         state: &watch::Sender<SourceState>,
+        of_children: Option<Fault>,
     ) -> Result<(Self, Published), Fault> {
         let published = Published::read(control, options).await?;
         let fault = published.fault(options);
         let good = fault.is_none();
-        state.send_modify(|state| state.publication = PublicationState::of(fault));
+        state.send_modify(|state| state.publication = PublicationState::of(fault.or(of_children)));
         let (fingerprint, is_uncertain, exists) =
             (published.fingerprint(), published.is_uncertain(), published.exists());
         Ok((Self { wal_end, fingerprint, is_uncertain, exists, good }, published))

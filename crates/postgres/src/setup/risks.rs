@@ -1,0 +1,47 @@
+//! Finds what does not keep a relay from reading its slot, but loses events or fills a disk.
+
+pub(crate) mod child_tables;
+mod other_hosts;
+pub(crate) mod patroni;
+
+use futures_util::future::BoxFuture;
+use waljet_fault::{Check, Fault};
+
+use self::child_tables::ChildTables;
+use crate::options::SourceOptions;
+use crate::setup::{polling, slot};
+
+/// What `init`, `check` and `status` report.
+#[derive(Debug, Default)]
+pub struct Risks {
+    /// What does harm now.
+    pub problems: Vec<Check>,
+    /// What may do harm later, and what is in order.
+    pub remarks: Vec<Check>,
+    /// The slot that remains after a change to polling. The checks of a start report it, too.
+    pub left_over: Option<Check>,
+}
+
+/// Asks each host of the URL. The role needs no privilege.
+pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
+    Box::pin(async move {
+        let (control, mut risks) = (options.connect.turn().await?, Risks::default());
+        let slot = slot::read(&control, &options.slot).await?;
+        let mut slot = slot.filter(|slot| slot.database.as_deref() == Some(options.connect.dbname()));
+        let polls = options.polled.is_some();
+        risks.left_over = slot.take_if(|_| polls).map(|slot| polling::left_over(&slot.name));
+        let has_copy = other_hosts::check(&control, options, slot.as_ref(), &mut risks).await;
+        if !polls {
+            if patroni::is_connected(&control).await? {
+                risks.remarks.push(patroni::check(&control, options, slot.as_ref(), has_copy));
+            }
+            for children in ChildTables::read(&control, options).await? {
+                let list =
+                    if children.have_rows || children.are_routed { &mut risks.problems } else { &mut risks.remarks };
+                list.extend(children.check());
+            }
+        }
+        control.keep();
+        Ok(risks)
+    })
+}

@@ -1,0 +1,41 @@
+//! Patroni drops the idle slots that its configuration does not name. That configuration is not in the database.
+
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Check, Fault};
+
+use crate::connect::control::Control;
+use crate::options::SourceOptions;
+use crate::setup::slot::SlotState;
+
+/// Returns whether Patroni has a session in the server. Every role can see the names of all sessions.
+pub(crate) async fn is_connected(control: &Control) -> Result<bool, Fault> {
+    let sql =
+        "SELECT 1 FROM pg_stat_activity WHERE application_name IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')";
+    Ok(!control.rows("look for Patroni", sql).await?.is_empty())
+}
+
+/// Names the entry that protects the slot. `has_copy` says whether a standby has what looks like Patroni's copy.
+pub(super) fn check(control: &Control, options: &SourceOptions, slot: Option<&SlotState>, has_copy: bool) -> Check {
+    const NAME: &str = "Patroni";
+    let name = &options.slot;
+    // A string of JSON is one of YAML, too.
+    let fields = format!("type: logical, database: {}, plugin: pgoutput", serde_json::json!(options.connect.dbname()));
+    // Patroni creates a permanent slot on the primary, and does not copy one that PostgreSQL copies.
+    let entry = if control.standby || slot.is_some_and(|slot| slot.failover == Some(true)) {
+        format!("ignore_slots: [{{name: {name}, {fields}}}]")
+    } else {
+        format!("slots: {{{name}: {{{fields}}}}}")
+    };
+    if has_copy {
+        return Check::good(NAME, format!("a standby has the slot, too, so Patroni seems to have this entry: {entry}"));
+    }
+    let what = format!(
+        "Patroni is connected to this server, and waljet cannot see its configuration: unless that names slot {name:?}, \
+         Patroni may drop the slot while no relay reads it"
+    );
+    // Patroni would create the slot before its publication.
+    let when = if slot.is_some() { "if it is missing".to_owned() } else { format!("after {Init}") };
+    let hint =
+        format!("{when}, add this entry with patronictl edit-config, and remove it before you drop the slot: {entry}");
+    Check::warning(NAME, what, hint)
+}

@@ -1,0 +1,51 @@
+//! `waljet init` on a standby creates only the slot.
+//!
+//! No hint here may advise `waljet init` on the primary, which would create a second slot that nobody reads.
+
+use std::time::Duration;
+
+use waljet_fault::{Fault, command};
+
+use crate::connect::control::Control;
+use crate::connect::server_error::ServerError;
+use crate::error::STANDBY;
+use crate::setup::polling;
+use crate::setup::provision::ProvisionOptions;
+use crate::setup::publication::Published;
+
+/// A new slot needs up to two reports of the primary's open transactions. A busy primary writes one every 15 s.
+pub(super) const CREATE_WAIT: Duration = Duration::from_secs(35);
+
+/// Checks that the relay is meant to read a standby, and that the primary has the tables and the publication.
+pub(super) async fn check(control: &Control, options: &ProvisionOptions) -> Result<(), Fault> {
+    if options.polled.is_some() {
+        return Err(polling::on_standby());
+    }
+    if options.checkpoint || options.dead_letters {
+        let what = "the server is a standby, where the relay cannot store its checkpoint and its dead letters";
+        return Err(Fault::new(STANDBY, what).hint(
+            "to read this standby, set checkpoint.store = \"nats\" and dead_letter.store = \"nats\"; otherwise let both \
+             this command and the relay connect to the primary",
+        ));
+    }
+    let source = options.source();
+    let published = Published::read(control, &source).await?;
+    let Some(fault) = published.fault(&source) else { return Ok(()) };
+    let has_tables = published.of(&source).all(|(table, _)| table.kind.is_some());
+    let hint = fault.hint.filter(|_| has_tables).map_or_else(on_primary, |fix| format!("on the primary: {fix}"));
+    Err(Fault::new(STANDBY, format!("{}, and the server is a standby", fault.message)).hint(hint))
+}
+
+/// Corrects the hint if a standby has refused a step of `waljet init` that writes.
+pub fn explain_refusal(fault: &mut Fault) {
+    if fault.code == STANDBY && ServerError::is_behind(fault, "25006") {
+        fault.hint = Some(on_primary());
+    }
+}
+
+fn on_primary() -> String {
+    format!(
+        "run the missing steps of {} on the primary, but not the step that creates the slot",
+        command("init --print")
+    )
+}
