@@ -142,8 +142,8 @@ impl SlotState {
             if self.plugin.is_some() && self.database.as_deref() == Some(database) {
                 let copy = suffixed(name, "_pgoutput");
                 hint.push_str(&format!(
-                    " to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', \
-                     false, 'pgoutput'); then {}; then drop the old slot, unless it has a reader",
+                    " to keep its position instead, copy it, and later drop the original unless it has a reader: \
+                     SELECT pg_copy_logical_replication_slot('{name}', '{copy}', false, 'pgoutput'); then {}",
                     Invocation { slot: Some(copy.clone()), ..Invocation::current() }.remedy(Init)
                 ));
             }
