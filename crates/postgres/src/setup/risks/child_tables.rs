@@ -66,9 +66,13 @@ impl ChildTables {
     }
 
     fn repair(&self) -> String {
-        // The snapshot has moved past the missed rows. Without it, a catch-up compares each row with the journal.
-        let forget =
-            format!("UPDATE waljet.checkpoint SET snapshot = NULL WHERE slot = {};", quote_literal(&self.slot));
+        // The snapshot and the boundary have moved past the missed rows. Without them, a catch-up compares each row
+        // with the journal.
+        let slot = quote_literal(&self.slot);
+        let forget = format!(
+            "UPDATE waljet.checkpoint SET snapshot = NULL WHERE slot = {slot}; \
+             UPDATE waljet.journal SET boundary = NULL, settled_to = 0 WHERE slot = {slot};"
+        );
         let drop = command("slot drop --yes");
         if self.are_partitions {
             let first = self.set_logged.as_deref().unwrap_or("replace them by ordinary tables;");
