@@ -42,6 +42,7 @@ pub use read::seek::{
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::times::StreamTimes;
 pub use setup::check::check;
+pub use setup::copiers::{Copier, copiers};
 pub use setup::provision::{Done, Inherited, Outcome, StreamSettings, check_init, init, plan};
 pub use setup::readers::check_for_readers;
 pub use setup::refill::check_for_refill;

@@ -1,6 +1,7 @@
 //! Creates and checks what the relay needs in the broker.
 
 pub(crate) mod check;
+pub(crate) mod copiers;
 pub(crate) mod edits;
 mod permission;
 pub(crate) mod provision;

@@ -103,6 +103,7 @@ pub(crate) struct StreamConfig {
     pub(crate) allow_atomic: bool,
     pub(crate) mirror: Option<Value>,
     pub(crate) sources: Option<Value>,
+    pub(crate) republish: Option<Value>,
     pub(crate) subject_transform: Option<Value>,
     /// How long the server keeps a marker for a subject whose last message was removed; 0 if it writes none.
     pub(crate) subject_delete_marker_ttl: i64,

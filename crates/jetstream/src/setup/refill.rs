@@ -1,13 +1,13 @@
 //! Checks the settings in NATS that make a refill fail, or repeat its events elsewhere.
 
 use futures_util::future::BoxFuture;
-use serde_json::Value;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, shell_word};
 
 use crate::connect::api::{Api, StreamConfig};
 use crate::connect::client::{Connection, Reconnect};
 use crate::options::NatsOptions;
+use crate::setup::copiers::{self, Copier};
 
 const NAME: &str = "refill";
 
@@ -16,13 +16,10 @@ pub fn check_for_refill<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture
     Box::pin(async move {
         let connection = Connection::open(nats, &[], Reconnect::Once).await?;
         let api = Api::new(&connection, nats, nats.connect_timeout);
-        let mut checks = Vec::from_iter(denied(&api.state(stream).await?.config, stream));
-        // A user who may not see other streams learns nothing about them.
-        for other in api.streams().await.unwrap_or_default().iter().filter(|other| *other != stream) {
-            if api.stream_info(other).await.is_ok_and(|info| has_source(&info.config, stream)) {
-                checks.push(copied_again(other, stream));
-            }
-        }
+        let info = api.state(stream).await?;
+        let mut checks = Vec::from_iter(denied(&info.config, stream));
+        let copiers = copiers::find(&api, stream, ">", info.config.republish.as_ref()).await;
+        checks.extend(copiers.iter().map(|copier| copied_again(copier, stream)));
         Ok(checks)
     })
 }
@@ -42,19 +39,26 @@ fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
     Some(Check::warning(NAME, what, hint))
 }
 
-fn has_source(config: &StreamConfig, stream: &str) -> bool {
-    let mut sources = config.sources.iter().filter_map(Value::as_array).flatten();
-    sources.any(|source| source["name"] == stream && source["external"].is_null())
-}
-
-fn copied_again(other: &str, stream: &str) -> Check {
-    let what = format!(
-        "stream {other:?} has {stream:?} as a source: if that is created again and refilled, NATS may copy all its \
-         events a second time"
-    );
-    let hint = format!(
-        "let its readers skip the ids that they know, or replace it by a mirror; nats consumer ls {} lists them",
-        shell_word(other)
-    );
-    Check::warning(NAME, what, hint)
+fn copied_again(copier: &Copier, stream: &str) -> Check {
+    match copier {
+        Copier::Source(other) => {
+            let what = format!(
+                "stream {other:?} has {stream:?} as a source: it gets the copies of a replay, and if {stream:?} is \
+                 created again and refilled, NATS may copy all its events a second time"
+            );
+            let hint = format!(
+                "let its readers skip the ids that they know, or replace it by a mirror; nats consumer ls {} lists them",
+                shell_word(other)
+            );
+            Check::warning(NAME, what, hint)
+        }
+        Copier::Republish(subjects) => {
+            let what = format!(
+                "stream {stream:?} republishes to {subjects:?}: the subscribers get the events of each replay and \
+                 each refill a second time"
+            );
+            Check::warning(NAME, what, "let them skip the ids that they know, or stop them before a replay or a refill")
+        }
+        Copier::Mirror(_) | Copier::Unknown => Check::good("replay", format!("its copies also reach {copier}")),
+    }
 }

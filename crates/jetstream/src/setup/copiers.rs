@@ -1,0 +1,97 @@
+//! Finds the streams and subscribers that copy a stream. A replay or a refill can repeat events there.
+
+use std::fmt;
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde_json::Value;
+use waljet_fault::Fault;
+
+use crate::connect::api::Api;
+use crate::connect::client::{Connection, Reconnect};
+use crate::options::NatsOptions;
+use crate::setup::provision::Inherited;
+use crate::subject::overlap;
+
+/// Something that NATS passes the messages of a stream on to. Scripts rely on the serialized names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", content = "name", rename_all = "lowercase")]
+pub enum Copier {
+    /// A stream that has it as a source.
+    Source(String),
+    /// A stream that mirrors it. It gets the copies of a replay, but no sequence a second time.
+    Mirror(String),
+    /// The subjects to which the stream republishes each message that it stores.
+    Republish(String),
+    /// Other streams could not be listed or read, so there may be more.
+    Unknown,
+}
+
+impl Copier {
+    /// Returns whether it may get the events of a refill a second time.
+    #[must_use]
+    pub fn repeats_refill(&self) -> bool {
+        !matches!(self, Self::Mirror(_))
+    }
+}
+
+impl fmt::Display for Copier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Source(name) => write!(f, "stream {name:?}, which has this stream as a source"),
+            Self::Mirror(name) => write!(f, "stream {name:?}, which mirrors this stream"),
+            Self::Republish(subjects) => write!(f, "subscribers of {subjects:?}, because of the setting republish"),
+            Self::Unknown => f.write_str("possibly other streams, whose settings could not be read from NATS"),
+        }
+    }
+}
+
+/// Returns what copies the messages of a stream that match `subjects`, within its account and domain. If the stream
+/// is lost, `inherited` says what the new one will republish.
+pub fn copiers<'a>(
+    nats: &'a NatsOptions,
+    stream: &'a str,
+    subjects: &'a str,
+    inherited: Option<&'a Inherited>,
+) -> BoxFuture<'a, Result<Vec<Copier>, Fault>> {
+    Box::pin(async move {
+        let connection = Connection::open(nats, &[], Reconnect::Once).await?;
+        let api = Api::new(&connection, nats, nats.connect_timeout);
+        let config = api.find_stream("read the settings of the stream", stream).await?.map(|info| info.config);
+        let republish = match &config {
+            Some(config) => config.republish.as_ref(),
+            None => inherited.and_then(|lost| lost.settings.get("republish")?.get("actual")),
+        };
+        // Filters see the subjects that the stream has stored.
+        let is_transformed = config.as_ref().is_some_and(|config| config.subject_transform.is_some());
+        Ok(find(&api, stream, if is_transformed { ">" } else { subjects }, republish).await)
+    })
+}
+
+/// Like [`copiers`], for a stream with this setting `republish`.
+pub(super) async fn find(api: &Api, stream: &str, subjects: &str, republish: Option<&Value>) -> Vec<Copier> {
+    let selects = |filter: &Value| filter.as_str().is_none_or(|filter| filter.is_empty() || overlap(filter, subjects));
+    let copies = |origin: &Value| {
+        let transforms = origin["subject_transforms"].as_array();
+        origin["name"] == stream
+            && origin["external"].is_null()
+            && selects(&origin["filter_subject"])
+            && transforms.is_none_or(|all| all.iter().any(|transform| selects(&transform["src"])))
+    };
+    let destination = republish.filter(|rule| selects(&rule["src"])).and_then(|rule| rule["dest"].as_str());
+    let mut found = Vec::from_iter(destination.map(|subjects| Copier::Republish(subjects.to_owned())));
+    let names = api.streams().await;
+    let mut is_complete = names.is_ok();
+    for other in names.unwrap_or_default().into_iter().filter(|other| other != stream) {
+        match api.stream_info(&other).await.map(|info| info.config) {
+            Ok(config) if config.mirror.as_ref().is_some_and(copies) => found.push(Copier::Mirror(other)),
+            Ok(config) if config.sources.iter().filter_map(Value::as_array).flatten().any(copies) => {
+                found.push(Copier::Source(other));
+            }
+            Ok(_) => {}
+            Err(_) => is_complete = false,
+        }
+    }
+    found.extend((!is_complete).then_some(Copier::Unknown));
+    found
+}
