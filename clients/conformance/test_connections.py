@@ -1,5 +1,6 @@
 """Connections that are closed, hang, lead elsewhere or cannot be had. All adapters meet each fault at once."""
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -11,9 +12,13 @@ from rig.proxy import Mode, Proxy
 from rig.servers import Postgres
 from rig.service import ROLE, Service
 
+from waljet.sqlalchemy import Database
+
 pytestmark = pytest.mark.slow
 
 CONCURRENCY = 2
+# The other programs give the library a pool.
+WITH_OWN_CONNECTIONS = ("psycopg", "psycopg-async", "postgres3", "postgres4", "tokio-postgres")
 
 
 @pytest.fixture(scope="module")
@@ -104,6 +109,36 @@ def test_workers_that_declare_their_consumer_at_a_former_primary_leave_it(
             fleet.wait_until("to declare its types", lambda member: member.consumer.types())
             fleet.publish(*(events := some_events()))
             assert_each_ran_once(fleet, events)
+
+
+def standby_first(service: Service, standby: Postgres) -> str:
+    return f"postgresql://{ROLE}@127.0.0.1:{standby.port},127.0.0.1:{service.postgres.port}/postgres"
+
+
+def test_a_library_that_connects_by_itself_prefers_the_primary(
+    service: Service, standby: Postgres, programs: list[Program]
+) -> None:
+    chosen = [program for program in programs if program.name in WITH_OWN_CONNECTIONS]
+    with working(service, chosen, {"DATABASE_URL": standby_first(service, standby)}) as fleet:
+        assert fleet.failing(lambda member: "read-only" not in member.log()) == []
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize("query", ["", "?target_session_attrs=any"])
+def test_sqlalchemy_prefers_the_primary_unless_its_url_chooses(
+    service: Service, standby: Postgres, driver: str, query: str
+) -> None:
+    database = Database(standby_first(service, standby).replace("://", f"+{driver}://") + query)
+
+    async def is_at_standby() -> object:
+        try:
+            async with database.transaction_async() as tx:
+                return await database.execute_async(tx, "SELECT pg_is_in_recovery()")
+        finally:
+            await database.close()
+
+    database.adapt(is_at_standby)
+    assert asyncio.run(is_at_standby()) is bool(query)
 
 
 def test_no_mail_is_sent_while_the_workers_cannot_claim(fleet: Fleet, proxy: Proxy) -> None:

@@ -180,6 +180,8 @@ func explainDeclaration(err error) error {
 		hint = "correct the worker's options"
 	case "WJ004", "WJ005", "WJ006":
 		// The server's message ends with its hint.
+	case readOnly, notSupported:
+		return fmt.Errorf("%w; %s", err, severalHostsHint)
 	default:
 		return err
 	}

@@ -50,7 +50,7 @@ func (h *health) claimFailed(reason, code string) {
 		h.hasWarned = true
 		if mayBeStandby(code) {
 			h.hasNamedStandby = true
-			reason += "; the worker's connections may lead to a standby, or to another database than the dispatcher's"
+			reason += "; the worker's connections may lead to a standby, or to another database than the dispatcher's; " + severalHostsHint
 		}
 		h.log.Warn("could claim no event for some time, and keeps trying", "length", length.Round(time.Second), "reason", reason)
 	}

@@ -15,3 +15,6 @@ const (
 func mayBeStandby(code string) bool {
 	return code == foreignTicket || code == readOnly || code == notSupported
 }
+
+// A driver takes the first host that answers, even if it is a standby.
+const severalHostsHint = "if the database's URL has several hosts, add target_session_attrs=read-write"

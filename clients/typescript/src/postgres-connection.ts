@@ -10,12 +10,15 @@ import type { Row } from "./sql.js";
 /** The OID of the type `boolean[]`. */
 const BOOLEAN_ARRAY = 1000;
 
+const IF_READ_ONLY = "SELECT 1 WHERE current_setting('transaction_read_only') = 'on'";
+
 export class PostgresJsConnection<Types extends Record<string, unknown>> implements Connection<TransactionSql<Types>> {
   readonly #sql: Sql<Types>;
   readonly #idle: Set<PostgresJsConnection<Types>>;
   readonly #running = new Set<Query>();
   #reserved: ReservedSql<Types> | undefined;
   #isRunningOwnStatement = false;
+  #wasReadOnly = false;
   #loss: Error | undefined;
 
   /** @param idle The connection is in this set while it is open and not reserved. */
@@ -36,6 +39,26 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
     this.#idle = idle;
   }
 
+  /**
+   * Returns a new connection that is reserved. Of several hosts, it prefers the one that accepts writes. With
+   * `target_session_attrs`, Postgres.js would log in again and again for as long as there is none.
+   */
+  static async open<Types extends Record<string, unknown>>(
+    options: Sql<Types>["options"],
+    idle: Set<PostgresJsConnection<Types>>,
+    signal: GiveUpSignal,
+  ): Promise<PostgresJsConnection<Types>> {
+    const { host, port } = options;
+    for (let first = 0; ; first++) {
+      const rotated = <T>(all: T[]) => [...all.slice(first), ...all.slice(0, first)];
+      const connection = new PostgresJsConnection({ ...options, host: rotated(host), port: rotated(port) }, idle);
+      const hasChoice = first + 1 < host.length && !options.target_session_attrs;
+      await connection.reserve(signal);
+      if (!hasChoice || !connection.#wasReadOnly) return connection;
+      connection.destroy();
+    }
+  }
+
   /** Opens the connection if it is new, and keeps Postgres.js from closing it until `release`. */
   async reserve(signal: GiveUpSignal): Promise<void> {
     this.#idle.delete(this);
@@ -43,7 +66,8 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
     signal.addEventListener("abort", destroy);
     try {
       // In version 3 and without `fetch_types`, `reserve` never returns if it has to open the connection.
-      if (!this.#reserved) await intercept(this.#sql.unsafe("SELECT"), this.#route);
+      if (!this.#reserved)
+        this.#wasReadOnly = (await intercept(this.#sql.unsafe(IF_READ_ONLY).values(), this.#route)).length > 0;
       this.#reserved = await this.#sql.reserve();
     } catch (error) {
       destroy();

@@ -26,7 +26,8 @@ export function database<Types extends Record<string, unknown>>(sql: Sql<Types>)
   return fromDriver({
     async connect(signal) {
       // The newest one is taken, so that the others can reach their `idle_timeout`.
-      const connection = [...idle].at(-1) ?? new PostgresJsConnection(sql.options, idle);
+      const connection = [...idle].at(-1);
+      if (!connection) return PostgresJsConnection.open(sql.options, idle, signal);
       await connection.reserve(signal);
       return connection;
     },

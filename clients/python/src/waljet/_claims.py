@@ -13,7 +13,10 @@ FORGET_AFTER = 60.0
 
 # The ticket is from a former dispatcher, or for another database.
 FOREIGN_TICKET = "WJ002"
-WRONG_SERVER = "; the worker's connections may lead to a standby, or to another database than the dispatcher's"
+WRONG_SERVER = (
+    "; the worker's connections may lead to a standby, or to another database than the dispatcher's; "
+    "if its URL has several hosts, add target_session_attrs=read-write"
+)
 
 
 class ClaimHealth:

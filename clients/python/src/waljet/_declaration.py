@@ -95,6 +95,8 @@ class Declaration:
         text, hint = f"could not call waljet.add_consumer: {reason}", self._hints.get(code)
         if hint and is_first:
             raise WorkerError(f"{self._name}: {text}\nhint: {hint}") from error
+        if code == "25006":
+            hint = "the worker tries again; if its URL has several hosts, add target_session_attrs=read-write"
         return f"{text}; {hint or 'trying again'}"
 
     async def send_until_declared(self) -> None:

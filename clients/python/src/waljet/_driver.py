@@ -1,6 +1,8 @@
 """What the adapters need to know about a connection of psycopg 3, psycopg2 or asyncpg, without importing these."""
 
+import os
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -9,6 +11,18 @@ IDLE, ACTIVE, IN_TRANSACTION, FAILED = 0, 1, 2, 3
 
 # Without them, a server that has vanished holds a thread for hours.
 LIBPQ_DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 30, "tcp_user_timeout": 60_000}
+
+
+def for_primary(options: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns the options to try first, if the driver would take the first of several hosts even if it is a standby.
+
+    If that fails, use the given ones: the role may be read-only until the service has prepared its connection.
+    """
+    hosts = options.get("host") or options.get("hostaddr") or os.environ.get("PGHOST", "")
+    has_several = len(hosts) > 1 if isinstance(hosts, list | tuple) else "," in str(hosts)
+    if not has_several or options.get("target_session_attrs") or "PGTARGETSESSIONATTRS" in os.environ:
+        return None
+    return {**options, "target_session_attrs": "read-write"}
 
 
 def is_asyncpg(driver: Any) -> bool:

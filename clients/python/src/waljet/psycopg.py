@@ -21,7 +21,7 @@ from psycopg.rows import tuple_row
 
 from . import _watch
 from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter
-from ._driver import IDLE, LIBPQ_DEFAULTS
+from ._driver import IDLE, LIBPQ_DEFAULTS, for_primary
 from ._errors import sqlstate
 from ._psycopg_connection import AnyConnection, Loan, beginning, noting_statements, raise_if_lost, send, send_async
 from ._statement import connection_of
@@ -36,7 +36,7 @@ class Database(Adapter):
     """Opens connections as handlers need them, and keeps them.
 
     The arguments are those of `psycopg.connect`. To prepare each connection, as with a type or an isolation level,
-    override `connect` or `connect_async`.
+    override `connect` or `connect_async`. Of several hosts, it prefers the one that accepts writes.
     """
 
     def __init__(self, conninfo: str = "", **options: Any) -> None:
@@ -50,9 +50,15 @@ class Database(Adapter):
         self._pid = os.getpid()
 
     def connect(self) -> Connection[Any]:
+        if preferred := for_primary(self._options):
+            with suppress(psycopg.OperationalError):
+                return Connection.connect(**preferred)
         return Connection.connect(**self._options)
 
     async def connect_async(self) -> AsyncConnection[Any]:
+        if preferred := for_primary(self._options):
+            with suppress(psycopg.OperationalError):
+                return await AsyncConnection.connect(**preferred)
         return await AsyncConnection.connect(**self._options)
 
     def transaction(self) -> AbstractContextManager[Connection[Any]]:

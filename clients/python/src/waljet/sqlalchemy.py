@@ -2,8 +2,9 @@
 
 import copy
 import os
+import re
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -30,6 +31,8 @@ __all__ = ["Database", "create_schema", "outbox_table"]
 # Marks among the execution options of a connection, which last for one transaction.
 CLAIMED, LOST = "waljet_claimed", "waljet_lost"
 
+SEVERAL_HOSTS = re.compile(r"(?P<before>[\w+]+://(?:[^@]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>[^@]*)")
+
 # The methods of AsyncSession at which a missing `await` loses a write.
 WRITING_METHODS = ("execute", "merge", "delete", "flush")
 
@@ -42,7 +45,7 @@ class Database(Adapter):
     """
 
     def __init__(self, source: "str | sa.URL | Blocking | Asynchronous") -> None:
-        self._url = _with_driver(sa.make_url(source)) if isinstance(source, str | sa.URL) else None
+        self._url = _with_driver(_parse(source)) if isinstance(source, str | sa.URL) else None
         # By whether they are asynchronous.
         self._sources: dict[bool, _Source] = {}
         self._given, self._pid = source, os.getpid()
@@ -217,6 +220,8 @@ class Database(Adapter):
         if core.dialect.is_async and not asynchronous:
             raise TypeError(f"the driver {core.dialect.driver} needs create_async_engine, and handlers with async def")
         _listen_to(core)
+        if self._url:
+            sa.event.listen(core, "do_connect", _connect_to_primary)
         if sessions is None and asynchronous:
             from sqlalchemy.ext.asyncio import async_sessionmaker
 
@@ -267,6 +272,18 @@ class _Source:
                 registry.set(previous)
 
 
+def _parse(url: str | sa.URL) -> sa.URL:
+    """Also takes several hosts in the form of libpq. SQLAlchemy expects them in the query."""
+    found = SEVERAL_HOSTS.fullmatch(url) if isinstance(url, str) else None
+    if not found or "port=" in found["after"]:
+        return sa.make_url(url)
+    parsed = sa.make_url(found["before"] + found["after"])
+    servers = [sa.make_url(f"postgresql://{server}") for server in found["hosts"].split(",")]
+    hosts = ",".join(server.host or "" for server in servers)
+    ports = ",".join(str(server.port or os.environ.get("PGPORT", 5432)) for server in servers)
+    return parsed.update_query_dict({"host": hosts, "port": ports})
+
+
 def _with_driver(url: sa.URL) -> sa.URL:
     return url.set(drivername="postgresql+psycopg") if url.drivername in ("postgres", "postgresql") else url
 
@@ -286,6 +303,15 @@ def _limit_connecting(dialect: sa.Dialect, record: object, arguments: object, op
     """A connection that hangs while it is being opened would keep its place in the pool for minutes."""
     if _watch.is_in_task() and dialect.driver in ("psycopg", "psycopg2"):
         options.setdefault("connect_timeout", _driver.LIBPQ_DEFAULTS["connect_timeout"])
+
+
+def _connect_to_primary(dialect: sa.Dialect, record: object, arguments: list[Any], options: dict[str, Any]) -> object:
+    """After None, SQLAlchemy connects as usual, and reports the error."""
+    if preferred := _driver.for_primary(options):
+        # Each driver has its own errors.
+        with suppress(Exception):
+            return dialect.connect(*arguments, **preferred)
+    return None
 
 
 def _prepare(connection: sa.Connection) -> None:

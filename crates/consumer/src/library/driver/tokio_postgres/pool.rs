@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::task::AbortHandle;
+use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Client, Config, Socket};
 use waljet_fault::Fault;
@@ -72,7 +73,8 @@ impl Database {
         Ok(Self::with_config(config, tls))
     }
 
-    /// Takes the driver's own settings. Time-outs and an application name that are not set get a value.
+    /// Takes the driver's own settings. Time-outs and an application name that are not set get a value. Of several
+    /// hosts, it uses the one that accepts writes.
     pub fn with_config<T>(mut config: Config, tls: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -90,6 +92,11 @@ impl Database {
         let application_name = config.get_application_name().unwrap_or("waljet-consumer").to_owned();
         config.application_name(&application_name);
         config.keepalives_idle(SILENCE / 3).keepalives_interval(SILENCE / 3).keepalives_retries(3);
+        // The driver would take the first host, even if it is a standby.
+        let hosts = config.get_hosts().len().max(config.get_hostaddrs().len());
+        if hosts > 1 && config.get_target_session_attrs() == TargetSessionAttrs::Any {
+            config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+        }
         let connect = move || -> Connecting {
             let config = config.clone();
             let tls = tls.clone();
