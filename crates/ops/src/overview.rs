@@ -10,9 +10,10 @@ use std::sync::Arc;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
-use waljet_fault::Invocation;
+use waljet_fault::{Fault, Invocation};
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
+use waljet_postgres::ConnectOptions;
 use waljet_relay::assemble::RelayStatus;
 
 pub(crate) use self::judge::{of_companion, of_dead_letters, of_durable, of_holes, of_target};
@@ -120,6 +121,14 @@ impl Readings {
         // The page calculates rates from this time, so it must belong to the counters, which may be from a cache.
         let read_at = self.durable.last().filter(|_| durable.is_ok()).map_or_else(now, |reading| reading.at);
         let mut overview = Overview { read_at, problems: of_timers, ..Overview::default() };
+        // The readings have just used these databases.
+        let databases = [&config.relay.source.connect].into_iter().chain(&config.dispatch.options.databases);
+        let mut read_only: Vec<_> = databases.filter_map(ConnectOptions::read_only_server).collect();
+        read_only.dedup_by(|one, other| one.message == other.message);
+        overview.problems.extend(read_only.into_iter().map(|Fault { message, hint, .. }| Problem {
+            hint,
+            ..Problem::new(Part::Outbox, "", Condition::Attention, "read-only", message)
+        }));
         let name = &config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
         let durable = durable.ok();

@@ -17,6 +17,7 @@ pub(crate) mod login;
 pub(crate) mod options;
 pub(crate) mod pinned;
 mod pooled;
+pub(crate) mod primary;
 pub(crate) mod queries;
 pub(crate) mod reopening;
 pub(crate) mod repeated;

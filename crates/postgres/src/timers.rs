@@ -23,7 +23,9 @@ pub use self::plan::Plan;
 pub use self::statement::MoveStatement;
 use crate::connect::control::{Control, SharedControl, flag, optional, parsed};
 use crate::connect::options::ConnectOptions;
+use crate::connect::primary;
 use crate::connect::reopening::{Reopening, Turn};
+use crate::error::TIMERS;
 use crate::options::TableName;
 
 /// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
@@ -150,9 +152,14 @@ impl Timers {
     /// Moves due timers into the outbox, in one short transaction.
     pub async fn move_due(&self, statement: &MoveStatement) -> Result<Batch, Fault> {
         let sql = format!("{} {}", floor::statement(self.floor().at(Instant::now())), statement.sql);
+        let control = self.turn().await?;
+        // It may be a former primary. The new one has the same timers, which would then fire twice.
+        if control.is_read_only().await? {
+            control.keep();
+            return Err(primary::read_only(TIMERS, &self.options.connect));
+        }
         // The server limits the statements, but the commit may wait for a standby for any time. If the client gave up
         // and tried again, each try would leave one more waiting session behind.
-        let control = self.turn().await?;
         let rows = control.rows_within("move due timers", &sql, Duration::MAX).await?;
         control.keep();
         let row = rows.first().ok_or_else(|| crate::error::protocol("it sent no count of moved timers"))?;

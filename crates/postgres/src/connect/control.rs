@@ -1,11 +1,13 @@
 //! The control connection: a session for SQL beside the replication stream.
 
 use std::borrow::Cow;
+use std::future::{pending, poll_fn};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -19,6 +21,7 @@ use crate::connect::fence::INCARNATION;
 use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
+use crate::connect::primary::{self, Access, IS_READ_ONLY, Primary, READ_ONLY_BY};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::session_cache::SessionCache;
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
@@ -67,7 +70,9 @@ pub(crate) struct Control {
     cache: Mutex<Option<Box<SessionCache>>>,
     /// The names that [`is_first_use`](Self::is_first_use) has seen.
     uses: Mutex<Vec<&'static str>>,
-    _connection: JoinSet<()>,
+    /// `None` on a standby, and if a setting of the role or the database hides whether the server is read-only.
+    pub(super) primary: Option<Primary>,
+    connection: JoinSet<()>,
 }
 
 /// The control connection that the source and the checkpoint store share, so that a relay has only one.
@@ -126,11 +131,12 @@ impl SharedControl {
 }
 
 impl Control {
-    /// Connects to the first address that answers and is the wanted kind of server.
+    /// Connects to the first address that answers and is the wanted kind of server. A read-only primary is taken only
+    /// if no later address has a writable one.
     pub(crate) fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let wanted = options.target;
-            let mut last = None;
+            let (mut last, mut read_only) = (None, None);
             for endpoint in options.endpoints() {
                 let addresses = match resolve(options, endpoint).await {
                     Ok(addresses) => addresses,
@@ -147,8 +153,18 @@ impl Control {
                         Ok(control) if wanted == TargetSessionAttrs::ReadOnly && !control.standby => {
                             ("primary", "standby")
                         }
+                        // For some time after a switchover, a name may lead to either server.
+                        Ok(control) if control.primary.as_ref().is_some_and(Primary::is_replaced) => {
+                            last = Some(primary::replaced());
+                            continue;
+                        }
+                        Ok(control) if control.primary.as_ref().is_some_and(Primary::is_read_only) => {
+                            read_only.get_or_insert(control);
+                            continue;
+                        }
+                        Ok(control) if read_only.is_some() && control.primary.is_none() => continue,
                         Ok(control) => return Ok(control),
-                        Err(fault) if fault.action == Action::Retry => {
+                        Err(fault) if fault.action == Action::Retry || read_only.is_some() => {
                             last = Some(fault);
                             continue;
                         }
@@ -158,7 +174,8 @@ impl Control {
                     last = Some(Fault::new(UNREACHABLE, what));
                 }
             }
-            Err(last.unwrap_or_else(|| Fault::new(UNREACHABLE, "the connection options name no host")))
+            read_only
+                .ok_or_else(|| last.unwrap_or_else(|| Fault::new(UNREACHABLE, "the connection options name no host")))
         })
     }
 
@@ -191,11 +208,25 @@ impl Control {
         };
         let context = format!("connect to {endpoint}");
         let endpoint = endpoint.at(stream.address());
-        let (client, connection) = timeout(HANDSHAKE_TIMEOUT, config.connect_raw(stream, Established))
+        let (client, mut connection) = timeout(HANDSHAKE_TIMEOUT, config.connect_raw(stream, Established))
             .await
             .map_err(|_| error::timed_out(&context, HANDSHAKE_TIMEOUT))?
             .map_err(|error| hint_connect(from_login(&context, &login, error), options.dbname(), &login.user))?;
         let mut task = JoinSet::new();
+        // The server reports a new default to a session that does not override it. The others ask, in `repeated`.
+        let without_override = Arc::new(OnceLock::<Primary>::new());
+        let reported_to = Arc::clone(&without_override);
+        let connection = poll_fn(move |context| {
+            let was_on = connection.parameter(primary::SETTING) == Some("on");
+            let polled = connection.poll_unpin(context);
+            if !was_on
+                && connection.parameter(primary::SETTING) == Some("on")
+                && let Some(primary) = reported_to.get()
+            {
+                primary.note_read_only();
+            }
+            polled
+        });
         task.spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(error = %error, "control connection ended");
@@ -215,9 +246,20 @@ impl Control {
             local: None,
             cache: Mutex::default(),
             uses: Mutex::default(),
-            _connection: task,
+            primary: None,
+            connection: task,
         };
         control.prepare_session(options).await?;
+        if let Some(primary) = control.primary.clone() {
+            // Only a caller that names this very server gets such a session. It must not trip the fence.
+            if primary.is_replaced() {
+                return if options.fence.is_some() { Err(primary::replaced()) } else { Ok(control) };
+            }
+            if control.local.is_some() {
+                without_override.get_or_init(|| primary.clone());
+            }
+            control.follow(primary, options);
+        }
         if let Some(fence) = &options.fence {
             fence.admit(
                 text(&control.row("identify the database", INCARNATION).await?, "incarnation"),
@@ -230,14 +272,48 @@ impl Control {
         Ok(control)
     }
 
+    /// Looks for a writable server while this one is read-only, and closes the connection when there is one.
+    fn follow(&mut self, primary: Primary, options: &ConnectOptions) {
+        let (mut connection, mut options) = (std::mem::take(&mut self.connection), options.clone());
+        // A search must not start the parts again, and the common connection must not keep itself alive.
+        (options.fence, options.common) = (None, None);
+        self.connection.spawn(async move {
+            let log_in = || async { drop(Self::connect(&options).await) };
+            tokio::select! {
+                biased;
+                _ = connection.join_next() => {}
+                () = primary.replaced() => {}
+                () = primary.search(&options, log_in) => {}
+            }
+        });
+    }
+
+    /// Waits until a writable server has replaced the read-only one of this session. Cancel safe.
+    pub(crate) fn replaced(&self) -> impl Future<Output = Fault> + use<> {
+        let primary = self.primary.clone();
+        async move {
+            let Some(primary) = primary else { return pending().await };
+            primary.replaced().await;
+            primary::replaced()
+        }
+    }
+
+    /// Asks whether the whole server is read-only by default.
+    pub(crate) async fn is_read_only(&self) -> Result<bool, Fault> {
+        Ok(self.primary.is_some() && self.holds("ask whether the server is read-only", "", IS_READ_ONLY).await?)
+    }
+
     async fn prepare_session(&mut self, options: &ConnectOptions) -> Result<(), Fault> {
-        let sql = if options.pooled { pooled::FIRST_QUERY.to_owned() } else { first_query() };
+        let sql = if options.pooled { format!("{}, {READ_ONLY_BY}", pooled::FIRST_QUERY) } else { first_query() };
         let row = self.row("read the server's version", &sql).await?;
         self.version = text(&row, "num").parse().unwrap_or_default();
         // Distributions add their own text after the number.
         self.version_text = text(&row, "version").split_whitespace().next().unwrap_or_default().to_owned();
         self.standby = flag(&row, "standby");
         self.started = text(&row, "started").to_owned();
+        if !self.standby && options.target != TargetSessionAttrs::ReadOnly {
+            self.primary = Primary::at_login(options, &self.started, Access::parse(text(&row, "read_only_by")));
+        }
         if flag(&row, "is_ascii") {
             self.encoding = "SQL_ASCII";
         }
@@ -347,7 +423,7 @@ impl Control {
 
     /// Returns the client, whose end then ends the connection.
     pub(crate) fn into_client(self) -> Client {
-        let Self { client, _connection: mut connection, .. } = self;
+        let Self { client, mut connection, .. } = self;
         connection.detach_all();
         client
     }

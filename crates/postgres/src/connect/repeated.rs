@@ -13,6 +13,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 
 use crate::connect::control::{ANSWER_TIMEOUT, Control, parsed};
+use crate::connect::primary::IS_READ_ONLY;
 use crate::connect::server_error::ServerError;
 
 /// The SQLSTATE of a prepared statement that the session does not have.
@@ -67,7 +68,35 @@ impl Control {
 
     /// Returns whether a condition is true. A result without columns has the fewest bytes.
     pub(crate) async fn holds(&self, context: &str, settings: &str, condition: &str) -> Result<bool, Fault> {
-        Ok(!self.repeated(context, settings, &[&format!("SELECT WHERE {condition}")]).await?.is_empty())
+        Ok(self.watch(context, settings, &format!("SELECT WHERE {condition}"), "").await?.is_some())
+    }
+
+    /// Repeats a query with one column and at most one row.
+    pub(crate) async fn repeated_row(&self, context: &str, query: &str) -> Result<Option<SimpleQueryRow>, Fault> {
+        self.watch(context, "", query, "NULL").await
+    }
+
+    /// Repeats a query with at most one row. `nulls` has a NULL for each of its columns.
+    ///
+    /// Each idle part has such a query, so it also finds out that the server has become read-only: that one sends two
+    /// more rows. In a prepared statement, this costs no traffic while the server is writable.
+    async fn watch(
+        &self,
+        context: &str,
+        settings: &str,
+        query: &str,
+        nulls: &str,
+    ) -> Result<Option<SimpleQueryRow>, Fault> {
+        let Some(primary) = self.primary.as_ref().filter(|_| self.cache().is_some()) else {
+            return Ok(self.repeated(context, settings, &[query]).await?.pop());
+        };
+        let query = format!("{query} UNION ALL SELECT {nulls} FROM generate_series(1, 2) WHERE {IS_READ_ONLY}");
+        let mut rows = self.repeated(context, settings, &[&query]).await?;
+        if let Some(of_query) = rows.len().checked_sub(2) {
+            primary.note_read_only();
+            rows.truncate(of_query);
+        }
+        Ok(rows.pop())
     }
 
     /// Runs a query without side effects whose result seldom changes. The server computes it each time, so it is never

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::connect::primary::READ_ONLY_BY;
 use crate::sql::quote_ident;
 
 /// The server's limit for one statement. Queries of the catalogue take milliseconds.
@@ -20,9 +21,6 @@ pub(crate) const PINNED: &[(&str, &str)] = &[
     ("quote_all_identifiers", "off"),
     // How the server parses statements.
     ("standard_conforming_strings", "on"),
-    // Hosting services set this when the disk is nearly full. But if the checkpoint cannot be stored, the server keeps
-    // even more WAL.
-    ("default_transaction_read_only", "off"),
     // Stricter levels fail on a standby, and if another session writes the same row.
     ("default_transaction_isolation", "read committed"),
     // If a policy would hide rows, the query fails. Hidden rows would not be published.
@@ -34,7 +32,15 @@ pub(crate) const PINNED: &[(&str, &str)] = &[
 ];
 
 /// Settings of a replication session. Decoding has no time limit on the server, since the client has its own limits.
-pub(crate) const OF_STREAM: &[(&str, &str)] = &[("statement_timeout", "0"), ("lock_timeout", "0")];
+pub(crate) const OF_STREAM: &[(&str, &str)] =
+    &[("statement_timeout", "0"), ("lock_timeout", "0"), ("default_transaction_read_only", "off")];
+
+/// Lets a session for SQL write, after it has read its default. Hosting services make a server read-only when its disk
+/// is nearly full. But if the checkpoint cannot be stored, the server keeps even more WAL.
+///
+/// If a pooler has dropped the [`PINNED`] settings, other clients may get this session, so it stays as it is.
+const ALLOW_WRITES: &str = "CASE WHEN pg_catalog.current_setting('row_security') = 'off' \
+    THEN pg_catalog.set_config('default_transaction_read_only', 'off', false) END";
 
 /// Settings that exist since a version. The login fails if a setting is unknown.
 const SINCE: &[(u32, &str)] = &[(14, "idle_session_timeout"), (17, "transaction_timeout")];
@@ -73,6 +79,7 @@ pub(crate) fn first_query() -> String {
          extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, \
          pg_catalog.getdatabaseencoding() = 'SQL_ASCII' AS is_ascii, \
          pg_catalog.pg_is_in_recovery() AS standby, EXISTS (SELECT FROM pg_catalog.pg_policy) AS policies, {}, \
+         {READ_ONLY_BY}, {ALLOW_WRITES}, \
          CASE WHEN 'pg_catalog' = ANY (pg_catalog.current_schemas(false)) THEN pg_catalog.set_config('search_path', \
            (SELECT coalesce(pg_catalog.string_agg(pg_catalog.quote_ident(s), ', '), '') \
              FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog'), false) END",

@@ -192,6 +192,7 @@ impl ReplicationSource {
         let (proof, proof_receiver) = channel::channel(Proof { proven, stopping: false, is_decoding: false });
         let (horizon_sender, horizon) = channel::channel(None);
         let (end_sender, end) = mpsc::channel(1);
+        let replaced = control.replaced();
         let watcher = Watcher {
             options: self.options.clone(),
             control: Some(control),
@@ -201,16 +202,24 @@ impl ReplicationSource {
             state: self.state.clone(),
             wal_ends: self.wal_ends.clone(),
             horizon: horizon_sender,
-            end: end_sender,
+            end: end_sender.clone(),
             ends: VecDeque::new(),
             unchanged_at: None,
             slot_monitor: SlotMonitor::new(self.options.heartbeat, Instant::now()),
             logged: FailureLog::default(),
         };
+        let watching = async move {
+            tokio::select! {
+                biased;
+                // The replication connection would stay with the former primary.
+                fault = replaced => drop(end_sender.try_send(fault)),
+                () = watcher.run() => {}
+            }
+        };
         let start_options =
             SessionStart { start, reported: self.reported, read_budget: self.options.read_budget, limits };
         Session::start(wire, start_options, self.relations.clone(), proof_receiver)
-            .watched(watcher.run(), WatcherReports { horizon, end })
+            .watched(watching, WatcherReports { horizon, end })
     }
 }
 

@@ -6,6 +6,7 @@ use waljet_fault::{Check, Fault, command, shell_option};
 use super::statement::{Column, MoveStatement};
 use super::{TimerOptions, Timers, table};
 use crate::connect::control::{flag, optional, text};
+use crate::connect::primary;
 use crate::error::{PRIVILEGE, TIMERS};
 use crate::options::TableName;
 use crate::setup::grant::{lacking, mover_grants};
@@ -40,6 +41,7 @@ impl Timers {
         }
         let control = self.turn().await?;
         let (state, is_standby) = (install::state(&control, waljet_schema::TIMERS).await?, control.standby);
+        let is_read_only = self.options.connect.read_only_server().is_some() && control.is_read_only().await?;
         control.keep();
         if let Some(refusal) = state.refusal() {
             return Ok(Plan::Blocked(refusal));
@@ -50,6 +52,9 @@ impl Timers {
         if is_standby {
             let what = "timers cannot be moved on a standby".to_owned();
             return blocked(what, "if you use timers, connect the relay to the primary");
+        }
+        if is_read_only {
+            return Ok(Plan::Blocked(primary::read_only(TIMERS, &self.options.connect)));
         }
         let found = self.columns(outbox).await?;
         if found.is_empty() {

@@ -1,0 +1,160 @@
+"""A server becomes read-only by default and stays up, as at a blue/green switchover or with a full disk."""
+
+import contextlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from rig.process import Process, free_port, wait_for
+from rig.proxy import Proxy
+from rig.serve import WORKER, Installation, installed
+from rig.servers import Nats, Postgres, program
+
+pytestmark = [pytest.mark.independent, pytest.mark.slow]
+
+READ_ONLY = "is read-only (default_transaction_read_only = on)"
+SESSIONS = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'waljet%'"
+FIRED = "outbox WHERE event_type = 'due'"
+
+
+def as_superuser(server: Postgres, statement: str) -> list[tuple[Any, ...]]:
+    options = "-c default_transaction_read_only=off"
+    with psycopg.connect(server.url(database="shop"), autocommit=True, options=options) as connection:
+        cursor = connection.execute(statement.encode())
+        return cursor.fetchall() if cursor.description else []
+
+
+def set_read_only(server: Postgres, value: str) -> None:
+    as_superuser(server, f"ALTER SYSTEM SET default_transaction_read_only = {value}")
+    as_superuser(server, "SELECT pg_reload_conf()")
+
+    def has_reloaded() -> bool:
+        with psycopg.connect(server.url()) as connection:
+            return connection.info.parameter_status("default_transaction_read_only") == value
+
+    wait_for("the new setting", has_reloaded)
+
+
+@contextlib.contextmanager
+def running(shop: Installation, form: str, source: str) -> Iterator[list[Process]]:
+    """Gives the processes of waljet, the relay's first. With `run`, each part has its own."""
+    with contextlib.ExitStack() as cleanup:
+        if form != "serve":
+            nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+            cleanup.callback(nats.kill)
+            shop.variables["NATS_URL"] = nats.url
+        if form != "run":
+            yield [shop.lead()]
+            return
+
+        def start(name: str, *command: str | Path) -> Process:
+            process = Process(shop.folder / name, command, variables=shop.variables)
+            cleanup.callback(process.kill)
+            return process
+
+        shop.variables |= {"WALJET_POSTGRES__SOURCE": source, "WALJET_POSTGRES__ON_GAP": "catch-up"}
+        for part in "ADMIN", "DISPATCH", "DELIVER":
+            shop.variables[f"WALJET_{part}__LISTEN"] = f"127.0.0.1:{free_port()}"
+        shop.waljet("init", "--with", "dispatch,deliver")
+        start("worker", *WORKER)
+        yield [start(verb, program("WALJET_PROGRAM"), verb) for verb in ("run", "dispatch", "deliver")]
+
+
+def long(*values: str) -> Any:
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+@pytest.mark.parametrize(
+    ("form", "source", "variant"),
+    [
+        ("serve", "wal", "sessions end"),
+        ("run", "poll", "sessions stay"),
+        long("serve", "wal", "sessions stay"),
+        long("serve", "poll", "two hosts"),
+        long("serve with NATS", "wal", "sessions stay"),
+        long("serve with NATS", "poll", "sessions end"),
+        long("run", "wal", "two hosts"),
+        long("run", "wal", "no timers"),
+        long("run", "poll", "no timers"),
+    ],
+)
+def test_all_parts_leave_a_read_only_server_for_a_writable_one(form: str, source: str, variant: str) -> None:
+    with installed(has_slot=source == "wal") as shop, contextlib.ExitStack() as cleanup:
+        blue, level = shop.postgres, f"wal_level={shop.sql('SHOW wal_level')[0][0]}"
+        green = Postgres(shop.folder, blue.binaries, level, primary=blue.url())
+        cleanup.callback(green.crash)
+        name = cleanup.enter_context(contextlib.closing(Proxy(blue.port)))
+        second = f",127.0.0.1:{green.port}" if variant == "two hosts" else ""
+        shop.variables["DATABASE_URL"] = f"postgresql://shop@127.0.0.1:{name.port}{second}/shop"
+        shop.variables["WALJET_OUTBOX__TIMERS"] = json.dumps(variant != "no timers")
+        processes = cleanup.enter_context(running(shop, form, source))
+        shop.add_target()
+        shop.place(10)
+        shop.check_effects()
+        shop.check_webhooks()
+        shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 10", 1)
+
+        set_read_only(blue, "on")
+        if variant == "sessions end":
+            name.cut()
+        wait_for("the warnings", lambda: all(READ_ONLY in process.log.read_text() for process in processes))
+        [(end,)] = as_superuser(blue, "SELECT pg_current_wal_flush_lsn()::text")
+        wait_for("the standby", lambda: as_superuser(green, f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{end}'"))
+        if variant == "sessions stay":
+            # The name changes too early, and leads to a standby.
+            name.target, accepted = green.port, name.accepted
+            wait_for("further logins", lambda: name.accepted >= accepted + 2 * len(processes))
+            assert as_superuser(blue, SESSIONS)
+        as_superuser(green, "SELECT pg_promote()")
+        if not second:
+            name.target = green.port
+
+        shop.variables["DATABASE_URL"] = green.url("shop", "shop")
+        shop.place(10)
+        shop.check_effects()
+        shop.check_webhooks()
+        wait_for("the end of the old sessions", lambda: not as_superuser(blue, SESSIONS))
+        if variant != "no timers":
+            shop.sql("SELECT waljet.schedule('reminder.due', '1', now())")
+            shop.wait_for_rows(FIRED, 1)
+
+
+@pytest.mark.parametrize(("form", "source"), [("serve", "wal"), long("serve", "poll"), long("run", "poll")])
+def test_with_a_full_disk_the_relay_continues_and_timers_wait(form: str, source: str) -> None:
+    with installed(has_slot=source == "wal") as shop:
+        shop.variables |= {
+            "WALJET_RETENTION__MODE": "delete",
+            "WALJET_RETENTION__KEEP": "2s",
+            "WALJET_RETENTION__INTERVAL": "500ms",
+        }
+        with running(shop, form, source) as [relay, *_]:
+            shop.sql("SELECT waljet.schedule('reminder.due', '1', now())")
+            shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 1", 1)
+            set_read_only(shop.postgres, "on")
+            as_superuser(
+                shop.postgres,
+                """SELECT waljet.schedule('reminder.due', '2', now());
+                INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('note', '1', 'made')""",
+            )
+            shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence >= 2", 1)
+            relay.wait_until("to clean up", lambda: shop.count("outbox") == 0)
+            assert shop.count("waljet.timer") == 1
+            wait_for("the problem", lambda: "outbox: the server at" in shop.waljet("status"))
+
+            set_read_only(shop.postgres, "off")
+            shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 3", 1)
+            assert READ_ONLY not in shop.waljet("status")
+
+
+@pytest.mark.parametrize(("source", "owner"), [("wal", "ROLE"), long("poll", "DATABASE")])
+def test_a_setting_of_the_role_or_the_database_stops_no_timer(source: str, owner: str) -> None:
+    with installed(has_slot=source == "wal") as shop:
+        as_superuser(shop.postgres, f"ALTER {owner} shop SET default_transaction_read_only = on")
+        serve = shop.serve([])
+        serve.wait_until("to lead", serve.leads)
+        as_superuser(shop.postgres, "SELECT waljet.schedule('reminder.due', '1', now())")
+        shop.wait_for_rows(FIRED, 1)
+        assert READ_ONLY not in serve.log.read_text()

@@ -1,0 +1,161 @@
+//! Follows the primary when a former one stays up, as after a blue/green switchover.
+//!
+//! A server whose default for transactions is read-only may be a former primary, or have a full disk. So its sessions
+//! continue, and one of them keeps opening new connections. When one of those reaches another server that is writable,
+//! all sessions with the read-only one end, and each part connects again as it does after a failover.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use waljet_fault::{Code, Fault};
+
+use crate::connect::options::ConnectOptions;
+use crate::error::UNAVAILABLE;
+
+/// The setting that makes a server read-only.
+pub(super) const SETTING: &str = "default_transaction_read_only";
+
+/// The column of a session's first query for [`Access::parse`]. Reading `pg_settings` is slow, hence the condition.
+pub(super) const READ_ONLY_BY: &str = "CASE WHEN pg_catalog.current_setting('default_transaction_read_only') = 'on' \
+    THEN (SELECT source FROM pg_catalog.pg_settings WHERE name = 'default_transaction_read_only') END AS read_only_by";
+
+/// The condition that the default is read-only by now. A session that overrides the default sees it only by going
+/// back to it, which this does until the end of the transaction.
+pub(super) const IS_READ_ONLY: &str = "set_config('default_transaction_read_only', NULL, true) = 'on'";
+
+/// The pause between two logins that look for a writable server.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// By role, hosts and database. All parts of a process have to move together, also if each has read its own options.
+static ADDRESSES: Mutex<BTreeMap<String, Arc<Address>>> = Mutex::new(BTreeMap::new());
+
+/// What a new session has found as its default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Writable,
+    /// The whole server is read-only.
+    ReadOnly,
+    /// The role, the database or the URL is read-only by a setting of its own, which hides that of the server.
+    Hidden,
+}
+
+impl Access {
+    pub(super) fn parse(read_only_by: &str) -> Self {
+        match read_only_by {
+            "" => Self::Writable,
+            "configuration file" | "command line" => Self::ReadOnly,
+            _ => Self::Hidden,
+        }
+    }
+}
+
+/// What is known about the servers behind one URL.
+#[derive(Debug, Default)]
+struct Address {
+    /// The read-only ones, by the time of their start.
+    servers: watch::Sender<BTreeMap<String, Standing>>,
+    /// Is held by the session that looks for a writable server.
+    search: tokio::sync::Mutex<()>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    /// No other server has been seen to accept writes.
+    InUse,
+    Replaced,
+}
+
+/// The server of a session, unless it is a standby.
+#[derive(Clone, Debug)]
+pub(super) struct Primary {
+    address: Arc<Address>,
+    started: String,
+}
+
+impl Primary {
+    /// Takes note of a login. Returns `None` if the session cannot see whether its server becomes read-only.
+    pub(super) fn at_login(options: &ConnectOptions, started: &str, access: Access) -> Option<Self> {
+        let primary = Self { address: options.address(), started: started.to_owned() };
+        match access {
+            Access::ReadOnly => primary.note_read_only(),
+            Access::Writable => primary.address.servers.send_modify(|servers| {
+                servers.remove(started);
+                servers.values_mut().for_each(|standing| *standing = Standing::Replaced);
+            }),
+            Access::Hidden => primary.address.servers.send_modify(|servers| _ = servers.remove(started)),
+        }
+        (access != Access::Hidden).then_some(primary)
+    }
+
+    pub(super) fn note_read_only(&self) {
+        self.address.servers.send_modify(|servers| _ = servers.entry(self.started.clone()).or_insert(Standing::InUse));
+    }
+
+    pub(super) fn is_read_only(&self) -> bool {
+        self.address.servers.borrow().contains_key(&self.started)
+    }
+
+    pub(super) fn is_replaced(&self) -> bool {
+        self.address.servers.borrow().get(&self.started) == Some(&Standing::Replaced)
+    }
+
+    /// Waits until a writable server has replaced this one. Cancel safe.
+    pub(super) async fn replaced(&self) {
+        self.until(Standing::Replaced).await;
+    }
+
+    /// Calls `log_in` again and again while the server is read-only, unless another session does so. It never ends.
+    pub(super) async fn search<F: Future<Output = ()>>(&self, options: &ConnectOptions, log_in: impl Fn() -> F) {
+        loop {
+            self.until(Standing::InUse).await;
+            let _turn = self.address.search.lock().await;
+            // Most commands have ended by then, and so log nothing.
+            sleep(LOOK).await;
+            if let Some(fault) = options.read_only_server() {
+                tracing::warn!(hint = fault.hint, "{}", fault.message);
+            }
+            while self.is_read_only() {
+                log_in().await;
+                sleep(LOOK).await;
+            }
+        }
+    }
+
+    async fn until(&self, standing: Standing) {
+        let mut servers = self.address.servers.subscribe();
+        // This cannot fail, because `self` has the sender.
+        let _ = servers.wait_for(|servers| servers.get(&self.started) == Some(&standing)).await;
+    }
+}
+
+impl ConnectOptions {
+    /// Reports that the sessions of this process have found their server read-only. It answers from memory.
+    #[must_use]
+    pub fn read_only_server(&self) -> Option<Fault> {
+        let address = self.address();
+        let is_in_use = address.servers.borrow().values().any(|standing| *standing == Standing::InUse);
+        is_in_use.then(|| read_only(UNAVAILABLE, self))
+    }
+
+    fn address(&self) -> Arc<Address> {
+        Arc::clone(ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner).entry(self.describe()).or_default())
+    }
+}
+
+/// Describes a read-only server.
+pub(crate) fn read_only(code: Code, options: &ConnectOptions) -> Fault {
+    let what =
+        format!("the server at {} is read-only ({SETTING} = on), so timers and workers wait", options.addresses());
+    Fault::new(code, what).hint(
+        "if it is a former primary, let its name lead to the new one, and waljet follows; if its disk is full, make \
+         room, and turn that setting off",
+    )
+}
+
+/// Returns the fault of a connection to a server that was replaced.
+pub(super) fn replaced() -> Fault {
+    Fault::new(UNAVAILABLE, "the server is read-only, and another one has become the primary")
+}
