@@ -25,7 +25,7 @@ WITH_CLAIM = [f"BEGIN; {CLAIM}", EFFECT, "CLOSE waljet_guard; COMMIT"]
 IN_RUST = [
     f"BEGIN; SET default_transaction_read_only = on; COMMIT AND CHAIN; {CLAIM}",
     EFFECT,
-    "CLOSE waljet_guard; SET default_transaction_read_only = off;",
+    "CLOSE waljet_guard; RESET default_transaction_read_only;",
     "COMMIT",
 ]
 LIBRARIES = {"psycopg": WITH_CLAIM, "pg": WITH_CLAIM, "go-pgx": WITH_CLAIM, "sqlx": IN_RUST}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::StreamExt;
 use serde_json::{Value, json};
-use sqlx::postgres::PgPoolOptions;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::time::timeout;
 use tokio_postgres::NoTls;
 use waljet_consumer::error::SETTINGS;
@@ -68,4 +68,39 @@ async fn a_worker_with_max_silence_returns_the_tasks_of_a_dispatcher_that_ignore
             return Ok(());
         }
     }
+}
+
+/// Otherwise the service would go on writing to a former primary, through the connections that a worker has used.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_overrides_the_read_only_default_of_its_pool_only_if_the_service_does() -> Result<()> {
+    const SOURCE: &str =
+        "SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only' AND setting = 'off'";
+    for source in ["default", "session"] {
+        let shop = Shop::open(newest().await?).await?;
+        let mut options: PgConnectOptions = url(&shop.rig, "billing").parse()?;
+        if source == "session" {
+            options = options.options([("default_transaction_read_only", "on")]);
+        }
+        let prepare = if source == "session" { "SET default_transaction_read_only = off" } else { "SELECT" };
+        let pool = PgPoolOptions::new()
+            .max_connections(1)
+            .after_connect(move |connection, _| {
+                Box::pin(async move { sqlx::query(prepare).execute(connection).await.map(drop) })
+            })
+            .connect_with(options)
+            .await?;
+        let worker = connect(shop.rig.nats.url(), pool.clone()).await?.named("billing").worker_for("order.*");
+        let working = worker.lanes(1).run(async |_, _| anyhow::Ok(()));
+        let steps = async {
+            shop.publish("created", "generate_series(1, 2)", 1).await?;
+            shop.until("EXISTS (SELECT FROM waljet.consumer_position WHERE done_to = 2)").await?;
+            assert_eq!(sqlx::query_scalar::<_, String>(SOURCE).fetch_one(&pool).await?, source);
+            anyhow::Ok(())
+        };
+        tokio::select! {
+            ended = Box::pin(working) => bail!("the worker ended: {ended:?}"),
+            checked = Box::pin(steps) => checked?,
+        }
+    }
+    Ok(())
 }

@@ -15,14 +15,18 @@ pub(super) const REFUSE_COMMIT: &str =
     "DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit'); ";
 
 /// The settings with which the session was opened. A pooler opens its sessions by itself, and applies the settings of a
-/// client with `SET`, so that they have another source.
-const STARTUP_SETTINGS: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE source = 'client'";
+/// client with `SET`, so that they have another source. The query also finds a read-only default that the service
+/// has overridden.
+const STARTUP_SETTINGS: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE source = 'client' \
+    OR name = 'default_transaction_read_only' AND source = 'session' AND setting = 'off' AND reset_val = 'on'";
 
 /// Which parts of the guard are used. Its methods return statements, each followed by a semicolon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Guard {
-    /// Both.
+    /// Both. Afterwards the session follows the server's default again, so that it cannot write to a former primary.
     Session,
+    /// Both, for a service that has overridden a read-only default in its sessions.
+    WritableSession,
     /// Only the cursor. After a handler's `ROLLBACK`, a pooler would give the read-only session to another client.
     #[default]
     Transaction,
@@ -41,14 +45,19 @@ impl Guard {
         let is_ours = |(name, value): &(String, String)| {
             name == "extra_float_digits" || (name == "application_name" && Some(value.as_str()) == own_name)
         };
-        if settings.iter().any(is_ours) { Self::Session } else { Self::Transaction }
+        let is_overridden = settings.iter().any(|(name, _)| name == "default_transaction_read_only");
+        match settings.iter().any(is_ours) {
+            true if is_overridden => Self::WritableSession,
+            true => Self::Session,
+            false => Self::Transaction,
+        }
     }
 
     /// Returns what stands between `BEGIN` and the claim.
     pub(super) fn before_claim(self) -> &'static str {
         match self {
             // The setting has to be committed to outlast a rollback. The chained transaction can still write.
-            Self::Session => "SET default_transaction_read_only = on; COMMIT AND CHAIN; ",
+            Self::Session | Self::WritableSession => "SET default_transaction_read_only = on; COMMIT AND CHAIN; ",
             Self::Transaction => "",
         }
     }
@@ -65,7 +74,8 @@ impl Guard {
     /// success.
     pub(super) fn before_commit(self) -> &'static str {
         match self {
-            Self::Session => "CLOSE waljet_guard; SET default_transaction_read_only = off; ",
+            Self::Session => "CLOSE waljet_guard; RESET default_transaction_read_only; ",
+            Self::WritableSession => "CLOSE waljet_guard; SET default_transaction_read_only = off; ",
             Self::Transaction => "CLOSE waljet_guard; ",
         }
     }
@@ -73,7 +83,8 @@ impl Guard {
     /// Returns what makes the connection usable again after a transaction that was not committed.
     pub(super) fn after_rollback(self) -> &'static str {
         match self {
-            Self::Session => "SET default_transaction_read_only = off; ",
+            Self::Session => "RESET default_transaction_read_only; ",
+            Self::WritableSession => "SET default_transaction_read_only = off; ",
             Self::Transaction => "",
         }
     }
