@@ -1,15 +1,20 @@
 """The option `stream`, and consumers that are bound to a role. All adapters are tested at once."""
 
+import asyncio
 import contextlib
 import itertools
+import json
 import re
 from collections.abc import Iterator
 
+import nats
 import psycopg
 import pytest
-from rig.consumer import Event
+from nats.js.api import StreamSource
+from rig.consumer import Consumer, Event
 from rig.fleet import Member, started, working
-from rig.programs import Program
+from rig.process import wait_for
+from rig.programs import Program, registered
 from rig.service import ROLE, Service
 
 pytestmark = pytest.mark.slow
@@ -112,3 +117,57 @@ def test_a_claim_of_the_wrong_role_is_no_attempt(service: Service, able: list[Pr
             return set(member.consumer.calls().values()) == {1} == {one.attempt for one in member.consumer.effects()}
 
         assert fleet.failing(has_called_each_once) == []
+
+
+def test_a_consumer_of_merged_streams_is_warned_and_skips_nothing_after_a_refill(
+    service: Service, consumer: Consumer
+) -> None:
+    async def merge(*messages: tuple[str, Event, dict[str, str]]) -> None:
+        """Makes all streams anew, as after a loss, and stores these messages in this order."""
+        async with await nats.connect(service.nats.url) as client:
+            streams = client.jetstream()
+            for name in "ALL", "A", "B":
+                with contextlib.suppress(nats.js.errors.NotFoundError):
+                    await streams.delete_stream(name)
+            for name in "A", "B":
+                await streams.add_stream(name=name, subjects=[f"{name}.>"])
+            await streams.add_stream(name="ALL", sources=[StreamSource("A"), StreamSource("B")])
+            for count, (shard, event, more) in enumerate(messages, 1):
+                headers = {
+                    "Nats-Msg-Id": event.id,
+                    "Waljet-Position": f"1:1:0/{count}:0",
+                    "Aggregate-Type": consumer.name,
+                    "Aggregate-Id": event.aggregate_id,
+                    "Event-Type": event.event_type,
+                }
+                await streams.publish(f"{shard}.event", b"{}", headers=headers | more)
+                while (await streams.stream_info("ALL")).state.messages < count:
+                    await asyncio.sleep(0.05)
+
+    old, new, variables = Event("old"), Event("new"), {"WALJET_DISPATCH__STREAMS": "ALL"}
+    asyncio.run(merge(("B", old, {})))
+    dispatcher, _ = service.start("merging-dispatcher", "dispatch", **variables)
+    try:
+        consumer.start(registered()["psycopg"], kinds=["plain"], stream="ALL", start="first")
+        consumer.wait_for_effects(old)
+        assert "merges several sources" in dispatcher.log.read_text()
+        assert "merges several sources" in service.waljet("check", code=0, **variables)
+        moved = "SELECT done_to FROM waljet.consumer_position JOIN waljet.consumer ON id = consumer WHERE name = %s"
+        wait_for("the position", lambda: service.sql(moved, [consumer.name]) == [(1,)])
+        dispatcher.stop()
+
+        # One shard publishes again before the other one is refilled.
+        asyncio.run(
+            merge(
+                ("A", new, {}),
+                ("B", old, {"Waljet-First-Stored": "2020-01-01T00:00:00.000000Z"}),
+                ("B", Event("last"), {}),
+            )
+        )
+        dispatcher.start()
+        wait_for("the stored gap", lambda: "accept-gap" in service.waljet("status", code=0, **variables))
+        accepted = service.waljet("consumers", "accept-gap", consumer.name, "--yes", "--json", code=0, **variables)
+        assert json.loads(accepted)["repeated"] >= 1
+        consumer.wait_for_effects(new)
+    finally:
+        dispatcher.kill()

@@ -251,6 +251,15 @@ impl Service {
         }
         let broker = self.broker.for_reader(&self.replays);
         let seen = Box::pin(self.wait_for_evicted(&broker, takeover.position)).await?;
+        if broker.is_merged().await.unwrap_or(false) {
+            tracing::warn!(
+                target: LOG,
+                consumer = self.name,
+                stream = takeover.stream,
+                hint = "give each of the sources a consumer of its own, with the option stream",
+                "the stream merges several sources: if NATS loses messages, the consumer stops, and then repeats events"
+            );
+        }
         if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
             let id = gap_id(gap, takeover.position, seen.created);
             if !self.accepted.contains(&id) {

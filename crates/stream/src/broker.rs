@@ -6,6 +6,7 @@ mod removed;
 mod simulation;
 mod store;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -75,6 +76,8 @@ struct Config {
     metadata: Value,
     #[serde(default)]
     description: String,
+    sources: Option<Vec<Value>>,
+    subjects: Option<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -100,6 +103,18 @@ impl Info {
     /// Returns the sequence of the store's first message, or of its next one. A store that never had one says 0.
     fn first(&self) -> u64 {
         self.state.first_seq.max(1)
+    }
+
+    /// Returns whether the messages come from several streams, or from one and from publishers. A relay that refills
+    /// this very stream keeps its order.
+    fn is_merged(&self) -> bool {
+        let Config { sources, subjects, .. } = &self.config;
+        let origins: BTreeSet<_> = sources
+            .iter()
+            .flatten()
+            .map(|source| (source["name"].as_str(), source["external"]["api"].as_str()))
+            .collect();
+        self.note().is_none() && origins.len() + usize::from(subjects.iter().flatten().next().is_some()) > 1
     }
 
     fn note(&self) -> Option<RefillNote> {
@@ -469,7 +484,13 @@ impl Broker {
         Ok(Seen { first, removed, ..seen })
     }
 
-    /// Returns the position after which the messages are that were stored after this one.
+    /// Returns whether the stream merges several others. After a loss, NATS may copy their events in another order.
+    pub async fn is_merged(&self) -> Result<bool, Refused> {
+        self.info().await.map(|info| info.is_merged())
+    }
+
+    /// Returns the position after which the messages are that were stored after this one. In a merged stream, earlier
+    /// ones may be among them.
     pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
         // Not with a consumer that starts at a time: its replica may be behind, and an account may allow none.
         let info = self.refilled_info(StreamPosition::default()).await?;
@@ -477,7 +498,15 @@ impl Broker {
         let mut high = info.state.last_seq;
         while low.sequence < high {
             let middle = low.sequence + (high - low.sequence).div_ceil(2);
-            match self.position_from(middle).await? {
+            // A refilled message has the time of its origin. In a merged stream, it can follow new events of another
+            // origin, which a search by that time would skip.
+            let found = if info.is_merged() {
+                let message = self.first_of_all(middle, Part::Headers).await?;
+                message.filter(|message| !is_refilled(message)).map(|message| message.position)
+            } else {
+                self.position_from(middle).await?
+            };
+            match found {
                 Some(found) if found.stored_at <= position.stored_at => low = found,
                 _ => high = middle - 1,
             }

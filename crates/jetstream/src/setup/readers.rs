@@ -24,6 +24,12 @@ pub fn check_for_readers<'a>(
         if let Some((why, hint)) = skips_sequences(&info, stream) {
             checks.push(warning(format!("{why}: workers and webhooks take that for a gap, and stop"), hint));
         }
+        if info.config.sources.as_ref().and_then(Value::as_array).is_some_and(|sources| sources.len() > 1) {
+            let what = "merges several sources: if NATS loses messages, its consumers stop, and then repeat events";
+            let hint =
+                "name the sources in dispatch.streams, and give each a consumer of its own, with the option stream";
+            checks.push(warning(what.to_owned(), hint.to_owned()));
+        }
         let most = info.config.max_consumers;
         if (1..consumers).contains(&most) {
             let hint =

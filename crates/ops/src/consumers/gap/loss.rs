@@ -16,7 +16,7 @@ use waljet_pipeline::{DeadLetterState, IdDigest, Step};
 use waljet_postgres::{RowTime, ScanOptions, ScannedRow, TableScan};
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, checkpoint};
-use waljet_stream::{Event, Message};
+use waljet_stream::{Event, Message, Refused};
 
 use crate::consumers::given_up::Span;
 use crate::consumers::reading::{removed_after, stream_of};
@@ -142,7 +142,14 @@ impl<'a> Search<'a> {
         let gap = stream.gap(consumer.stream_created, consumer.stream_position()).await?;
         if matches!(gap, Some(Gap::Recreated | Gap::WentBack)) {
             let read_at = consumer.stored_at.unwrap_or_default();
-            let continues_after = stream.last_before(Timestamp(read_at.0 + 1)).await?;
+            let broker = streams.broker(&consumer.stream, consumer.subjects.clone()).await?;
+            let failed = |refused: Refused| refused.fault("find where the consumer continues");
+            // Only the owner's own search knows how far back it goes in such a stream.
+            let continues_after = if broker.is_merged().await.map_err(failed)? {
+                broker.position_at(consumer.stream_position()).await.map_err(failed)?.sequence
+            } else {
+                stream.last_before(Timestamp(read_at.0 + 1)).await?
+            };
             // The stream's end is no limit, since the relay may still be storing these events.
             let damage = Damage::WentBack { stored_again: position.saturating_sub(continues_after) };
             return Ok(Self { relay, consumer, streams, stream, damage, continues_after });
