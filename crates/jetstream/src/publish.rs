@@ -2,7 +2,7 @@
 
 mod ack;
 pub(crate) mod atomic;
-mod encode;
+pub(crate) mod encode;
 mod ending;
 mod explain;
 pub(crate) mod fast;

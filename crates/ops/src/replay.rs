@@ -6,6 +6,7 @@ use std::time::Instant;
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::command;
+use waljet_jetstream::Copier;
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::Survey;
 use waljet_postgres::error::REPLAY_WINDOW;
@@ -51,6 +52,8 @@ pub struct Plan {
     pub stream: String,
     /// Their subjects.
     pub subjects: String,
+    /// What NATS passes the copies on to.
+    pub copied_to: Vec<Copier>,
     /// The most events a second.
     pub rate: Option<NonZeroU32>,
     #[serde(flatten)]
@@ -87,7 +90,14 @@ pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'
     Box::pin(async move {
         let names_events = !request.ids.is_empty() || !request.aggregates.is_empty();
         let prepared = replay::prepare(relay, request, reporter).await?;
-        Ok(Replay { plan: Plan::of(&prepared), prepared, names_events })
+        let mut plan = Plan::of(&prepared);
+        // The built-in server loses all other streams at each start, and may be on another machine.
+        if plan.events > 0 && !relay.has_own_broker {
+            // A dry run from the table or the WAL also works without NATS.
+            let found = waljet_jetstream::copiers(&relay.nats, &plan.stream, &plan.subjects, None).await;
+            plan.copied_to = found.unwrap_or_else(|_| vec![Copier::Unknown]);
+        }
+        Ok(Replay { plan, prepared, names_events })
     })
 }
 
@@ -241,6 +251,7 @@ impl Plan {
             conflict: prepared.conflict.as_ref().map(|fault| fault.message.clone()),
             stream: stream.to_owned(),
             subjects: subjects.to_owned(),
+            copied_to: Vec::new(),
             rate: prepared.rate(),
             result: None,
         }

@@ -1,9 +1,9 @@
 //! `waljet check` says in advance what a refill could not do.
 
-use anyhow::{Result, ensure};
-use async_nats::jetstream::stream::{Config, Source};
+use anyhow::{Context, Result, ensure};
+use async_nats::jetstream::stream::{Config, Republish, Source};
 use waljet_integration::{
-    LIMIT, broker, edit_stream, follow_hint, found_warning, good, insert, newest, not_ready, run_cli, sql_on,
+    LIMIT, broker, edit_stream, follow_hint, found_warning, good, insert, newest, not_ready, remedy, run_cli, sql_on,
     until_true,
 };
 use waljet_testbed::STREAM;
@@ -99,5 +99,58 @@ async fn check_warns_of_a_message_that_no_longer_fits_and_a_refill_waits_for_the
     edit_stream(&rig.nats.url(), |config| config.max_message_size = -1).await?;
     until_journaled(&rig, 3).await?;
     assert_eq!(rig.stored().await?, 3);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_and_a_replay_name_all_that_get_the_copies() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    let (broker, all) = (broker(&rig).await?, Source { name: STREAM.into(), ..Source::default() });
+    let audit = Source { filter_subject: Some("audit.>".into()), ..all.clone() };
+    for (name, source) in [("BILLING", all.clone()), ("AUDIT", audit)] {
+        broker.create_stream(Config { name: name.into(), sources: Some(vec![source]), ..Config::default() }).await?;
+    }
+    broker.create_stream(Config { name: "BACKUP".into(), mirror: Some(all), ..Config::default() }).await?;
+    let live = Republish { source: "outbox.>".into(), destination: "live.>".into(), headers_only: false };
+    edit_stream(&rig.nats.url(), |config| config.republish = Some(live.clone())).await?;
+    insert(&rig, 1..=1).await?;
+    until_journaled(&rig, 1).await?;
+
+    let names_all = |out: &str| ["\"BILLING\"", "\"BACKUP\"", "\"live.>\""].iter().all(|name| out.contains(name));
+    let checked = good(&rig).await?;
+    ensure!(names_all(&checked), "{checked}");
+    for arguments in [&["replay", "--since", "1h"][..], &["replay", "--from-lsn", "0/0", "--yes"]] {
+        let out = run_cli(&rig, arguments).await?.out;
+        ensure!(names_all(&out) && !out.contains("AUDIT") && !out.contains("possibly"), "{out}");
+    }
+
+    rig.set("nats.domain", "elsewhere")?;
+    let without_nats = run_cli(&rig, &["replay", "--since", "1h", "--json"]).await?;
+    let plan: serde_json::Value = serde_json::from_str(&without_nats.out)?;
+    assert_eq!((without_nats.code, &plan["copied_to"]), (2, &serde_json::json!([{ "kind": "unknown" }])));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_warns_of_a_stream_without_room_for_a_refill_and_names_a_limit_that_has_it() -> Result<()> {
+    const WARNING: &str = "a refill adds headers";
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=50).await?;
+    until_journaled(&rig, 50).await?;
+    let bytes = i64::try_from(broker(&rig).await?.get_stream(STREAM).await?.cached_info().state.bytes)?;
+    edit_stream(&rig.nats.url(), |config| config.max_bytes = bytes + 1000).await?;
+    let hint = remedy(&rig, WARNING).await?;
+    let limit: i64 = hint.strip_prefix("nats stream edit OUTBOX --max-bytes=").context(hint.clone())?.parse()?;
+    edit_stream(&rig.nats.url(), |config| config.max_bytes = limit).await?;
+    ensure!(!good(&rig).await?.contains(WARNING));
+    until_true(
+        &rig,
+        &format!("SELECT stream_settings @> '{{\"max_bytes\": {{\"actual\": {limit}}}}}' FROM waljet.journal"),
+    )
+    .await?;
+    refill_new_stream(&mut rig, 50).await?;
+    assert_eq!(rig.stored().await?, 50);
     Ok(())
 }

@@ -1,15 +1,20 @@
 //! Checks the settings in NATS that make a refill fail, or repeat its events elsewhere.
 
 use futures_util::future::BoxFuture;
+use waljet_event::headers::FIRST_STORED;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, shell_word};
 
-use crate::connect::api::{Api, StreamConfig};
+use crate::connect::api::{Api, StreamConfig, StreamInfo};
 use crate::connect::client::{Connection, Reconnect};
 use crate::options::NatsOptions;
+use crate::publish::encode::EXPECTED_ROOM;
 use crate::setup::copiers::{self, Copier};
 
 const NAME: &str = "refill";
+
+/// How many bytes a refill can add to a message: the time of its first storage, and the sequence that it expects.
+const ADDED: u64 = (FIRST_STORED.len() + ": 2000-01-01T00:00:00.000000Z\r\n".len() + EXPECTED_ROOM) as u64;
 
 /// Returns a warning for each such setting of a stream, and of the streams that copy from it.
 pub fn check_for_refill<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
@@ -18,6 +23,7 @@ pub fn check_for_refill<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture
         let api = Api::new(&connection, nats, nats.connect_timeout);
         let info = api.state(stream).await?;
         let mut checks = Vec::from_iter(denied(&info.config, stream));
+        checks.extend(lacks_room(&info, stream));
         let copiers = copiers::find(&api, stream, ">", info.config.republish.as_ref()).await;
         checks.extend(copiers.iter().map(|copier| copied_again(copier, stream)));
         Ok(checks)
@@ -36,6 +42,18 @@ fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
          expired events"
     );
     let hint = format!("after a loss, let {Init} create the stream, which then gets {settings} only after the refill");
+    Some(Check::warning(NAME, what, hint))
+}
+
+fn lacks_room(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Option<Check> {
+    let needed = state.bytes + state.messages * ADDED;
+    let limit = u64::try_from(config.max_bytes).ok().filter(|limit| (1..needed).contains(limit))?;
+    let result = if config.discard == "new" { "stop before the newest events" } else { "push out the oldest events" };
+    let what = format!(
+        "stream {stream:?} takes {limit} bytes, but a refill adds headers and needs up to {needed}: it would {result}"
+    );
+    // The stream may grow until the command is run.
+    let hint = format!("nats stream edit {} --max-bytes={}", shell_word(stream), needed + needed / 4);
     Some(Check::warning(NAME, what, hint))
 }
 

@@ -149,6 +149,7 @@ fn text(plan: &Plan, run: &str) -> String {
     }
     rows.extend(plan.omissions().into_iter().map(|what| ("not included", what)));
     rows.push(("to", format!("stream {}, subjects {}", plan.stream, plan.subjects)));
+    rows.extend(plan.copied_to.iter().map(|copier| ("and to", copier.to_string())));
     rows.push(("rate", plan.rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} events a second"))));
     lines(rows)
 }
