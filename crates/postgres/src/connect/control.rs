@@ -21,7 +21,7 @@ use crate::connect::fence::INCARNATION;
 use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
-use crate::connect::primary::{self, Access, IS_READ_ONLY, Primary, READ_ONLY_BY};
+use crate::connect::primary::{self, Access, IS_READ_ONLY, Primary};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::session_cache::SessionCache;
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
@@ -304,7 +304,7 @@ impl Control {
     }
 
     async fn prepare_session(&mut self, options: &ConnectOptions) -> Result<(), Fault> {
-        let sql = if options.pooled { format!("{}, {READ_ONLY_BY}", pooled::FIRST_QUERY) } else { first_query() };
+        let sql = if options.pooled { pooled::first_query() } else { first_query() };
         let row = self.row("read the server's version", &sql).await?;
         self.version = text(&row, "num").parse().unwrap_or_default();
         // Distributions add their own text after the number.

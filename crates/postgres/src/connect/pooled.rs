@@ -5,11 +5,12 @@
 
 use std::fmt::Write as _;
 
+use crate::connect::primary::READ_ONLY_BY;
 use crate::connect::settings::{ALLOW_POLICIES, PINNED, STATEMENT_TIMEOUT};
 use crate::sql::quote_literal;
 
 /// The first query. It changes nothing. `path` is the search path without `pg_catalog`, which is then searched first.
-pub(crate) const FIRST_QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num') AS num, \
+const FIRST_QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num') AS num, \
     pg_catalog.current_setting('server_version') AS version, \
     extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, pg_catalog.pg_is_in_recovery() AS standby, \
     pg_catalog.getdatabaseencoding() = 'SQL_ASCII' AS is_ascii, \
@@ -22,6 +23,11 @@ const TRANSACTION_TIMEOUT: u32 = 170_000;
 
 /// The SQLSTATE `admin_shutdown`, with which a direct connection would have ended.
 pub(crate) const SERVER_REPLACED: &str = "57P01";
+
+/// Returns [`FIRST_QUERY`] with the source of a read-only default. The role's own time limit may be too short for that.
+pub(crate) fn first_query() -> String {
+    format!("SET LOCAL statement_timeout = {}; {FIRST_QUERY}, {READ_ONLY_BY}", STATEMENT_TIMEOUT.as_millis())
+}
 
 /// What each transaction begins with.
 #[derive(Debug)]
