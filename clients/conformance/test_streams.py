@@ -171,3 +171,11 @@ def test_a_consumer_of_merged_streams_is_warned_and_skips_nothing_after_a_refill
         consumer.wait_for_effects(new)
     finally:
         dispatcher.kill()
+
+
+def test_a_dry_run_without_jetstream_says_that_other_streams_may_get_its_copies(
+    service: Service, consumer: Consumer
+) -> None:
+    consumer.publish(event := Event("replayed"))
+    plan = service.waljet("replay", "--id", event.id, "--json", code=2, WALJET_NATS__DOMAIN="elsewhere")
+    assert json.loads(plan)["copied_to"] == [{"kind": "unknown"}]

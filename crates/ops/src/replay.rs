@@ -93,7 +93,7 @@ pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'
         let mut plan = Plan::of(&prepared);
         // The built-in server loses all other streams at each start, and may be on another machine.
         if plan.events > 0 && !relay.has_own_broker {
-            // A dry run from the table or the WAL also works without NATS.
+            // Some dry runs also work without NATS.
             let found = waljet_jetstream::copiers(&relay.nats, &plan.stream, &plan.subjects, None).await;
             plan.copied_to = found.unwrap_or_else(|_| vec![Copier::Unknown]);
         }

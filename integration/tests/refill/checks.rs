@@ -124,11 +124,6 @@ async fn check_and_a_replay_name_all_that_get_the_copies() -> Result<()> {
         let out = run_cli(&rig, arguments).await?.out;
         ensure!(names_all(&out) && !out.contains("AUDIT") && !out.contains("possibly"), "{out}");
     }
-
-    rig.set("nats.domain", "elsewhere")?;
-    let without_nats = run_cli(&rig, &["replay", "--since", "1h", "--json"]).await?;
-    let plan: serde_json::Value = serde_json::from_str(&without_nats.out)?;
-    assert_eq!((without_nats.code, &plan["copied_to"]), (2, &serde_json::json!([{ "kind": "unknown" }])));
     Ok(())
 }
 
