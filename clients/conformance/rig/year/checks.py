@@ -3,10 +3,12 @@
 import json
 import time
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import psycopg
 
 from ..process import PATIENCE
+from ..serve import Target
 from .shop import Shop
 
 # An event of a disputed order has to wait in the database. Any other one has to take effect.
@@ -15,9 +17,10 @@ UNFINISHED = """
     WHERE number <= coalesce(%s::bigint, number)
       AND NOT (is_disputed AND id::text IN (SELECT event_id FROM waljet.consumer_event))
     ORDER BY number"""
+WRONG = "SELECT finding FROM wrong WHERE has_event OR NOT %s"
 WAITING = """
     SELECT version, dead FROM waljet.consumer_event waiting LEFT JOIN event ON id::text = event_id
-    WHERE dead OR id IS NULL OR type = 'order.changed' AND aggregate IN (TABLE disputed)
+    WHERE dead OR id IS NULL AND NOT %s OR type = 'order.changed' AND aggregate IN (TABLE disputed)
       AND consumer = (SELECT id FROM waljet.consumer WHERE name = 'billing')
     ORDER BY waiting.number"""
 ORDERS = """
@@ -25,6 +28,16 @@ ORDERS = """
     WHERE type = 'order.changed' AND number <= coalesce(%s::bigint, number) ORDER BY aggregate, version"""
 KEPT = """
     SELECT 'row ' || id FROM outbox UNION ALL SELECT 'page up to ' || last_sequence FROM waljet.journal_page"""
+
+
+class Checked(Protocol):
+    """An installation with the shop's ledger and workers."""
+
+    target: Target
+    keeps_lost_commits: bool
+    """Whether its workers get events that the database has lost, as they do from a shared NATS server."""
+
+    def check_running(self) -> None: ...
 
 
 def has_recovered(shop: Shop) -> None:
@@ -36,7 +49,7 @@ def has_recovered(shop: Shop) -> None:
         shop.writers.is_paused = False
         shop.writers.commit(2)
         [(last,)] = connection.execute("SELECT max(number) FROM event")
-        _check_events(shop, connection, last)
+        check_events(shop, connection, last)
         shop.serve.wait_until("to lead", shop.serve.leads)
         if shop.has_slot:
             shop.cluster.wait_until("to be read through a slot", "active FROM pg_replication_slots")
@@ -46,25 +59,26 @@ def everything_expires(shop: Shop) -> None:
     """Pauses the writers. All chains of events end, and the clean-up leaves nothing."""
     shop.writers.is_paused = True
     with shop.connect() as connection:
-        _check_events(shop, connection, None)
+        check_events(shop, connection, None)
         _until_none(shop, "rows and pages do not expire", lambda: connection.execute(KEPT).fetchall())
-        _check_events(shop, connection, None)
+        check_events(shop, connection, None)
 
 
-def _check_events(shop: Shop, connection: psycopg.Connection, last: int | None) -> None:
+def check_events(shop: Checked, connection: psycopg.Connection, last: int | None) -> None:
+    """Waits for the effects and webhooks of the events up to this number, or of all, and compares them."""
     _check_effects(shop, connection, last)
-    _check_dead_letter(connection)
+    _check_dead_letter(shop, connection)
     _check_webhooks(shop, connection.execute(ORDERS, [last]).fetchall())
 
 
-def _check_effects(shop: Shop, connection: psycopg.Connection, last: int | None) -> None:
+def _check_effects(shop: Checked, connection: psycopg.Connection, last: int | None) -> None:
     before = None
 
     def unfinished() -> Sequence[object]:
         nonlocal before
         now = connection.execute(UNFINISHED, [last]).fetchall()
         if now != before:
-            wrong = [finding for (finding,) in connection.execute("TABLE wrong")]
+            wrong = [finding for (finding,) in connection.execute(WRONG, [shop.keeps_lost_commits])]
             assert not wrong, _listed("effects are wrong", wrong)
         before = now
         return now
@@ -72,14 +86,14 @@ def _check_effects(shop: Shop, connection: psycopg.Connection, last: int | None)
     _until_none(shop, "effects are missing", unfinished)
 
 
-def _check_dead_letter(connection: psycopg.Connection) -> None:
+def _check_dead_letter(shop: Checked, connection: psycopg.Connection) -> None:
     """The first event of the disputed order is the only dead letter. Each later one waits behind it, once."""
-    waiting = connection.execute(WAITING).fetchall()
+    waiting = connection.execute(WAITING, [shop.keeps_lost_commits]).fetchall()
     expected = [(version, version == 1) for version in range(1, len(waiting) + 1)]
     assert waiting == expected, f"the waiting events have these versions, and are dead or not: {waiting}"
 
 
-def _check_webhooks(shop: Shop, orders: Sequence[tuple[str, int, int]]) -> None:
+def _check_webhooks(shop: Checked, orders: Sequence[tuple[str, int, int]]) -> None:
     """A webhook may repeat, and the customer keeps those of events that the database has lost since."""
 
     def arrivals() -> dict[str, int]:
@@ -97,10 +111,10 @@ def _check_webhooks(shop: Shop, orders: Sequence[tuple[str, int, int]]) -> None:
     assert not misplaced, _listed("webhooks are out of order", misplaced)
 
 
-def _until_none(shop: Shop, what: str, find: Callable[[], Sequence[object]]) -> None:
+def _until_none(shop: Checked, what: str, find: Callable[[], Sequence[object]]) -> None:
     deadline = time.monotonic() + PATIENCE
     while found := find():
-        assert shop.serve.exit_code is None, f"{shop.serve.name} has ended with {shop.serve.exit_code}"
+        shop.check_running()
         assert time.monotonic() < deadline, _listed(what, found)
         time.sleep(0.4)
 

@@ -55,7 +55,8 @@ WHERE NOT EXISTS (SELECT FROM effect WHERE effect.event = event.id AND consumer 
 CREATE VIEW wrong AS
 SELECT format('%s at %s, event %s: ', consumer, at, event) || CASE
     WHEN version IS NULL THEN 'the database has no such event'
-    ELSE format('%s of %s has version %s after version %s', type, aggregate, version, previous) END AS finding
+    ELSE format('%s of %s has version %s after version %s', type, aggregate, version, previous) END AS finding,
+    version IS NOT NULL AS has_event
 FROM (
     SELECT consumer, effect.at, effect.event, type, aggregate, version,
            lag(version) OVER (PARTITION BY consumer, type, aggregate ORDER BY effect.number) AS previous

@@ -22,6 +22,8 @@ TINY_STORE = "5192KiB"
 
 
 class Shop:
+    keeps_lost_commits = False
+
     def __init__(
         self, folder: Path, cleanup: contextlib.ExitStack, release: Release, postgres: Path, source: str, seed: int
     ) -> None:
@@ -90,6 +92,9 @@ class Shop:
         self.serve = Instance(name, arguments, self._variables(), self.release.program)
         self._cleanup.callback(self.serve.kill)
         self.note(f"    {self.serve.name} starts")
+
+    def check_running(self) -> None:
+        assert self.serve.exit_code is None, f"{self.serve.name} has ended with {self.serve.exit_code}"
 
     def waljet(self, *arguments: str) -> None:
         name = self._folder / f"command-{next(self._numbers)}"

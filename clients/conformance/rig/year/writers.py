@@ -15,13 +15,15 @@ WRITERS = 2
 ORDERS = 8
 # The seconds between two transactions of a writer, outside of a rush.
 PAUSE = 4.0
+# A proxy can lead to a former primary for a moment.
+OUTAGES = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
 
 class Writers:
     """They are paused at first. To save CPU time, they are fast only in the moments that decide an incident."""
 
-    def __init__(self, url: Callable[[], str], seed: int) -> None:
-        self.is_paused = True
+    def __init__(self, url: Callable[[], str], seed: int, pause: float = PAUSE) -> None:
+        self.is_paused, self._pause = True, pause
         self._url, self._has_ended, self._is_rushing = url, False, threading.Event()
         self._commits = [0] * WRITERS
         self._threads = ThreadPoolExecutor(WRITERS)
@@ -57,11 +59,11 @@ class Writers:
 
     def _write(self, number: int, chance: random.Random) -> None:
         while not self._has_ended:
-            with contextlib.suppress(psycopg.OperationalError), psycopg.connect(self._url()) as connection:
+            with contextlib.suppress(*OUTAGES), psycopg.connect(self._url()) as connection:
                 while not self._has_ended:
                     if not self.is_paused:
                         self._commits[number] += _change_order(connection, chance)
-                    self._is_rushing.wait(PAUSE)
+                    self._is_rushing.wait(self._pause)
             time.sleep(0.25)
 
 
