@@ -17,7 +17,7 @@ long() {
 # Each form runs in a subshell, so that its variables do not reach the next one. It fails only if it cannot begin.
 forms_with_servers() {
     (heavy "$fault_schedules | $all_recipes") && (soak 10) && (matrix) && (poll) && (recipes) && (workers) &&
-        (webhooks) && (year)
+        (webhooks) && (year) && (real)
 }
 
 # They need only the CPU, while the other forms often wait.
@@ -123,6 +123,16 @@ year() {
     # A year mostly waits for leases to end, so all of them run at once.
     stage "a year in twenty minutes" pytest --tier=long --numprocesses=10 -rP "$years" -k sixty
     stage "the incidents of a year after an upgrade" pytest --tier=long --numprocesses=2 -rP "$years" -k 'not sixty'
+}
+
+# real [ARGUMENT...]
+real() {
+    use_servers
+    use_program release
+    keep_files_in_memory
+    # The scenarios mostly wait for the timers of Patroni and NATS, so many run at once.
+    stage "beside real servers" pytest --tier=long --numprocesses=8 -raP conformance/real_servers.py "$@"
+    [ $# != 0 ] || stage "the commands for the client nats" pytest --long conformance/test_nats_commands.py
 }
 
 workers() {

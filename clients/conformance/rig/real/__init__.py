@@ -1,0 +1,1 @@
+"""waljet beside programs that we did not write. `real_servers.py` has the scenarios."""

@@ -1,0 +1,44 @@
+"""Reads the stream with the client of NATS, so that the comparison does not depend on waljet."""
+
+import asyncio
+import contextlib
+
+import nats
+from nats.js.api import StreamInfo
+from nats.js.errors import NotFoundError
+
+from ..process import PATIENCE, wait_for
+
+NAME = "OUTBOX"
+REQUESTS_AT_ONCE = 50
+
+
+def info(url: str) -> StreamInfo:
+    """Waits while a cluster has no leader."""
+
+    async def ask() -> StreamInfo | None:
+        async with await nats.connect(url.split(",")) as client:
+            with contextlib.suppress(nats.errors.Error):
+                return await client.jetstream().stream_info(NAME)
+        return None
+
+    return wait_for("the state of the stream", lambda: asyncio.run(ask()))
+
+
+def ids(url: str) -> dict[int, str | None]:
+    """Returns the event id for each sequence, and None for an empty sequence."""
+    sequences = range(1, info(url).state.last_seq + 1)
+
+    async def read() -> list[str | None]:
+        async with await nats.connect(url.split(",")) as client:
+            jetstream, turn = client.jetstream(timeout=PATIENCE), asyncio.Semaphore(REQUESTS_AT_ONCE)
+
+            async def id_at(sequence: int) -> str | None:
+                async with turn:
+                    with contextlib.suppress(NotFoundError):
+                        return str(((await jetstream.get_msg(NAME, sequence)).headers or {})["Nats-Msg-Id"])
+                return None
+
+            return await asyncio.gather(*map(id_at, sequences))
+
+    return dict(zip(sequences, asyncio.run(read()), strict=True))
