@@ -31,8 +31,9 @@ ROUNDS = int(os.environ.get("WALJET_ROUNDS", 20))
 def test_twenty_switchovers_and_failovers_of_patroni_need_nobody(mode: str) -> None:
     with new_site("patroni", mode) as site:
         patroni = Patroni(site)
+        patroni.edit_config("ignore_slots")
         site.install(patroni.url, config=block_of(FAILOVER_PAGE, "on_gap", "toml"))
-        patroni.add_slot()
+        patroni.edit_config("use_slots")
         checks.has_recovered(site)
         patroni.check_slots()
         failovers = [patroni.failover_to_a_lagging_standby, patroni.failover]
@@ -80,8 +81,10 @@ def test_a_restore_with_pgbackrest_needs_one_command(mode: str) -> None:
         checks.has_recovered(site)
         server.pgbackrest("backup", "--type=full")
         with site.writers.rush(20):
+            timer = site.publish("reminder.due", delay="2 s")
             server.cluster.sql("SELECT pg_create_restore_point('before')")
         doomed = site.publish()
+        site.wait_for_effect(timer)
         checks.has_recovered(site)
 
         site.note("a restore")
@@ -136,10 +139,11 @@ def test_a_prepared_switchover_has_a_way_back() -> None:
             with site.writers.rush(20):
                 pair.switch_over()
             checks.has_recovered(site)
-            assert "pg_drop_replication_slot" in site.try_waljet("check")[1]
+            # Only the first primary has a slot of its own. A promoted copy becomes a copy again.
+            assert ("nobody reads" in site.waljet("check")) == (number == 0)
             pair.clean_up_former_primary()
             pair.prepare()
-            assert "pg_drop_replication_slot" not in site.waljet("check")
+            assert "nobody reads" not in site.waljet("check")
             assert pair.standby.sql("SELECT slot_name FROM pg_replication_slots") == [("waljet",)]
         checks.ends_well(site)
 

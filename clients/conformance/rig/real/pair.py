@@ -33,6 +33,8 @@ class Pair:
             return self.standby.sql(block_of(FAILOVER_PAGE, "invalidation_reason", "sql")) == [(True,)]
 
         wait_for("the copy of the slot", is_prepared)
+        [(now,)] = self.primary.sql("SELECT pg_current_wal_lsn()")
+        self.standby.wait_until("to advance its copy", f"confirmed_flush_lsn >= '{now}' FROM pg_replication_slots")
 
     def switch_over(self) -> None:
         self.primary.stop()

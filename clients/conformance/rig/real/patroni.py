@@ -93,9 +93,10 @@ class Patroni:
         self.url = f"postgresql://shop@{_start_haproxy(site, self.primary, self.standby)}/shop"
         self._wait_for_proxy()
 
-    def add_slot(self) -> None:
-        file = self._site.folder / "slot.yml"
-        file.write_text(block_of(FAILOVER_PAGE, "slots:", "yaml"))
+    def edit_config(self, key: str) -> None:
+        """Applies the block of the page that has this key."""
+        file = self._site.folder / f"{key}.yml"
+        file.write_text(block_of(FAILOVER_PAGE, key, "yaml"))
         command = tools.patroni("patronictl"), "--config-file", self.primary.config
         administer(self._site.folder / "patronictl", *command, "edit-config", "--apply", file, "--force")
 
