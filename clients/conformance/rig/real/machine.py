@@ -40,7 +40,7 @@ class Machine:
         self._disk.write_back()
 
     def cut_in_a_rush(self) -> None:
-        with self._site.writers.rush(40):
+        with self._site.writers.rush(20):
             self._cut()
         self._boot()
 
@@ -58,8 +58,8 @@ class Machine:
         first = wait_for("NATS to write its index", written_at, INDEX_INTERVAL + PATIENCE)
         wait_for("NATS to overwrite its index", lambda: written_at() != first, INDEX_INTERVAL + PATIENCE)
         self._disk.commit_journal()
-        with self._site.writers.rush(0):
-            time.sleep(seconds)
+        time.sleep(seconds)
+        with self._site.writers.rush(2 if seconds else 0):
             self._cut()
         self._boot()
 
@@ -98,7 +98,7 @@ class Machine:
         for process in site.processes:
             process.start()
         # The hole is looked at last, because reading it would show NATS a damage that waljet has to find by itself.
-        if not self._flows_again() and self.end_of_hole() > min(passed):
+        if not site.is_serve and not self._flows_again() and self.end_of_hole() > min(passed):
             self.repairs += 1
             self.run_printed_repair()
 

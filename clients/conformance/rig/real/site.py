@@ -58,7 +58,7 @@ class Site:
         self.processes[-1].wait_until("to declare its types", lambda: len(self.sql("TABLE waljet.consumer_type")) == 3)
         self.sql("INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{order.*}')", self.target.url)
         self.sql("SELECT publish('order.changed', aggregate) FROM disputed")
-        self.writers = Writers(self._url_of_primary, SEED, pause=2.0)
+        self.writers = Writers(self._url_of_primary, SEED)
         self._after_servers.callback(self.writers.close)
         self.writers.is_paused = False
 

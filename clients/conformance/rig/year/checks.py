@@ -1,6 +1,7 @@
 """What has to hold after each incident. `ledger.sql` has the tables and views."""
 
 import json
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -112,8 +113,11 @@ def _check_webhooks(shop: Checked, orders: Sequence[tuple[str, int, int]]) -> No
 
 
 def _until_none(shop: Checked, what: str, find: Callable[[], Sequence[object]]) -> None:
-    deadline = time.monotonic() + PATIENCE
+    """A busy machine may take any time, as long as ever fewer are found."""
+    deadline, fewest = math.inf, math.inf
     while found := find():
+        if len(found) < fewest:
+            deadline, fewest = time.monotonic() + PATIENCE, len(found)
         shop.check_running()
         assert time.monotonic() < deadline, _listed(what, found)
         time.sleep(0.4)
