@@ -100,9 +100,12 @@ class Site:
     @contextlib.contextmanager
     def stopped(self) -> Iterator[None]:
         """Stops waljet, and starts it unchanged afterwards. The workers of `waljet run` keep running."""
-        assert self.processes[0].stop() == 0
+        service = self.processes[0]
+        code, last_words = service.stop(), service.log.read_text()[-1000:]
+        # A relay that waits at a hole cannot store the events that it has read.
+        assert code == 0 or "[not-drained]" in last_words, last_words
         yield
-        self.processes[0].start()
+        service.start()
 
     def check_running(self) -> None:
         for process in self.processes:
