@@ -111,6 +111,7 @@ impl Source {
         };
         Fault::new(GAP, format!("stream {:?} {what}: targets may miss events", self.stream))
             .hint(hint!("to continue with what the stream has: {}", AcceptWebhookGap))
+            .asking_for(AcceptWebhookGap)
     }
 }
 

@@ -251,6 +251,15 @@ impl Service {
         }
         let broker = self.broker.for_reader(&self.replays);
         let seen = Box::pin(self.wait_for_evicted(&broker, takeover.position)).await?;
+        if broker.is_merged().await.unwrap_or(false) {
+            tracing::warn!(
+                target: LOG,
+                consumer = self.name,
+                stream = takeover.stream,
+                hint = "give each of the sources a consumer of its own, with the option stream",
+                "the stream merges several sources: if NATS loses messages, the consumer stops, and then repeats events"
+            );
+        }
         if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
             let id = gap_id(gap, takeover.position, seen.created);
             if !self.accepted.contains(&id) {
@@ -362,12 +371,14 @@ impl Service {
 }
 
 /// Names the messages that were removed from the middle of a stream, up to a sequence.
-fn removed_id(created: i64, to: u64) -> String {
+#[must_use]
+pub fn removed_id(created: i64, to: u64) -> String {
     format!("removed-{created}-{to}")
 }
 
 /// Names a gap, so that accepting it accepts no other one.
-fn gap_id(gap: Gap, position: Position, created: i64) -> String {
+#[must_use]
+pub fn gap_id(gap: Gap, position: Position, created: i64) -> String {
     match gap {
         Gap::Recreated => format!("recreated-{created}"),
         Gap::WentBack => format!("went-back-{}", position.sequence),

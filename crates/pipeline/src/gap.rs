@@ -1,7 +1,7 @@
 //! Gaps between the checkpoint and the slot or the publication.
 
 use waljet_event::{History, Lsn, headers};
-use waljet_fault::Remedy::{AcceptGap, CatchUp, StartRelay};
+use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, StartRelay};
 use waljet_fault::{Fault, hint};
 
 use crate::error::{GAP_PENDING, OTHER_CLUSTER, PUBLICATION_CHANGED, SLOT_MOVED};
@@ -54,11 +54,9 @@ pub(crate) fn publication_changed(confirmed: Lsn) -> Fault {
     let what = format!(
         "the publication was changed: rows that were committed after {confirmed} may have been skipped by the server"
     );
-    Fault::new(PUBLICATION_CHANGED, what).hint(hint!(
-        "{} publishes from the table what is missing; {} continues without it",
-        StartRelay,
-        AcceptGap
-    ))
+    Fault::new(PUBLICATION_CHANGED, what)
+        .hint(hint!("{} publishes from the table what is missing, and so does {}", StartRelay, CatchUp))
+        .asking_for(CatchUp)
 }
 
 /// Creates the fault for a slot whose position is after the one that its relay confirmed.
@@ -70,20 +68,20 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
     );
     Fault::new(SLOT_MOVED, message).hint(hint!(
         "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events \
-         from the table: {}; or compare the table with the stream yourself and continue: {}",
-        CatchUp,
-        AcceptGap
-    ))
+         from the table: {}",
+        CatchUp
+    )).asking_for(CatchUp)
 }
 
 /// Creates the fault for an address that now leads to another cluster.
 #[must_use]
 pub fn other_cluster(before: u64, now: u64) -> Fault {
     let message = format!("expected the cluster of system identifier {before}, found {now}");
-    Fault::new(OTHER_CLUSTER, message).hint(hint!(
-        "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \
-         {}; or continue without them: {}",
-        CatchUp,
-        AcceptGap
-    ))
+    Fault::new(OTHER_CLUSTER, message)
+        .hint(hint!(
+            "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \
+         {}",
+            ConfirmOriginal
+        ))
+        .asking_for(ConfirmOriginal)
 }

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use waljet_event::Position;
-use waljet_fault::Remedy::{AcceptGap, CatchUp};
+use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Fault, hint};
 
 use crate::error::STREAM_WENT_BACK;
@@ -133,11 +133,9 @@ impl StreamMark {
 
 /// Creates the fault for a stream that lost acknowledged messages.
 pub(crate) fn stream_went_back(message: String) -> Fault {
-    Fault::new(STREAM_WENT_BACK, message).hint(hint!(
-        "{} publishes from the table what the stream lost; {} continues without it",
-        CatchUp,
-        AcceptGap
-    ))
+    Fault::new(STREAM_WENT_BACK, message)
+        .hint(hint!("{} publishes from the table what the stream lost", CatchUp))
+        .asking_for(CatchUp)
 }
 
 impl fmt::Display for StreamMark {

@@ -56,8 +56,8 @@ pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
             (Configured::Missing, None) => {
                 let slot = &relay.source.slot;
                 Verdict::Warn(hint!(
-                    "slot {slot:?} cannot send what was written while its publication was missing; start the relay once \
-                 with: {}",
+                    "slot {slot:?} cannot send what was written while its publication was missing; these rows are \
+                 published by: {}",
                     CatchUp
                 ))
             }

@@ -41,6 +41,27 @@ impl StepReporter for Terminal {
     }
 }
 
+/// Like [`Terminal`], and leaves standard output to the report of the command.
+#[derive(Debug)]
+pub(crate) struct Remarks(pub(crate) Terminal);
+
+impl Reporter for Remarks {
+    fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
+        self.0.begin(step)
+    }
+
+    fn advise(&self, text: &Hint) {
+        self.0.advise(text);
+    }
+}
+
+impl StepReporter for Remarks {
+    fn step(&self, step: Step<'_>) {
+        let Self(Terminal(invocation)) = self;
+        note(&invocation.printing(|| step.to_string()));
+    }
+}
+
 /// Reports to the log of a running process.
 #[derive(Debug)]
 pub(crate) struct Log;

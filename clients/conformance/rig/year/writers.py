@@ -15,6 +15,8 @@ WRITERS = 2
 ORDERS = 8
 # The seconds between two transactions of a writer, outside of a rush.
 PAUSE = 4.0
+# A proxy can lead to a former primary for a moment.
+OUTAGES = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
 
 class Writers:
@@ -57,7 +59,7 @@ class Writers:
 
     def _write(self, number: int, chance: random.Random) -> None:
         while not self._has_ended:
-            with contextlib.suppress(psycopg.OperationalError), psycopg.connect(self._url()) as connection:
+            with contextlib.suppress(*OUTAGES), psycopg.connect(self._url()) as connection:
                 while not self._has_ended:
                     if not self.is_paused:
                         self._commits[number] += _change_order(connection, chance)

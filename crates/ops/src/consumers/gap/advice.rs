@@ -90,8 +90,8 @@ impl Advice<'_> {
             [self.replay(&run), command(format!("consumers accept-gap --replay {run} --yes {name}"))];
         let choice = match (&self.loss.outbox, self.loss.damage) {
             (Outbox::RelayHasGap, _) => hint!(
-                "the relay has a gap of its own. First let it store the lost events again, with {}. When its \
-                 log says \"caught up\", repeat this command",
+                "the relay has a gap of its own. First let it store the lost events again, with {}. Then \
+                 repeat this command",
                 CatchUp
             ),
             (Outbox::Compared(Comparison { lost: 0, .. }), _) => {

@@ -143,8 +143,8 @@ impl SlotState {
             if self.plugin.is_some() && self.database.as_deref() == Some(database) {
                 let copy = suffixed(name, "_pgoutput");
                 hint = hint!(
-                    "{} to keep its position instead: SELECT pg_copy_logical_replication_slot('{name}', '{copy}', \
-                     false, 'pgoutput'); then {}",
+                    "{} to keep its position instead, copy it, and later drop the original unless it has a reader: \
+                     SELECT pg_copy_logical_replication_slot('{name}', '{copy}', false, 'pgoutput'); then {}",
                     hint,
                     Hint::from(Init).with_slot(&copy, None)
                 );
