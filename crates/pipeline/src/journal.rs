@@ -26,7 +26,7 @@ mod comparison;
 mod completion;
 mod floor;
 mod id_rules;
-mod page;
+pub(crate) mod page;
 mod publisher;
 mod reader;
 mod recorder;

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -91,6 +91,23 @@ pub trait Sink: Send {
         ids: &HashSet<IdDigest>,
         sequence: u64,
     ) -> impl Future<Output = Result<HashMap<IdDigest, u64>, Fault>> + Send;
+
+    /// Returns the position of the newest event with each of these ids. It searches only the end of the stream, where the
+    /// events are whose ids the broker still knows.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open`](Self::open); the generation continues.
+    ///
+    /// # Cancel safety
+    ///
+    /// May be cancelled.
+    fn find_recent(
+        &mut self,
+        _ids: &HashSet<IdDigest>,
+    ) -> impl Future<Output = Result<HashMap<IdDigest, Position>, Fault>> + Send {
+        ready(Ok(HashMap::new()))
+    }
 
     /// Returns which of these dead letters the stream has, by their numbers, each with its sequence.
     ///

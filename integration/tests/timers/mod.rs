@@ -1,5 +1,6 @@
 //! Timers: their SQL, how the relay moves them, and what an operator sees. Relay and service have the least privileges.
 
+mod failover;
 mod faults;
 mod functions;
 mod moving;

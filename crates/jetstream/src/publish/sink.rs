@@ -72,6 +72,11 @@ impl Sink for JetStreamSink {
         readback::find_behind(&api, &self.stream, ids, sequence).await
     }
 
+    async fn find_recent(&mut self, ids: &HashSet<IdDigest>) -> Result<HashMap<IdDigest, Position>, Fault> {
+        let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
+        readback::find_recent(&api, &self.stream, ids).await
+    }
+
     async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
         readback::find_dead_letters(&api, &self.stream, search).await

@@ -125,6 +125,28 @@ pub(crate) async fn find_behind(
     Ok(ids)
 }
 
+/// Returns the position of the newest event with each of these ids, among the last [`MOST`] messages.
+pub(crate) async fn find_recent(
+    api: &Api,
+    StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
+    wanted: &HashSet<IdDigest>,
+) -> Result<HashMap<IdDigest, Position>, Fault> {
+    let info = api.state(stream).await?;
+    let (mut scan, mut found) = (Scan::new(api, stream, space, &info), HashMap::new());
+    // The events are usually near the end, so the search begins with a short range.
+    for messages in [MOST / 256, MOST / 16, MOST] {
+        let mut take = |message: &stored::StoredHeaders| {
+            found.extend(message.id.filter(|id| wanted.contains(id)).zip(message.position));
+            ControlFlow::Continue(())
+        };
+        scan.read_from(info.state.last_seq.saturating_sub(messages as u64) + 1, &mut take).await?;
+        if found.len() == wanted.len() {
+            break;
+        }
+    }
+    Ok(found)
+}
+
 /// Returns the numbers of those dead letters that the stream has, each with its sequence.
 pub(crate) async fn find_dead_letters(
     api: &Api,

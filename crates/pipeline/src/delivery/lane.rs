@@ -155,6 +155,11 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
         if !self.queue.has_compared_dead_letters() {
             return Ok(End::Finished);
         }
+        match Box::pin(self.queue.find_committed_again(&mut self.sink)).await? {
+            Some(Ok(())) => {}
+            Some(Err(fault)) => return Ok(End::Failed(fault)),
+            None => return Ok(End::Finished),
+        }
         let mut tick = beats(TICK);
         loop {
             self.queue.take_ready()?;

@@ -2,6 +2,7 @@
 
 mod allowance;
 mod cache;
+mod committed_again;
 pub(crate) mod dead_letters;
 mod generation;
 mod in_flight;

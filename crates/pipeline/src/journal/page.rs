@@ -284,7 +284,7 @@ fn put_id(bytes: &mut Vec<u8>, id: &str) -> u8 {
 }
 
 /// Reads a UUID in the form in which PostgreSQL writes it.
-fn uuid(id: &str) -> Option<u128> {
+pub(crate) fn uuid(id: &str) -> Option<u128> {
     let text: &[u8; 36] = id.as_bytes().try_into().ok()?;
     // Without a branch for each digit: they are random, so the processor would guess wrong for every third one.
     let (mut value, mut is_valid) = (0_u128, [8, 13, 18, 23].iter().all(|dash| text[*dash] == b'-'));

@@ -1,0 +1,54 @@
+//! Recognizes an event that was published, lost in a failover, and committed again.
+//!
+//! A timer does that by itself: the new primary still has it, and fires it with the same id. The stream has that event
+//! already, but at a position that the database no longer has. Only a UUID shows that both are one event. A number is
+//! given to another event after such a loss, so that one becomes a dead letter.
+
+use waljet_event::{Lsn, Position};
+use waljet_fault::Fault;
+
+use super::Queue;
+use crate::journal::page::uuid;
+use crate::{IdDigest, Identity, Sink};
+
+impl Queue {
+    /// Counts such events as stored, among those whose ids the broker has known. `None` if there is nothing left to do,
+    /// or the time is over.
+    pub(crate) async fn find_committed_again(
+        &mut self,
+        sink: &mut impl Sink,
+    ) -> Result<Option<Result<(), Fault>>, Fault> {
+        let doubtful = self.unexplained_uuids();
+        if doubtful.is_empty() {
+            return Ok(Some(Ok(())));
+        }
+        let ids = doubtful.iter().map(|(id, _)| *id).collect();
+        let Some(found) = self.meanwhile(sink.find_recent(&ids)).await? else { return Ok(None) };
+        Ok(Some(found.map(|positions| {
+            for (id, commit_lsn) in doubtful {
+                if self.identity.as_ref().zip(positions.get(&id)).is_some_and(|(server, at)| has_lost(server, at)) {
+                    self.generation.stored.ids.insert(id.at(commit_lsn));
+                }
+            }
+        })))
+    }
+
+    /// Returns the UUIDs that the broker has known, although the read-back has not found their events.
+    fn unexplained_uuids(&self) -> Vec<(IdDigest, Lsn)> {
+        (self.window.front()..self.window.end())
+            .filter_map(|number| self.window.get(number))
+            .filter(|entry| entry.known_id.is_some() && !entry.done && !self.generation.stored.holds(entry))
+            .filter_map(|entry| entry.message.as_ref())
+            // The first timeline has had no failover.
+            .filter(|message| message.position.history.timeline > 1 && uuid(&message.id).is_some())
+            .map(|message| (IdDigest::of(&message.id), message.position.commit_lsn))
+            .collect()
+    }
+}
+
+/// Returns whether a position is on a branch of the server's history that was abandoned. A relay that polls cannot
+/// read where a timeline has ended, so for it, any earlier timeline may count.
+fn has_lost(server: &Identity, position: &Position) -> bool {
+    let (own, other) = (server.history, position.history);
+    own.system_id == other.system_id && own.timeline != other.timeline && !server.covers(position)
+}
