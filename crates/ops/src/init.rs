@@ -198,6 +198,12 @@ async fn check_and_create(
         }
     }
     let is_new_slot = created?;
+    if is_new_slot
+        && !relay.polls()
+        && let Some(warning) = crate::slot::why_unreadable(relay).await
+    {
+        reporter.warn(&warning);
+    }
     warnings::warn_of_risks(relay, reporter).await;
     Ok((is_new_slot, unsent))
 }

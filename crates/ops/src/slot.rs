@@ -6,7 +6,7 @@ use serde::Serialize;
 use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init, StartRelay};
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint};
+use waljet_fault::{Fault, Hint, hint};
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
 use waljet_pipeline::Confirmed;
@@ -76,10 +76,7 @@ pub fn create(relay: &RelayOptions, failover: Failover) -> Operation<'_, SlotSta
         let before = Box::pin(BeforeNewSlot::read(relay)).await;
         let state = slot::create(&relay.source.connect, &relay.source.slot, failover, DEFAULT_CREATE_WAIT).await?;
         let warning = Box::pin(before.compare(relay)).await;
-        let unreadable = identify(&relay.source.connect).await.err().map(|fault| {
-            let (why, drop) = (fault.summary(), command("slot drop --yes"));
-            hint!("the slot could not be read at this address ({why}); unless the relay has another one: {}", drop)
-        });
+        let unreadable = why_unreadable(relay).await;
         Ok(Outcome::of(state)
             .remarks(warning.into_iter().chain(unreadable).map(|warning| hint!("warning: {}", warning))))
     })
@@ -208,6 +205,16 @@ impl Growth {
         let seconds_to_limit = safe.filter(|_| grown > 0).and_then(|safe| safe.checked_div(written));
         Some(Self { wal_bytes_per_second: written, retained_bytes_per_second: grown, seconds_to_limit })
     }
+}
+
+/// Says that a new slot may get no reader. That is no error: the relay's own URL may lead past a pooler.
+pub(crate) async fn why_unreadable(relay: &RelayOptions) -> Option<Hint> {
+    let why = Box::pin(identify(&relay.source.connect)).await.err()?.summary();
+    Some(hint!(
+        "the slot cannot be read at this address, as behind a pooler ({why}), and keeps all WAL until it is read; let \
+         the relay connect to PostgreSQL directly, or set WALJET_POSTGRES__SOURCE=poll after: {}",
+        command("slot drop --yes")
+    ))
 }
 
 #[cfg(test)]

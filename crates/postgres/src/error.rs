@@ -356,7 +356,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         TABLE_KIND,
         "The configured outbox is a view, a foreign table, an unlogged table or a temporary table. PostgreSQL does not \
-         send the rows of such a relation. Use an ordinary or a partitioned table.",
+         send the rows of such a relation. Use an ordinary or a partitioned table. The code also means that inserts \
+         go to [child tables](limits.md#child-tables), which a slot does not show.",
     ),
     (
         COLUMN_MISSING,

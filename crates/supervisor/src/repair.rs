@@ -105,7 +105,7 @@ impl Run<'_> {
         if refusal.remedy != Remedy::AcceptGap || !self.request.accepts_gap {
             return Err(failure);
         }
-        losses.push(format!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
+        losses.push(hint!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
         repair::replace_lost_slot(relay).await?;
         service::repair(relay, OnGap::Accept, self.reporter).await
     }

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use waljet_integration::{LIMIT, fails, found, newest, run_cli, run_ends, sql_on, stored, until_true};
+use waljet_integration::{LIMIT, found, newest, run_cli, run_ends, stored, until_true};
 
 /// What the pooler does with replication connections.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,12 +108,7 @@ async fn a_pooler_is_recognised_by_check_and_ends_the_start() -> Result<()> {
     let (port, task) = pooler(rig.postgres.port(), Replication::Refused).await?;
     let url = rig.postgres.url_at(port);
     rig.set("postgres.url", &url)?;
-    fails(&rig, &["init"], 1, "postgres-pooler").await?;
-    // The relay of another role has another URL, and `slot create` asks for a slot in any case.
-    sql_on(&rig, "CREATE ROLE relay LOGIN").await?;
-    ensure!(run_cli(&rig, &["init", "--grant-to", "relay"]).await?.code == 0);
-    sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
-    ensure!(run_cli(&rig, &["slot", "create"]).await?.err.contains("waljet slot drop --yes"));
+    // Plain SQL passes, so that everything up to the replication connection looks well.
     rig.init().await?;
     let reported = found(&rig, "postgres-pooler").await?.hints(&["connect to PostgreSQL directly, not to a pooler"]);
     ensure!(reported.causes.contains("unsupported startup parameter: replication"), "{reported:?}");
@@ -129,13 +124,16 @@ async fn a_pooler_is_recognised_by_check_and_ends_the_start() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_working_replication_command_init_creates_no_slot_and_serve_polls() -> Result<()> {
-    for (replication, reason) in [(Replication::Ignored, "[postgres-pooler]"), (Replication::Closed, "SOURCE=poll")] {
+async fn without_a_working_replication_command_init_warns_and_serve_polls() -> Result<()> {
+    for replication in [Replication::Ignored, Replication::Closed] {
         let mut rig = newest().await?;
         let (port, task) = pooler(rig.postgres.port(), replication).await?;
         rig.set("postgres.url", &rig.postgres.url_at(port))?;
-        let refused = run_cli(&rig, &["init"]).await?;
-        ensure!(refused.code == 1 && refused.err.contains(reason), "{}", refused.err);
+        for command in [&["init"][..], &["slot", "create"]] {
+            let created = run_cli(&rig, command).await?;
+            ensure!(created.code == 0 && created.err.contains("after: waljet slot drop --yes"), "{}", created.err);
+            assert_eq!(run_cli(&rig, &["slot", "drop", "--yes"]).await?.code, 0);
+        }
         rig.start_relay_with(&["serve"])?;
         rig.ready().await?;
         waljet_integration::insert(&rig, 1..=3).await?;

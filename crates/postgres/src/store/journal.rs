@@ -199,7 +199,8 @@ impl JournalTable {
             Err(not_created())
         } else if tables.iter().any(|table| flag(table, "is_standby")) {
             let what = "the server is a standby, and the journal cannot be written there";
-            Err(Fault::acting(JOURNAL, Action::Halt, what).hint("connect to the primary"))
+            Err(Fault::acting(JOURNAL, Action::Halt, what)
+                .hint("connect to the primary, and drop the slot on the standby"))
         } else if tables.iter().all(|table| flag(table, "is_granted")) {
             Ok(())
         } else {

@@ -55,7 +55,10 @@ impl Timers {
         };
         if is_standby {
             let what = "timers cannot be moved on a standby".to_owned();
-            return blocked(what, "if you use timers, connect the relay to the primary".into());
+            return blocked(
+                what,
+                "if you use timers, connect the relay to the primary, and drop the slot on the standby".into(),
+            );
         }
         if is_read_only {
             return Ok(Plan::Blocked(primary::read_only(TIMERS, &self.options.connect)));

@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint, shell_word};
 
-use super::{POLL_INSTEAD, replication_connection, server, slot as room, why_no_slot};
+use super::{POLL_INSTEAD, server, slot as room, why_no_slot};
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{PRIVILEGE, protocol};
@@ -108,7 +108,9 @@ async fn collect_faults(
     }
 
     if is_new && !polls && options.create_slot && faults.is_empty() {
-        faults.extend(Box::pin(why_useless(&control, &source, grantees)).await?);
+        // A new slot would show none of the events.
+        let routed = Box::pin(ChildTables::routed(&control, &source)).await?;
+        faults.extend(routed.map(|fault| fault.hint(format!("use declarative partitions instead; {POLL_INSTEAD}"))));
     }
 
     let mut rows = Vec::new();
@@ -144,23 +146,6 @@ async fn check_slot(control: &Control, source: &SourceOptions, faults: &mut Vec<
     faults.extend(checks.into_iter().filter_map(fault_of));
     faults.extend(found.as_ref().and_then(|slot| slot.unusable(source.connect.dbname())));
     Ok(found.is_some())
-}
-
-/// Returns why a new slot would get no reader, or would not show the events.
-async fn why_useless(
-    control: &Control,
-    source: &SourceOptions,
-    grantees: &[Grantee<'_>],
-) -> Result<Option<Fault>, Fault> {
-    let routed = ChildTables::routed(control, source).await?;
-    let mut fault = routed.map(|fault| fault.hint("use declarative partitions instead"));
-    // A relay with another role has another URL, which may well lead past a pooler.
-    let is_other = |grantee: &Grantee<'_>| matches!(grantee.kind, RoleKind::WalRelay) && grantee.role != control.role;
-    if fault.is_none() && !grantees.iter().any(is_other) {
-        fault = fault_of(replication_connection(control, source).await);
-    }
-    fault.iter_mut().for_each(suggest_polling);
-    Ok(fault)
 }
 
 fn suggest_polling(fault: &mut Fault) {

@@ -22,7 +22,12 @@ impl ChildMonitor {
         self.last = reading;
         match (self.fault(), self.last.iter().find_map(ChildTables::check)) {
             (Some(Fault { code, message, advice: hint, .. }), _) if !had_fault => {
-                tracing::error!(%code, error = message, hint = hint.as_ref().map(Hint::printed).map(display), "events are not published");
+                tracing::error!(
+                    %code,
+                    error = message,
+                    hint = hint.as_ref().map(Hint::printed).map(display),
+                    "events are not published"
+                );
             }
             (None, Some(Check { finding: Finding::Warning { message, .. }, advice: hint, .. })) if !had_children => {
                 tracing::warn!(
