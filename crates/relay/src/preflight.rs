@@ -216,7 +216,7 @@ mod tests {
             "\n2 faults, no warnings; next: waljet init\n"
         );
         let then = "\n2 faults, no warnings; next: do what the hints say, then type: waljet check\n";
-        assert_eq!(of(&[SLOT_MISSING, PRIVILEGE], None).summary(false, command).plain(), then.into());
+        assert_eq!(of(&[SLOT_MISSING, PRIVILEGE], None).summary(false, command).plain(), then);
     }
 
     #[test]
