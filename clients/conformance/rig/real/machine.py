@@ -14,7 +14,7 @@ from .processes import kill_at_once
 from .site import CREATE_DATABASE, Site
 
 # nats-server writes the index of a stream every 120 to 150 s.
-INDEX_INTERVAL = 150
+SHORTEST_INDEX_INTERVAL, INDEX_INTERVAL = 120, 150
 # The seconds after which an operator repairs a hole that stops a reader. The leases of before the cut end earlier.
 OPERATOR_WAITS = 60
 # With mmap, the shared memory of the killed server is in its folder, and not left on the machine.
@@ -56,7 +56,14 @@ class Machine:
             return [file.stat().st_mtime_ns for file in self._site.home.glob(f"**/{stream.NAME}/msgs/index.db")]
 
         first = wait_for("NATS to write its index", written_at, INDEX_INTERVAL + PATIENCE)
-        wait_for("NATS to overwrite its index", lambda: written_at() != first, INDEX_INTERVAL + PATIENCE)
+
+        def is_overwritten() -> bool:
+            # Several events a second keep the saved positions behind the index, which an immediate cut is to meet.
+            if not seconds and time.time() > max(first) / 1e9 + SHORTEST_INDEX_INTERVAL - 2:
+                self._site.publish()
+            return written_at() != first
+
+        wait_for("NATS to overwrite its index", is_overwritten, INDEX_INTERVAL + PATIENCE)
         self._disk.commit_journal()
         time.sleep(seconds)
         with self._site.writers.rush(2 if seconds else 0):
