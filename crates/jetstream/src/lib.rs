@@ -45,7 +45,7 @@ pub use setup::check::check;
 pub use setup::copiers::{Copier, copiers};
 pub use setup::provision::{Done, Inherited, Outcome, StreamSettings, check_init, init, plan};
 pub use setup::readers::check_for_readers;
-pub use setup::refill::check_for_refill;
+pub use setup::refill::{check_for_refill, check_room_for_refill};
 pub use setup::removal::delete_stream;
 pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};
 pub use store::dead_letter::{DEAD_LETTER_BUCKET, DeadLetterBucket};

@@ -111,7 +111,15 @@ impl Repair {
 
     /// Adds the exit code, the faults that need more than the request allows, and what to type next.
     #[must_use]
-    pub fn into_outcome(self, request: Request) -> Outcome<Self> {
+    pub fn into_outcome(mut self, request: Request) -> Outcome<Self> {
+        let may_accept = request.accepts_gap
+            || self.found.iter().any(|fault| matches!(fault.remedy, Remedy::AcceptGap | Remedy::AcceptWebhookGap));
+        if may_accept && self.steps.iter().any(|step| step.kind == StepKind::CatchUp && !step.done) {
+            self.losses.push(hint!(
+                "with --accept-gap, also all unpublished events if the catch-up refuses; to find that out first: {}",
+                Remedy::CatchUp
+            ));
+        }
         let open = self.found.iter().filter(|fault| !request.allows(fault.remedy));
         let faults: Vec<Fault> =
             open.map(|fault| Fault::new(fault.code, fault.summary()).with_advice(fault.advice.clone())).collect();
@@ -123,7 +131,11 @@ impl Repair {
             Some(hint!("to run the steps that are left: {}", command(format!("repair --yes {}", flags.join(" ")))))
         } else {
             let is_repaired = faults.is_empty() && !self.steps.is_empty();
-            is_repaired.then(|| "repaired: start the service as usual, without any further flag".into())
+            let then = (!self.unchecked.is_empty())
+                .then(|| hint!("; then look at what was not checked: {}", command("status")));
+            is_repaired.then(|| {
+                hint!("repaired: start the service as usual, without any further flag{}", then.unwrap_or_default())
+            })
         };
         let exit = if has_steps_left || !faults.is_empty() { Exit::Gap } else { Exit::Done };
         Outcome { report: self, remarks: Vec::from_iter(next), exit, faults }

@@ -69,13 +69,13 @@ impl WebhookRepair<'_> {
     pub async fn continue_after_gaps(&self, on_gap: OnGap) -> Result<(), Fault> {
         let (database, start) = (Database::new(self.database), self.start(on_gap));
         let stream = self.source.open().await?.waiting_at_holes(self.replays);
-        // A deliverer that waits at the gap takes the lease for each of its tries. If it keeps it, it has got past.
+        // A deliverer that waits at the gap takes the lease for each of its tries. If it keeps it, it should have got past.
         let deadline = Instant::now() + 2 * LEASE;
         let mut lease = loop {
             match Lease::take(&database, &waljet_fault::process_name()).await? {
                 Some(lease) => break lease,
                 None if Instant::now() < deadline => sleep(ASK_AGAIN).await,
-                None => return Ok(()),
+                None => return Box::pin(self.gaps()).await?.into_iter().next().map_or(Ok(()), Err),
             }
         };
         let moved = async {

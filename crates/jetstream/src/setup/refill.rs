@@ -30,6 +30,17 @@ pub fn check_for_refill<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture
     })
 }
 
+/// Returns only the warning that a refill of the stream's messages would not fit into its limit.
+pub fn check_room_for_refill<'a>(
+    nats: &'a NatsOptions,
+    stream: &'a str,
+) -> BoxFuture<'a, Result<Option<Check>, Fault>> {
+    Box::pin(async move {
+        let connection = Connection::open(nats, &[], Reconnect::Once).await?;
+        Ok(lacks_room(&Api::new(&connection, nats, nats.connect_timeout).state(stream).await?, stream))
+    })
+}
+
 fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
     let settings = match (config.deny_purge, config.deny_delete) {
         (true, true) => "deny_purge and deny_delete",

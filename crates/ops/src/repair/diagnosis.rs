@@ -2,13 +2,14 @@
 
 use waljet_config::Config;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, Other};
-use waljet_fault::{Action, Fault, Finding, hint};
+use waljet_fault::{Action, Check, Fault, Finding, hint};
 use waljet_jetstream::Copier;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Exit, Failure, Job};
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::error::{OTHER_CLUSTER, PUBLICATION_CHANGED};
 use waljet_pipeline::gap::other_cluster;
+use waljet_pipeline::journal::Holes;
 use waljet_pipeline::recovery::CatchUps;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
 use waljet_postgres::{SharedControl, identify, slot};
@@ -54,7 +55,8 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
         let needs_table = repair.found.iter().any(|fault| !is_loss_of_stream(fault));
         // The built-in server gets a new store at each start.
         if !relay.has_own_broker {
-            Box::pin(repair.examine_stream(config, request)).await?;
+            let stored_to = stored.and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
+            Box::pin(repair.examine_stream(config, request, needs_table.then_some(stored_to))).await?;
         }
         if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
             repair.plan_catch_up(relay, needs_table);
@@ -130,14 +132,21 @@ impl Repair {
         Ok(())
     }
 
-    async fn examine_stream(&mut self, config: &Config, request: Request) -> Result<(), Fault> {
+    /// If a catch-up follows, it may publish the events after the sequence `catches_up_after` again.
+    async fn examine_stream(
+        &mut self,
+        config: &Config,
+        request: Request,
+        catches_up_after: Option<u64>,
+    ) -> Result<(), Fault> {
         let (relay, name) = (&config.relay, &config.relay.stream.stream);
         let mut is_new = self.found.iter().any(|fault| fault.code == STREAM_MISSING);
         if !self.found.iter().any(is_loss_of_stream) {
             self.found.extend(gap::stream_loss(relay).await);
         }
+        let would_repeat = |holes: &Holes| catches_up_after.is_some_and(|sequence| holes.last_sequence > sequence);
         match if is_new { None } else { journal::holes(relay).await? } {
-            Some(holes) if request.accepts_gap && !request.replaces_stream => {
+            Some(holes) if request.accepts_gap && !request.replaces_stream && !would_repeat(&holes) => {
                 self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
                 self.losses.push(hint!("{}, which --replace-stream could refill", counted(holes.events, "event")));
                 self.found.push(holes.into_fault().asking_for(AcceptGap));
@@ -145,8 +154,9 @@ impl Repair {
             Some(holes) => {
                 is_new = true;
                 self.plan(StepKind::DeleteStream, format!("delete stream {name:?}"));
-                self.found.push(holes.into_fault());
+                self.found.push(if would_repeat(&holes) { holes.into_fault_of_catch_up() } else { holes.into_fault() });
                 self.name_what_is_deleted(config).await;
+                self.name_lack_of_room(relay).await?;
             }
             None => {}
         }
@@ -183,6 +193,17 @@ impl Repair {
             }
             Err(fault) => self.losses.push(hint!("all durable consumers of the stream ({})", why_unread(&fault))),
         }
+    }
+
+    async fn name_lack_of_room(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
+        let check = waljet_jetstream::check_room_for_refill(&relay.nats, &relay.stream.stream).await?;
+        if let Some(Check { finding: Finding::Warning { message, .. }, advice: Some(raise), .. }) = check {
+            self.losses.push(hint!(
+                "{message}; the new stream gets the limit that a running relay has last seen, so first: {}",
+                raise
+            ));
+        }
+        Ok(())
     }
 
     fn plan_catch_up(&mut self, relay: &RelayOptions, needs_table: bool) {

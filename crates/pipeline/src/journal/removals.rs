@@ -54,7 +54,8 @@ impl Holes {
     }
 
     /// If these holes were accepted, a catch-up would give their events second sequences.
-    pub(super) fn into_fault_of_catch_up(self) -> Fault {
+    #[must_use]
+    pub fn into_fault_of_catch_up(self) -> Fault {
         Self { hint: how_to_replace(), ..self }.into_fault()
     }
 
