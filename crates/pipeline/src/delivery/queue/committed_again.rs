@@ -26,7 +26,8 @@ impl Queue {
         let Some(found) = self.meanwhile(sink.find_recent(&ids)).await? else { return Ok(None) };
         Ok(Some(found.map(|positions| {
             for (id, commit_lsn) in doubtful {
-                if self.identity.as_ref().zip(positions.get(&id)).is_some_and(|(server, at)| has_lost(server, at)) {
+                if let Some((server, stored)) = self.identity.as_ref().zip(positions.get(&id)) && has_lost(server, stored) {
+tracing::info!(%stored, %commit_lsn, "an event of a lost commit was committed again, and is stored already");
                     self.generation.stored.ids.insert(id.at(commit_lsn));
                 }
             }

@@ -34,7 +34,11 @@ pub(super) fn check(control: &Control, options: &SourceOptions, slot: Option<&Sl
          Patroni may drop the slot while no relay reads it"
     );
     // Patroni would create the slot before its publication.
-    let when = if slot.is_some() { "if it is missing".into() } else { hint!("after {}", Init) };
+    let when = if slot.is_some() {
+        "if it is missing".into()
+    } else {
+        hint!("list the slot in ignore_slots now; after {}", Init)
+    };
     let hint =
         hint!("{}, add this entry with patronictl edit-config, and remove it before you drop the slot: {entry}", when);
     Check::warning(NAME, what, hint)
