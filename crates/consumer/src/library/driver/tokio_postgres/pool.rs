@@ -94,14 +94,19 @@ impl Database {
         config.keepalives_idle(SILENCE / 3).keepalives_interval(SILENCE / 3).keepalives_retries(3);
         // The driver would take the first host, even if it is a standby.
         let hosts = config.get_hosts().len().max(config.get_hostaddrs().len());
-        if hosts > 1 && config.get_target_session_attrs() == TargetSessionAttrs::Any {
-            config.target_session_attrs(TargetSessionAttrs::ReadWrite);
-        }
+        let prefers_primary = hosts > 1 && config.get_target_session_attrs() == TargetSessionAttrs::Any;
         let connect = move || -> Connecting {
             let config = config.clone();
             let tls = tls.clone();
             Box::pin(async move {
-                let (client, connection) = config.connect(tls).await?;
+                let (mut writable, same_tls) = (config.clone(), tls.clone());
+                writable.target_session_attrs(TargetSessionAttrs::ReadWrite);
+                let primary = if prefers_primary { writable.connect(same_tls).await.ok() } else { None };
+                // A role that is read-only by default finds no writable host.
+                let (client, connection) = match primary {
+                    Some(connected) => connected,
+                    None => config.connect(tls).await?,
+                };
                 // Its errors are those of the client's next request, too.
                 let socket = tokio::spawn(async move {
                     connection.await.map_err(|error| tracing::debug!(%error, "connection ended"))
