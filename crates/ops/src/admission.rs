@@ -90,7 +90,7 @@ pub fn refusal(standing: &Standing, config: &Config) -> Option<Fault> {
             halt(MAY_BE_COPY, format!("{name} may be a copy: {why}"))
                 .hint(hint!(
                     "if it is a copy, such as for staging: {}; if it is the original, and no other database \
-                 continues it: {}",
+                     continues it: {}",
                     copy,
                     original
                 ))

@@ -80,7 +80,7 @@ pub fn other_cluster(before: u64, now: u64) -> Fault {
     Fault::new(OTHER_CLUSTER, message)
         .hint(hint!(
             "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \
-         {}",
+             {}",
             ConfirmOriginal
         ))
         .asking_for(ConfirmOriginal)

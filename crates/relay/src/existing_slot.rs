@@ -57,7 +57,7 @@ pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
                 let slot = &relay.source.slot;
                 Verdict::Warn(hint!(
                     "slot {slot:?} cannot send what was written while its publication was missing; these rows are \
-                 published by: {}",
+                     published by: {}",
                     CatchUp
                 ))
             }

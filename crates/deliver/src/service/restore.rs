@@ -72,7 +72,7 @@ impl Restore {
         Fault::new(GAP, format!("the database went back to an earlier time: {what}"))
             .hint(hint!(
                 "rotations of secrets and deletions of targets since then may be undone: repeat them in waljet.target, \
-             then send the events since then again: {}",
+                 then send the events since then again: {}",
                 AcceptWebhookGap
             ))
             .asking_for(AcceptWebhookGap)

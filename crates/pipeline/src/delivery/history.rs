@@ -103,7 +103,7 @@ pub fn database_went_back(what: &str) -> Fault {
     Fault::new(error::DATABASE_CHANGED, message)
         .hint(hint!(
             "{} publishes what the database has and the stream lacks; events that the database lost stay in the \
-         stream",
+             stream",
             CatchUp
         ))
         .asking_for(CatchUp)

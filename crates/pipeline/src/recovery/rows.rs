@@ -188,8 +188,8 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
     Err(Fault::new(CATCH_UP_BLIND, what)
         .hint(hint!(
             "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take a \
-         replay only if you name its --run in deliver.replays or .replay() before), then continue with {}; if \
-         the slot is lost, {} and {} come before that",
+             replay only if you name its --run in deliver.replays or .replay() before), then continue with {}; if \
+             the slot is lost, {} and {} come before that",
             command("replay --since TIME --yes"),
             AcceptGap,
             command("slot drop --yes"),

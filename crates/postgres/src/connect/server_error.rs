@@ -205,7 +205,7 @@ impl ServerError {
             (SLOT_MISSING, _) => {
                 return Some(hint!(
                     "if the relay has run before, {} publishes the missing events from the table; if the slot never \
-                 existed, {} creates it",
+                     existed, {} creates it",
                     CatchUp,
                     Init
                 ));
@@ -217,7 +217,7 @@ impl ServerError {
             (PUBLICATION_MISSING, _) => {
                 return Some(hint!(
                     "{} creates it; the server skips rows between the slot's position and the creation of the \
-                 publication",
+                     publication",
                     Init
                 ));
             }
