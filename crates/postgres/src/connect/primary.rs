@@ -150,7 +150,7 @@ pub(crate) fn read_only(code: Code, options: &ConnectOptions) -> Fault {
     let what =
         format!("the server at {} is read-only ({SETTING} = on), so timers and workers wait", options.addresses());
     Fault::new(code, what).hint(
-        "if it is a former primary, let its name lead to the new one, and waljet follows; if its disk is full, make \
+        "if it is a former primary, let its name lead to the new one, and all parts follow; if its disk is full, make \
          room, and turn that setting off",
     )
 }

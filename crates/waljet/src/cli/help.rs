@@ -27,7 +27,7 @@ Find out:
 Inspect:    tail, verify, route, config, docs, version
 Manage:     consumers, targets, timers, dead-letters, slot, retention, copy
 Develop:    schema, wait, reset, test-consumer{demo}
-Operate:    repair (after an incident), dispatch, deliver
+Operate:    repair, dispatch, deliver
 
 Add --help to any command. `waljet docs cli` describes all, and the exit codes."
     )
