@@ -2,6 +2,7 @@
 //! flags say which remedies are allowed. The supervisor runs the steps, since one of them needs a relay.
 
 mod diagnosis;
+mod names;
 mod readers;
 mod servers;
 

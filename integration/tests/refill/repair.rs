@@ -312,3 +312,14 @@ async fn a_repair_ends_at_a_full_stream_and_continues_when_there_is_room() -> Re
     repair(&rig, &["--yes"], 0).await?;
     rig.compare().await?.check_by_key()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forgotten_flag_is_named_and_nothing_is_created() -> Result<()> {
+    let mut rig = with_ten_events(false, &[]).await?;
+    until_true(&rig, "SELECT publication IS NOT NULL FROM waljet.checkpoint").await?;
+    stop(&mut rig).await?;
+    for (flag, code) in [("--slot", "slot-missing"), ("--publication", "publication-missing")] {
+        fails(&rig, &["repair", "--yes", flag, "other"], 1, code).await?.hints(&[&format!("{flag} waljet")]);
+    }
+    until_true(&rig, "SELECT count(*) = 1 FROM pg_replication_slots, pg_publication").await
+}

@@ -18,7 +18,7 @@ use waljet_relay::preflight::Preflight;
 use waljet_relay::{RelayOptions, checkpoint, gap, journal};
 
 use super::servers::running_relay;
-use super::{Repair, Request, StepKind};
+use super::{Repair, Request, StepKind, names};
 use crate::admission::{Applicant, admit};
 use crate::error::MAY_BE_COPY;
 use crate::problem::{counted, why_unread};
@@ -35,6 +35,7 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
             _ => Ok(None),
         })?;
         let damage = Box::pin(damage(relay, stored.as_ref())).await?;
+        Box::pin(names::check(relay, stored.as_ref(), &damage)).await?;
         let running = running_relay(config).await?;
         repair.ask_for_original(config, stored.as_ref(), running.is_some()).await?;
         // A running relay repairs a changed publication by itself.

@@ -1,0 +1,34 @@
+//! Notices a forgotten `--slot` or `--publication`. The object would look lost, and a repair would create a second one.
+
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
+use waljet_job::halt;
+use waljet_pipeline::Checkpoint;
+use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_MISSING};
+use waljet_postgres::{publication_of, slots_of_stream};
+use waljet_relay::RelayOptions;
+
+/// Fails if the checkpoints show that an object which `damage` calls missing was never that of this stream's relay.
+pub(super) async fn check(relay: &RelayOptions, stored: Option<&Checkpoint>, damage: &[Fault]) -> Result<(), Fault> {
+    let (slot, stream) = (&relay.source.slot, &relay.stream.stream);
+    let lacks = |code| damage.iter().any(|fault| fault.code == code);
+    // The database has no table of checkpoints if they are stored in NATS.
+    if lacks(SLOT_MISSING)
+        && stored.is_none()
+        && let Some(other) = slots_of_stream(&relay.source.connect, stream).await.unwrap_or_default().first()
+    {
+        let what = format!("no relay has used slot {slot:?}: that of stream {stream:?} has slot {other:?}");
+        let named = command("repair").with_slot(other, None);
+        return Err(halt(SLOT_MISSING, what).hint(hint!("use the flags of your service: {}", named)));
+    }
+    if lacks(PUBLICATION_MISSING)
+        && let Some(fingerprint) = stored.and_then(|stored| stored.publication.as_ref())
+        && let Some(other) = publication_of(&relay.source, fingerprint).await?
+    {
+        let what =
+            format!("the relay of slot {slot:?} reads publication {other:?}, not {:?}", relay.source.publication);
+        let named = command("repair").with_slot(slot, Some(&other));
+        return Err(halt(PUBLICATION_MISSING, what).hint(hint!("use the flags of your service: {}", named)));
+    }
+    Ok(())
+}
