@@ -275,8 +275,9 @@ pub const CODES: &[(Code, &str)] = &[
     (
         SAME_ID,
         "Two events have the same id, and within its duplicate window the broker stores only the first event. The \
-         second event becomes a dead letter. Give it another id with `waljet dead-letters edit NUMBER --set id=VALUE`, \
-         and retry it. To prevent this, give the outbox a primary key on the id alone, and set `outbox.id_prefix` if \
+         second event becomes a dead letter. Give it another id with `waljet dead-letters edit NUMBER --set id=VALUE \
+         --reason TEXT`, and retry it. But discard it if it is the same event, such as a timer that has fired again \
+         after a restore. To prevent this, give the outbox a primary key on the id alone, and set `outbox.id_prefix` if \
          other relays publish to the same stream. A catch-up or a backfill that finds such rows names them, publishes \
          nothing, and ends with exit code 4 until the rows have other ids. If this code is only a warning, the broker \
          already knew an event's id, but the stream no longer has the message with that id. The relay cannot tell \

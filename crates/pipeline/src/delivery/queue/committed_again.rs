@@ -1,4 +1,4 @@
-//! Recognizes an event that was published, lost in a failover, and committed again.
+//! Recognizes an event that was published, lost in a failover or a restore, and committed again.
 //!
 //! A timer does that by itself: the new primary still has it, and fires it with the same id. The stream has that event
 //! already, but at a position that the database no longer has. Only a UUID shows that both are one event. A number is
@@ -40,16 +40,40 @@ tracing::info!(%stored, %commit_lsn, "an event of a lost commit was committed ag
             .filter_map(|number| self.window.get(number))
             .filter(|entry| entry.known_id.is_some() && !entry.done && !self.generation.stored.holds(entry))
             .filter_map(|entry| entry.message.as_ref())
-            // The first timeline has had no failover.
-            .filter(|message| message.position.history.timeline > 1 && uuid(&message.id).is_some())
+            .filter(|message| uuid(&message.id).is_some() && !self.generation.may_be_removed(&message.position))
             .map(|message| (IdDigest::of(&message.id), message.position.commit_lsn))
             .collect()
     }
 }
 
-/// Returns whether a position is on a branch of the server's history that was abandoned. A relay that polls cannot
-/// read where a timeline has ended, so for it, any earlier timeline may count.
+/// Returns whether a position is of a former cluster, or on an abandoned branch of a timeline. A relay that polls
+/// cannot read where a timeline has ended, so for it, any earlier timeline may count.
 fn has_lost(server: &Identity, position: &Position) -> bool {
-    let (own, other) = (server.history, position.history);
-    own.system_id == other.system_id && own.timeline != other.timeline && !server.covers(position)
+    server.history != position.history && !server.covers(position)
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_event::History;
+
+    use super::*;
+
+    #[test]
+    fn only_commits_after_a_promotion_and_those_of_a_former_cluster_are_lost() {
+        let server = Identity {
+            history: History { system_id: 7, timeline: 2 },
+            wal_end: Lsn(1000),
+            switch_points: vec![(1, Lsn(500))],
+            slot_confirmed: Lsn(600),
+            handed_over: false,
+            publication: None,
+            skipped: false,
+        };
+        let is_lost = |system_id, timeline, lsn| {
+            has_lost(&server, &Position { history: History { system_id, timeline }, commit_lsn: Lsn(lsn), ordinal: 0 })
+        };
+        assert!(is_lost(7, 1, 500) && is_lost(6, 2, 100));
+        // The second one was committed after the relay had connected.
+        assert!(!is_lost(7, 1, 499) && !is_lost(7, 2, 2000));
+    }
 }
