@@ -197,7 +197,7 @@ pub(super) fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused>
     let Some(token) = &config.admin_token else {
         let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
         let fault = fault.hint("set admin.token_file, or admin.token, and start the process again");
-        return Err(Refused { status: StatusCode::FORBIDDEN, fault });
+        return Err(Refused::new(StatusCode::FORBIDDEN, fault));
     };
     guard::same_site(headers)?;
     guard::has_token(headers, token, "admin.token")
@@ -237,7 +237,7 @@ pub(super) async fn in_time<R: Serialize>(
     let silence = format!("a server did not answer within {} s", PATIENCE.as_secs());
     Err(faults.into_iter().next().map_or_else(
         || Refused::request(StatusCode::SERVICE_UNAVAILABLE, silence),
-        |fault| Refused { status: status_of(&fault), fault },
+        |fault| Refused::new(status_of(&fault), fault),
     ))
 }
 

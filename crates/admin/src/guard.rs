@@ -26,17 +26,21 @@ pub(super) struct Refused {
     /// The HTTP status.
     pub(super) status: StatusCode,
     /// What is wrong, and what fixes it.
-    pub(super) fault: Fault,
+    pub(super) fault: Box<Fault>,
 }
 
 impl Refused {
+    pub(super) fn new(status: StatusCode, fault: Fault) -> Self {
+        Self { status, fault: Box::new(fault) }
+    }
+
     /// Refuses an invalid request.
     pub(super) fn request(status: StatusCode, what: impl Into<String>) -> Self {
-        Self { status, fault: halt(ADMIN_REQUEST, what) }
+        Self::new(status, halt(ADMIN_REQUEST, what))
     }
 
     pub(super) fn hint(mut self, hint: &str) -> Self {
-        self.fault = self.fault.hint(hint);
+        self.fault.set_advice(Some(hint.into()));
         self
     }
 }
@@ -108,7 +112,7 @@ pub(super) fn same_site(headers: &HeaderMap) -> Result<(), Refused> {
 
 /// The request has the token. It takes as long to refuse a token that is nearly right as any other.
 pub(super) fn has_token(headers: &HeaderMap, token: &Token, key: &str) -> Result<(), Refused> {
-    let refused = |what: &str| Refused { status: StatusCode::UNAUTHORIZED, fault: halt(ADMIN_TOKEN, what) };
+    let refused = |what: &str| Refused::new(StatusCode::UNAUTHORIZED, halt(ADMIN_TOKEN, what));
     let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes());
     let given =
         given.and_then(|value| value.split_at_checked(7)).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
@@ -125,7 +129,7 @@ pub(super) fn has_token(headers: &HeaderMap, token: &Token, key: &str) -> Result
             "no {key} is valid"
         );
         let fault = halt(ADMIN_TOKEN, format!("the file of {key} has no token that can be used"));
-        Refused { status: StatusCode::FORBIDDEN, fault: fault.hint("the log of the process says why") }
+        Refused::new(StatusCode::FORBIDDEN, fault.hint("the log of the process says why"))
     })?;
     if bool::from(token.expose().as_bytes().ct_eq(given)) {
         Ok(())

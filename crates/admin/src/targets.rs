@@ -64,7 +64,7 @@ async fn serve(
     let Some(token) = &routes.config.deliver.token else {
         let fault = halt(ADMIN_TOKEN, "the routes of targets are off: there is no deliver.token");
         let fault = fault.hint("set deliver.token_file, or deliver.token, and start the deliverer again");
-        return Err(Refused { status: StatusCode::FORBIDDEN, fault });
+        return Err(Refused::new(StatusCode::FORBIDDEN, fault));
     };
     guard::has_token(request.headers(), token, "deliver.token")?;
     let request = TargetRequest::read(request).await?;
@@ -123,5 +123,5 @@ fn respond(result: Result<Outcome<impl Serialize>, Failure>) -> Result<Response,
         code if code == MASTER_KEY => StatusCode::CONFLICT,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    Err(Refused { status, fault })
+    Err(Refused::new(status, fault))
 }

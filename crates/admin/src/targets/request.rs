@@ -76,7 +76,7 @@ impl TargetRequest {
             "secret" => Verb::Secret,
             "credentials" => match NewCredentials::from_json(&body(request, MAX_BODY).await?) {
                 Ok(new) => Verb::Credentials(new),
-                Err(fault) => return Err(Refused { status: StatusCode::BAD_REQUEST, fault }),
+                Err(fault) => return Err(Refused::new(StatusCode::BAD_REQUEST, fault)),
             },
             "test" => Verb::Test,
             "attempts" => Verb::Attempts(attempt_query(&mut parameters)?),

@@ -30,7 +30,7 @@ pub(super) enum Interruption {
     /// A message was refused for good, was a duplicate, or got another sequence.
     NotStored,
     /// The message of this sequence exceeds the stream's limit.
-    TooLarge(u64, Fault),
+    TooLarge(u64, Box<Fault>),
     /// A fault of a server.
     Fault(Fault),
 }
@@ -201,5 +201,5 @@ fn refused(sequence: u64, message: &OutboundMessage, cause: Fault) -> Interrupti
     }
     let hint = "raise max_payload of the server or max_msg_size of the stream, or shorten the event's row";
     let what = format!("event {:?} does not fit into the stream any more", &*message.id);
-    Interruption::TooLarge(sequence, Fault::new(REFILL, what).hint(hint).cause(cause))
+    Interruption::TooLarge(sequence, Box::new(Fault::new(REFILL, what).hint(hint).cause(cause)))
 }

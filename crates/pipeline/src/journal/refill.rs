@@ -164,7 +164,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             {
                 Ok(ended) => return Ok(ended.map(|()| refilled)),
                 Err(Interruption::Fault(fault)) => return Err(fault),
-                Err(Interruption::TooLarge(sequence, fault)) if needs_former_limit(sequence) => return Err(fault),
+                Err(Interruption::TooLarge(sequence, fault)) if needs_former_limit(sequence) => return Err(*fault),
                 Err(_) if unstorable.is_some() && tries > 2 => {
                     return Err(Fault::new(REFILL, format!("stream {:?} does not take the next message", state.name)));
                 }

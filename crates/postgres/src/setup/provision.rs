@@ -19,7 +19,7 @@ use crate::setup::install::{Done, Outcome};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_WAIT, Failover};
-use crate::setup::{install, publication, slot, standby};
+use crate::setup::{install, publication, slot};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::{CHECKPOINT_TABLE, HAS_EVENT};
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -32,6 +32,9 @@ const CHECKPOINT: &str = include_str!("../../../../migrations/0003_checkpoint.up
 const CHECKPOINT_EVENT: &str = include_str!("../../../../migrations/0006_checkpoint_event.up.sql");
 const EMIT: &str = include_str!("../../../../migrations/0005_emit.up.sql");
 const DEAD_LETTER: &str = include_str!("../../../../migrations/0004_dead_letter.up.sql");
+
+/// A slot on a standby needs up to two reports of the primary's open transactions. A busy primary writes one every 15 s.
+const STANDBY_CREATE_WAIT: Duration = Duration::from_secs(35);
 
 /// The table name in the migrations. The names of their other relations start with it.
 const MIGRATION_TABLE: &str = "public.outbox";
@@ -400,7 +403,7 @@ async fn create_slot(control: &Control, options: &ProvisionOptions) -> Result<Ou
     if let Some(state) = slot::read(control, &options.slot).await? {
         return state.unusable(options.connect.dbname()).map_or(Ok(Outcome::Existed), Err);
     }
-    let wait = if control.standby { standby::CREATE_WAIT } else { options.create_wait };
+    let wait = if control.standby { STANDBY_CREATE_WAIT } else { options.create_wait };
     slot::create_with(control, &options.connect, &options.slot, options.failover, wait).await?;
     Ok(Outcome::Created)
 }

@@ -2,8 +2,6 @@
 //!
 //! No hint here may advise `waljet init` on the primary, which would create a second slot that nobody reads.
 
-use std::time::Duration;
-
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 
@@ -13,9 +11,6 @@ use crate::error::STANDBY;
 use crate::setup::polling;
 use crate::setup::provision::ProvisionOptions;
 use crate::setup::publication::Published;
-
-/// A new slot needs up to two reports of the primary's open transactions. A busy primary writes one every 15 s.
-pub(super) const CREATE_WAIT: Duration = Duration::from_secs(35);
 
 /// Checks that the relay is meant to read a standby, and that the primary has the tables and the publication.
 pub(super) async fn check(control: &Control, options: &ProvisionOptions) -> Result<(), Fault> {
@@ -40,7 +35,7 @@ pub(super) async fn check(control: &Control, options: &ProvisionOptions) -> Resu
 /// Corrects the hint if a standby has refused a step of `waljet init` that writes.
 pub fn explain_refusal(fault: &mut Fault) {
     if fault.code == STANDBY && ServerError::is_behind(fault, "25006") {
-        fault.set_advice(Some(on_primary().into()));
+        fault.set_advice(Some(on_primary()));
     }
 }
 

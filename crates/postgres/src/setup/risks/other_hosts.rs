@@ -60,7 +60,7 @@ pub(super) async fn check(
                     NAME,
                     format!("{host} has no usable copy of slot {name:?} yet, which a failover to it needs"),
                     "set sync_replication_slots = on there, and let the relay run; see docs/advanced/failover.md",
-                ))
+                ));
             }
             Ok(Found::Nothing | Found::InUse) => {}
             Err(fault) => risks.remarks.push(Check::warning(
