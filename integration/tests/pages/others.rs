@@ -124,6 +124,7 @@ impl Examples {
                 terminal.run(&format!("echo '{{}}' > {folder}/order/created/1.json"))?;
                 command.to_owned()
             }
+            ["repair", .., "--config", file] => command.replace(file, &self.rig.config().to_string_lossy()),
             _ => command.replace("--sample 10s", "--sample 1s").replace(" | tee outage.log", ""),
         })
     }
