@@ -55,7 +55,7 @@ async fn the_events_of_a_handler_are_counted_in_the_stream_and_in_the_database_t
     shop.rig.relay()?.terminate(LIMIT)?;
     broker(&shop.rig).await?.delete_stream(STREAM).await?;
     let said = run_cli(&shop.rig, &["consumers"]).await?.err;
-    ensure!(said.contains("waljet init, and then waljet run") && !said.contains("consumers remove"), "{said}");
+    ensure!(said.contains("publishes to it: waljet repair --yes") && !said.contains("consumers remove"), "{said}");
     Ok(())
 }
 
