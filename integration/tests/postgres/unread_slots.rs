@@ -70,7 +70,8 @@ async fn patroni_is_named_and_its_copy_is_no_alarm_while_it_advances() -> Result
     let mut rig = newest().await?;
     sql_on(&rig, "CREATE ROLE relay LOGIN").await?;
     let _session = patroni(&rig.postgres).await?;
-    ensure!(remedy(&rig, "cannot see its configuration").await?.starts_with("after waljet init"));
+    let before_init = remedy(&rig, "cannot see its configuration").await?;
+    ensure!(before_init.starts_with("list the slot in ignore_slots now; after waljet init"), "{before_init}");
     ensure!(succeeds(&rig, &["init", "--grant-to", "relay"]).await?.contains(ENTRY));
     let (standby, client) = add_standby(&mut rig, "relay").await?;
     let checked = good(&rig).await?;
