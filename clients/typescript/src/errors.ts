@@ -6,7 +6,7 @@ import { describeIssues, type Issue, issuesOf } from "./misfits.js";
 /** Marks our errors. `instanceof` would fail if a program has the package twice, as an ES module and as CommonJS. */
 const KIND: unique symbol = Symbol.for("waljet.error");
 
-type Kind = "Rejected" | "RetryLater" | "TimedOut" | "NotClaimed" | "ConnectionLost";
+type Kind = "Rejected" | "RetryLater" | "TimedOut" | "NotClaimed" | "ConnectionLost" | "UnusableClient";
 
 export function mark(type: { prototype: Error }, kind: Kind): void {
   Object.defineProperty(type.prototype, KIND, { value: kind });
@@ -38,6 +38,13 @@ export class NotClaimed extends Error {
 
   static {
     mark(NotClaimed, "NotClaimed");
+  }
+}
+
+/** An adapter has found out, with its first connection, that it cannot work with the user's client. */
+export class UnusableClient extends Error {
+  static {
+    mark(UnusableClient, "UnusableClient");
   }
 }
 

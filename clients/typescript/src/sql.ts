@@ -7,7 +7,13 @@ type Values = (string | null)[];
 
 /** A transaction of one of the libraries, or anything else with a method `query` like that of pg. */
 export type Queryable =
-  PgQueryable | DrizzleQueryable | PrismaQueryable | KyselyQueryable | KnexQueryable | PostgresJsQueryable;
+  | PgQueryable
+  | DrizzleQueryable
+  | PrismaQueryable
+  | Prisma8Queryable
+  | KyselyQueryable
+  | KnexQueryable
+  | PostgresJsQueryable;
 
 interface PgQueryable {
   query(sql: string, values: Values): Promise<{ rows: Row[] }>;
@@ -19,6 +25,11 @@ interface DrizzleQueryable {
 
 interface PrismaQueryable {
   $queryRawUnsafe(sql: string, ...values: Values): PromiseLike<unknown>;
+}
+
+interface Prisma8Queryable {
+  raw: { sql(strings: never): { affectedCount(): { build(): object } } };
+  query(plan: never): PromiseLike<unknown>;
 }
 
 interface KyselyQueryable {
@@ -48,7 +59,7 @@ export interface Sender {
  * Each function recognises the objects of one library. The first that does decides. pg comes early, because a user's
  * own object with `query` can also have a method such as `unsafe` or `executeQuery`, with another meaning.
  */
-const LIBRARIES: ((tx: unknown) => Sender | undefined)[] = [prisma, pg, drizzle, kysely, knex, postgresJs];
+const LIBRARIES: ((tx: unknown) => Sender | undefined)[] = [prisma, prisma8, pg, drizzle, kysely, knex, postgresJs];
 
 export function findSender(tx: unknown): Sender | undefined {
   for (const recognise of LIBRARIES) {
@@ -74,6 +85,20 @@ export function query(sender: Sender, sql: string, values: Values = []): Promise
 function prisma(tx: unknown): Sender | undefined {
   if (!has<PrismaQueryable>(tx, "$queryRawUnsafe")) return undefined;
   return { send: (sql, values) => tx.$queryRawUnsafe(sql, ...values), isOutsideTransaction: has(tx, "$connect") };
+}
+
+function prisma8(tx: unknown): Sender | undefined {
+  if (!has<Prisma8Queryable>(tx, "toSql") || !has(tx.raw, "sql")) return undefined;
+  // Prisma sends the `sql` of a plan as it is. If the plan declares no columns, it returns them all as text.
+  const plan = (sql: string, params: Values) => ({
+    ...tx.raw
+      .sql([sql] as never)
+      .affectedCount()
+      .build(),
+    sql,
+    params,
+  });
+  return { send: (sql, values) => tx.query(plan(sql, values) as never), isOutsideTransaction: !("invalidated" in tx) };
 }
 
 /** `execute` takes only objects of Drizzle's own classes, and loading those would need an `await`. */

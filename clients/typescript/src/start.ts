@@ -3,7 +3,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ConnectionOptions, NatsConnection } from "@nats-io/transport-node";
 import type { Database, GiveUpSignal, Work } from "./database.js";
-import { isConnectionLost, reason, SQLSTATE, sqlstate } from "./errors.js";
+import { findCause, isConnectionLost, reason, SQLSTATE, sqlstate } from "./errors.js";
 import type { Log } from "./log.js";
 import { connectNats, isLoginRefused } from "./nats.js";
 import { warningAboutOldEvents } from "./old-events.js";
@@ -153,6 +153,7 @@ async function trySharing(tx: unknown, beforeCommit: unknown): Promise<"shared" 
 
 /** Returns what to do about an error of the declaration, unless waiting may help. */
 function setupHint(error: unknown, { stream, firstTypes }: Declaration): string | undefined {
+  if (findCause(error, "UnusableClient")) return "give database() a client as docs/build/prisma.md describes it";
   const code = sqlstate(error);
   // Older tables have the function, but not its parameters for these options.
   if (code === SQLSTATE.noFunction && firstTypes.length > 0)

@@ -1,7 +1,8 @@
-/** The three database libraries behind one interface, so that each test runs with all of them. */
+/** The database libraries behind one interface, so that each test runs with all of them. */
 
 import { test } from "node:test";
 import { PrismaPg } from "@prisma/adapter-pg";
+import postgres from "@prisma/orm-postgres/runtime";
 import { sql } from "drizzle-orm";
 import { drizzle } from "drizzle-orm/node-postgres";
 import { pgTable, serial, text } from "drizzle-orm/pg-core";
@@ -11,6 +12,7 @@ import * as withDrizzle from "waljet/drizzle";
 import * as withPg from "waljet/pg";
 import * as withPrisma from "waljet/prisma";
 import { PrismaClient } from "./generated/client/client.js";
+import { contract, template } from "./prisma8-contract.js";
 import { INVOICE, newDatabase, OUTBOX } from "./servers.js";
 
 export interface Library<Tx> {
@@ -96,6 +98,22 @@ export function prismaLibrary(
   };
 }
 
+const prisma8 = (url: string) => postgres({ contract, url, verifyContractSignature: false });
+
+function prisma8Library(url: string): Library<withPrisma.Prisma8Transaction<ReturnType<typeof prisma8>>> {
+  const db = prisma8(url);
+  return {
+    url,
+    db,
+    database: withPrisma.database(db),
+    transaction: (work) => db.transaction(work),
+    bill: (tx, eventId, orderId) => tx.orm.public.Invoice.create({ eventId, orderId }),
+    execute: (tx, statement) => tx.execute(tx.raw.sql(template(statement)).affectedCount().build()),
+    nested: (tx, work) => tx.transaction(work),
+    close: () => db.close(),
+  };
+}
+
 /** Declares a test for each library, with a database that has an outbox and a table `invoice`. */
 export function testEach(name: string, body: <Tx extends Queryable>(library: Library<Tx>) => Promise<void>): void {
   const declare = <Tx extends Queryable>(title: string, open: (url: string) => Library<Tx>) =>
@@ -107,5 +125,6 @@ export function testEach(name: string, body: <Tx extends Queryable>(library: Lib
   declare("pg", pgLibrary);
   declare("Drizzle", drizzleLibrary);
   declare("Prisma", prismaLibrary);
+  declare("Prisma 8", prisma8Library);
   declare("Prisma with another driver", (url) => prismaLibrary(url, otherDriver(url)));
 }

@@ -21,6 +21,7 @@ import "./connections.js";
 import "./claim-log.js";
 import "./own-adapters.js";
 import "./prisma.js";
+import "./prisma8.js";
 import "./session.js";
 import "./streams.js";
 import "./several-workers.js";
