@@ -23,6 +23,10 @@ from waljet import Event
 
 ADAPTER, URL, CONSUMER = sys.argv[1], os.environ["DATABASE_URL"], os.environ["WORKER_CONSUMER"]
 IS_ASYNC = ADAPTER.endswith("async")
+DRIVER = "psycopg2" if ADAPTER.endswith("psycopg2") else "psycopg"
+if DRIVER == "psycopg2":
+    # Django takes psycopg 3 if it can be imported.
+    sys.modules["psycopg"] = None  # type: ignore[assignment]
 OPTIONS = json.loads(os.environ["WORKER_OPTIONS"])
 
 INSERT = """INSERT INTO effect (consumer, event_id, worker, attempt, batch, seen)
@@ -61,7 +65,7 @@ def library() -> tuple[waljet.Adapter, Execute]:
         from waljet import sqlalchemy
 
         create: Any = create_async_engine if IS_ASYNC else create_engine
-        engine = create(URL.replace("://", "+psycopg://"), pool_size=OPTIONS["concurrency"])
+        engine = create(URL.replace("://", f"+{DRIVER}://"), pool_size=OPTIONS["concurrency"])
         database = sqlalchemy.Database(engine)
         return database, lambda tx, sql, values: tx.execute(text(sql % {name: f":{name}" for name in values}), values)
     from asgiref.sync import sync_to_async

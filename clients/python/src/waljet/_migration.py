@@ -10,7 +10,12 @@ from ._schema import schema
 
 
 def create_schema(connection: sa.Connection) -> None:
-    """Runs `waljet.schema()`. In a migration of Alembic: `create_schema(op.get_bind())`, also with `--sql`."""
+    """Runs `waljet.schema()`. In a migration of Alembic: `create_schema(op.get_bind())`, also with `--sql`.
+
+    It does nothing in another database than PostgreSQL, such as the SQLite of a service's tests.
+    """
+    if connection.dialect.name != "postgresql":
+        return
     # As one statement, because asyncpg takes no more.
     block = f"DO $waljet_block$ BEGIN EXECUTE $waljet_schema${schema()}$waljet_schema$; END $waljet_block$"
     if hasattr(connection, "exec_driver_sql"):

@@ -20,6 +20,10 @@ class XID8(sa.types.UserDefinedType[int]):
 ischema_names.setdefault("xid8", XID8)
 
 
+# A service may run `create_all` on SQLite, for those of its tests that publish nothing.
+JSON = JSONB().with_variant(sa.JSON(), "sqlite")
+
+
 def outbox_table(metadata: sa.MetaData) -> sa.Table:
     """Adds the outbox to your metadata, so that Alembic does not drop it, and `create_all` creates it for tests."""
     if "alembic" in sys.modules:
@@ -36,8 +40,8 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
         column("aggregate_type", sa.Text, "The kind of thing that the event is about, such as order."),
         column("aggregate_id", sa.Text, "Which one it is about; events of one aggregate keep their order."),
         column("event_type", sa.Text, "What happened, such as created."),
-        column("payload", JSONB, "The content, passed on byte for byte.", null=True),
-        column("headers", JSONB, "Message headers, such as traceparent: an object of strings.", default="'{}'::jsonb"),
+        column("payload", JSON, "The content, passed on byte for byte.", null=True),
+        column("headers", JSON, "Message headers, such as traceparent: an object of strings.", default="'{}'"),
         column("tenant_id", sa.Text, "Whose it is, where that matters.", null=True),
         column("schema_version", sa.Integer, "The version of the content's schema.", default="1"),
         column("created_at", sa.DateTime(timezone=True), "When the transaction began.", default="now()"),

@@ -10,6 +10,10 @@ Rows: TypeAlias = Sequence[Sequence[Any]]
 Values: TypeAlias = Mapping[str, object]
 Callback: TypeAlias = Callable[[], None] | None
 
+ON_SQLITE = (
+    "tx belongs to SQLite; expected PostgreSQL. In a test with SQLite, mock the function of waljet that you call"
+)
+
 
 class _AsyncConnection(Protocol):
     async def commit(self) -> None: ...
@@ -50,6 +54,8 @@ def execute(
         return _asyncpg(tx, sql, values, if_alone)
     # Django, or psycopg2.
     if hasattr(tx, "cursor") and hasattr(tx, "commit"):
+        if getattr(tx, "vendor", None) == "sqlite":
+            raise TypeError(ON_SQLITE)
         _check(tx, if_alone)
         return _fetch(tx.cursor(), sql, values)
     raise TypeError(
@@ -131,6 +137,10 @@ async def _psycopg_async(connection: Any, sql: str, values: Values, if_alone: Ca
 
 
 def _sqlalchemy(tx: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
+    # A session has a `bind`, unless it chooses one for each statement.
+    connectable = getattr(tx, "bind", tx)
+    if connectable is not None and connectable.dialect.name == "sqlite":
+        raise TypeError(ON_SQLITE)
     _check(tx, if_alone)
     result = tx.execute(sys.modules["sqlalchemy"].text(sql % {name: f":{name}" for name in values}), values)
     return result.all() if result.returns_rows else []

@@ -6,6 +6,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import sqlalchemy as sa
@@ -13,7 +14,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from . import _driver, _other_sessions, _watch
 from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, PoolUsage
-from ._errors import ENDED, ConnectionLost, describe, sqlstate
+from ._errors import ENDED, ConnectionLost, WorkerError, describe, sqlstate
 from ._handler import is_asynchronous
 from ._migration import create_schema
 from ._outbox_table import outbox_table
@@ -33,6 +34,8 @@ CLAIMED, LOST = "waljet_claimed", "waljet_lost"
 
 SEVERAL_HOSTS = re.compile(r"(?P<before>[\w+]+://(?:[^@]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>[^@]*)")
 
+POSTGRESQL = ("postgresql", "postgres")
+
 # The methods of AsyncSession at which a missing `await` loses a write.
 WRITING_METHODS = ("execute", "merge", "delete", "flush")
 
@@ -45,17 +48,19 @@ class Database(Adapter):
     """
 
     def __init__(self, source: "str | sa.URL | Blocking | Asynchronous") -> None:
-        self._url = _with_driver(_parse(source)) if isinstance(source, str | sa.URL) else None
+        self._url = _parse(source) if isinstance(source, str | sa.URL) else None
         # By whether they are asynchronous.
         self._sources: dict[bool, _Source] = {}
         self._given, self._pid = source, os.getpid()
+        # Tests with SQLite import the workers, too. So another database is refused only when a worker starts.
+        self._dialect = self._url.get_backend_name() if self._url else ""
         if not self._url:
             self._use(source)
         _other_sessions.listen()
 
     def adapt(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         asynchronous = is_asynchronous(handler)
-        if asynchronous not in self._sources:
+        if asynchronous not in self._sources and self._dialect in POSTGRESQL:
             self._use(self._create_engine(asynchronous))
         return _other_sessions.checked(handler)
 
@@ -162,6 +167,8 @@ class Database(Adapter):
         # A sessionmaker may have got another engine since.
         if not self._url:
             self._use(self._given)
+        if self._dialect not in POSTGRESQL:
+            raise WorkerError(f"Database got an engine or URL for {self._dialect}; expected one for PostgreSQL")
         # Two processes that share a connection would mix their transactions.
         if self._pid != os.getpid():
             self._pid = os.getpid()
@@ -192,8 +199,9 @@ class Database(Adapter):
         if not self._url:
             needed = "an AsyncEngine" if asynchronous else "an Engine"
             raise TypeError(f"this handler needs a Database with {needed}; or write it with {other}")
-        driver = self._url.get_driver_name()
-        if driver != "psycopg" and self._url.get_dialect().is_async != asynchronous:
+        url = _with_driver(self._url, asynchronous)
+        driver = url.get_driver_name()
+        if driver != "psycopg" and url.get_dialect().is_async != asynchronous:
             raise TypeError(
                 f"this handler is {kind}, but the URL names the driver {driver}; "
                 f"write the handler with {other}, or begin the URL with postgresql+psycopg://"
@@ -201,8 +209,8 @@ class Database(Adapter):
         if asynchronous:
             from sqlalchemy.ext.asyncio import create_async_engine
 
-            return create_async_engine(self._url, pool_size=0)
-        return sa.create_engine(self._url, pool_size=0)
+            return create_async_engine(url, pool_size=0)
+        return sa.create_engine(url, pool_size=0)
 
     def _use(self, given: Any) -> None:
         scoped = given if hasattr(given, "registry") else None
@@ -215,8 +223,9 @@ class Database(Adapter):
                 "scoped_session of one. With Flask-SQLAlchemy, pass db.engine"
             )
         asynchronous = core is not engine
-        if core.dialect.name != "postgresql":
-            raise TypeError(f"Database got an engine for {core.dialect.name}; expected one for PostgreSQL")
+        self._dialect = core.dialect.name
+        if self._dialect not in POSTGRESQL:
+            return
         if core.dialect.is_async and not asynchronous:
             raise TypeError(f"the driver {core.dialect.driver} needs create_async_engine, and handlers with async def")
         _listen_to(core)
@@ -284,8 +293,12 @@ def _parse(url: str | sa.URL) -> sa.URL:
     return parsed.update_query_dict({"host": hosts, "port": ports})
 
 
-def _with_driver(url: sa.URL) -> sa.URL:
-    return url.set(drivername="postgresql+psycopg") if url.drivername in ("postgres", "postgresql") else url
+def _with_driver(url: sa.URL, asynchronous: bool) -> sa.URL:
+    """A service without psycopg 3 keeps the driver that it has."""
+    if url.drivername not in POSTGRESQL:
+        return url
+    installed = filter(find_spec, ["psycopg", "asyncpg" if asynchronous else "psycopg2"])
+    return url.set(drivername=f"postgresql+{next(installed, 'psycopg')}")
 
 
 def _listen_to(engine: sa.Engine) -> None:
