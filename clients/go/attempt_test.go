@@ -44,7 +44,7 @@ func TestNoHandlerRunsForATaskThatWasReturnedAtTheDeadlineOfItsClaim(t *testing.
 			c := &consumer[any]{
 				database: slowClaims{delay: delay}, routes: []route[any]{{handler: h}}, log: log, health: &health{log: log},
 			}
-			c.perform(t.Context(), protocol.Task{Events: []protocol.Event{{ID: "1"}}}, func(a protocol.Answer) { answer = a })
+			c.perform(t.Context(), protocol.Task{Events: []protocol.Event{{ID: "1"}}}, nil, func(a protocol.Answer) { answer = a })
 
 			expected := protocol.Returned
 			if hasRun || delay < databasePatience {

@@ -1,6 +1,7 @@
 package waljet
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,7 +24,6 @@ type consumer[Tx any] struct {
 	wrappers []Wrapper[Tx]
 	log      *slog.Logger
 	health   *health
-	stopping chan struct{}
 
 	// These tell whether the first declaration has created the consumer.
 	trialSubject atomic.Pointer[string]
@@ -38,7 +38,7 @@ func (c *consumer[Tx]) identity() protocol.Identity {
 		identity.MaxSilenceMS = c.maxSilence.Milliseconds()
 	}
 	identity.RetryForMS, identity.Attempts = c.retryFor.Milliseconds(), c.attempts
-	if c.retries == (retries{}) {
+	if c.retryFor == 0 && c.attempts == 0 {
 		identity.RetryForMS = defaultRetryFor.Milliseconds()
 	}
 	for _, route := range c.routes {
@@ -46,10 +46,13 @@ func (c *consumer[Tx]) identity() protocol.Identity {
 		offer := protocol.Offer{
 			Types: []string{route.pattern}, TimeoutMS: h.timeout.Milliseconds(), Batch: h.batch,
 			Group: h.group, Rate: h.rate, MaxRunning: h.maxRunning, Burst: h.burst, Limit: h.limit,
-			RetryForMS: h.retryFor.Milliseconds(), Attempts: h.attempts,
+			RetryForMS: h.retryFor.Milliseconds(), Attempts: h.attempts, BackoffMS: cmp.Or(h.backoff, c.backoff).Milliseconds(),
 		}
 		if len(h.types) > 1 {
 			offer.Name = h.name()
+		}
+		if cmp.Or(h.onDead, c.onDead) == Pass {
+			offer.OnDead = string(Pass)
 		}
 		if h.isPerTenant {
 			offer.Per = "tenant"
@@ -60,9 +63,9 @@ func (c *consumer[Tx]) identity() protocol.Identity {
 }
 
 // perform runs a task, and calls report once. It does so at a time limit even if the handler or the database goes on.
-func (c *consumer[Tx]) perform(ctx context.Context, task protocol.Task, report func(protocol.Answer)) {
+func (c *consumer[Tx]) perform(ctx context.Context, task protocol.Task, stopping <-chan struct{}, report func(protocol.Answer)) {
 	a := &attempt[Tx]{
-		consumer: c, handler: c.routes[task.Handler].handler, events: envelopesOf(task, c.stopping),
+		consumer: c, handler: c.routes[task.Handler].handler, events: envelopesOf(task, stopping),
 		claimSQL: "SELECT waljet.claim('" + task.Ticket + "', true)",
 	}
 	ctx, cancel := context.WithCancelCause(ctx)

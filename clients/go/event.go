@@ -51,11 +51,12 @@ type Envelope struct {
 	// before waljet 0.4.0.
 	IsLastAttempt bool
 
-	// Stopping is closed when the worker shuts down. The handler's context does not end then, so that it can finish.
+	// Stopping is closed when the worker shuts down, or when this call has ended or can no longer finish the event.
+	// The handler's context does not end at a shutdown, so that it can finish.
 	Stopping <-chan struct{} `json:"-"`
 }
 
-// IsStopping reports whether the worker shuts down. A long job can then save its progress, and return [RetryLater].
+// IsStopping reports whether Stopping is closed. A long job can then save its progress, and return [RetryLater].
 func (e Envelope) IsStopping() bool {
 	select {
 	case <-e.Stopping:

@@ -2,7 +2,10 @@ package waljet
 
 import (
 	"fmt"
+	"regexp"
 	"time"
+
+	"example.com/waljet/internal/values"
 )
 
 // A HandlerOption is an option of [On] and its relatives.
@@ -98,11 +101,16 @@ func Burst(calls int) HandlerOption {
 	})
 }
 
+var likeARate = regexp.MustCompile(`(?i)^\s*\d[\d.]*\s*(/|per\b)\s*\d*\s*(s|sec|second|m|min|minute|h|hour|d|day)s?\b`)
+
 // Limit names the limit of the handler. The consumer's handlers with the same name share [Rate], [MaxRunning] and
 // [Pause], and take turns.
 func Limit(name string) HandlerOption {
 	return handlerOption(func(s *handlerSettings) error {
 		s.limit = name
+		if likeARate.MatchString(name) {
+			values.WarnOnce("Limit is %.80q, which is only a name and limits nothing; for a rate, use waljet.Rate", name)
+		}
 		return checkRange("the length of the name of Limit", len(name), 1, 200)
 	})
 }

@@ -26,9 +26,9 @@ type sharedOption struct {
 }
 
 type sharedFile struct {
-	Options                  []sharedOption
-	Patterns, Names, Streams examples
-	Rates                    struct {
+	Options                          []sharedOption
+	Patterns, Names, Streams, Limits examples
+	Rates                            struct {
 		Accepted []struct{ Calls, Seconds int }
 	}
 }
@@ -47,11 +47,13 @@ func stageWith(t *testing.T, option sharedOption, value int) *stage {
 		"concurrency": waljet.Concurrency(value), "attempts": waljet.Attempts(value), "timeout": waljet.Timeout(length),
 		"start": waljet.StartAtNew(), "inbox": waljet.Inbox(), "stream": waljet.Stream("SHIPPING"),
 		"max_silence": waljet.MaxSilence(length), "retry_for": waljet.RetryFor(length), "fair": waljet.Fair(),
+		"backoff": waljet.Backoff(length), "on_dead": waljet.OnDead(waljet.Pass),
 	}[option.Name]
 	ofHandler := map[string]waljet.HandlerOption{
 		"timeout": waljet.Timeout(length), "rate": waljet.Rate(1, time.Second), "max_running": waljet.MaxRunning(value),
 		"per": waljet.PerTenant(), "group": waljet.Group(value), "attempts": waljet.Attempts(value),
 		"retry_for": waljet.RetryFor(length), "limit": waljet.Limit("mailer"), "start": waljet.FromFirstEvent(),
+		"backoff": waljet.Backoff(length), "on_dead": waljet.OnDead(waljet.Pass),
 	}[option.Name]
 	if option.Of == "worker" && ofWorker != nil {
 		s := newStage(t, ofWorker)
@@ -142,4 +144,37 @@ func TestTheSharedRatesReachTheDispatcher(t *testing.T) {
 		seconds := map[string]int{"s": 1, "m": 60, "h": 3600, "d": 86400}[unit]
 		wantEqual(t, []any{calls, seconds}, []any{fmt.Sprint(rates[n].Calls), rates[n].Seconds})
 	}
+}
+
+func TestALimitThatLooksLikeARateGetsOneWarning(t *testing.T) {
+	warningsFor := func(name string) int {
+		warnings, s := watchWarnings(t), newStage(t)
+		s.on("a.b", succeed, waljet.Limit(name))
+		s.on("a.c", succeed, waljet.Limit(name))
+		wantEqual(t, s.worker.Declare(t.Context()), nil)
+		return warnings.count("use waljet.Rate")
+	}
+	for _, name := range readShared().Limits.Accepted {
+		wantEqual(t, warningsFor(name), 0)
+	}
+	for _, example := range readShared().Limits.Warned {
+		wantEqual(t, warningsFor(example.Text), 1)
+	}
+}
+
+func TestAHandlerInheritsBackoffAndOnDeadSeparately(t *testing.T) {
+	s := newStage(t, waljet.Backoff(time.Minute), waljet.OnDead(waljet.Pass))
+	s.on("a.a", succeed, waljet.Attempts(1))
+	s.on("a.b", succeed, waljet.OnDead(waljet.Park))
+	s.on("a.c", succeed, waljet.Backoff(time.Second))
+	request := s.start()
+	var found []string
+	for _, offer := range request.Handlers {
+		found = append(found, fmt.Sprint(offer.BackoffMS, offer.OnDead))
+	}
+	wantEqual(t, found, []string{"60000pass", "60000", "1000pass"})
+	wantEqual(t, request.RetryForMS, (72 * time.Hour).Milliseconds())
+
+	s = newStage(t, waljet.OnDead("skip"))
+	wantError(t, s.worker.Declare(t.Context()), "expected waljet.Park or waljet.Pass")
 }

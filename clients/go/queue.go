@@ -20,20 +20,33 @@ type queued struct {
 	// handler is the same for the tasks of all types of one handler.
 	handler    string
 	receivedAt time.Time
+	// stopping is set while the task runs, until it is told to stop.
+	stopping chan struct{}
 }
 
 // next starts the task that has waited longest, if fewer than concurrency are running.
-func (q *queue) next(concurrency int) (task protocol.Task, isFound bool) {
+func (q *queue) next(concurrency int) (task queued, isFound bool) {
 	if len(q.waiting) == 0 || len(q.running) >= concurrency {
-		return protocol.Task{}, false
+		return queued{}, false
 	}
 	first := q.waiting[0]
+	first.stopping = make(chan struct{})
 	q.waiting = slices.Delete(q.waiting, 0, 1)
 	q.running[first.ID] = first
-	return first.Task, true
+	return first, true
+}
+
+func (q *queue) announceStop(id string) {
+	if task := q.running[id]; task.stopping != nil {
+		close(task.stopping)
+		task.stopping = nil
+		q.running[id] = task
+	}
 }
 
 func (q *queue) finish(answer protocol.Answer) {
+	// A handler can outlive its answer, as after its time limit.
+	q.announceStop(answer.Task)
 	handler := q.running[answer.Task].handler
 	delete(q.running, answer.Task)
 	q.answers = append(q.answers, answer)

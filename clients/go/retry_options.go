@@ -1,14 +1,17 @@
 package waljet
 
 import (
+	"fmt"
 	"math"
 	"time"
 )
 
-// retries says when a failing event is a dead letter. It has the zero value for each option that the user has not set.
+// retries says what follows a failure. It has the zero value for each option that the user has not set.
 type retries struct {
 	retryFor time.Duration
 	attempts int
+	backoff  time.Duration
+	onDead   DeadLetterOrder
 }
 
 type retryOption func(*retries) error
@@ -30,5 +33,34 @@ func Attempts(count int) Option {
 	return retryOption(func(r *retries) error {
 		r.attempts = count
 		return checkRange("Attempts", count, 1, math.MaxInt32)
+	})
+}
+
+// Backoff sets the pause before the first retry, up to 30 days. The pauses double, up to the larger of it and an hour.
+func Backoff(pause time.Duration) Option {
+	return retryOption(func(r *retries) error {
+		r.backoff = pause
+		return checkRange("Backoff", pause, time.Millisecond, 30*day)
+	})
+}
+
+// A DeadLetterOrder says what a dead letter means for the later events of its aggregate, and for its schedule.
+type DeadLetterOrder string
+
+const (
+	// Park holds them back until an operator retries or discards the dead letter.
+	Park DeadLetterOrder = "park"
+	// Pass lets them run. The dead letter can still be retried, out of order.
+	Pass DeadLetterOrder = "pass"
+)
+
+// OnDead sets whether a dead letter holds back later events. The default is [Park].
+func OnDead(order DeadLetterOrder) Option {
+	return retryOption(func(r *retries) error {
+		r.onDead = order
+		if order != Park && order != Pass {
+			return fmt.Errorf("OnDead is %.80q; expected waljet.Park or waljet.Pass", order)
+		}
+		return nil
 	})
 }

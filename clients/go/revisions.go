@@ -1,6 +1,7 @@
 package waljet
 
 import (
+	"cmp"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -11,6 +12,8 @@ import (
 )
 
 var upgradeHint = upgradeTo("0.3.0")
+
+var releases = map[int]string{protocol.RevisionOfHandlerRules: "0.4.0", protocol.RevisionOfJobs: "0.5.0"}
 
 func upgradeTo(release string) string {
 	return "upgrade all dispatchers to waljet " + release + ", and run `waljet init` for this database"
@@ -47,6 +50,8 @@ func newRevisions(settings workerSettings, offers []protocol.Offer, log *slog.Lo
 		note("Limit", offer.Limit != "", protocol.RevisionOfHandlerRules)
 		note("RetryFor", offer.RetryForMS != 0, protocol.RevisionOfHandlerRules)
 		note("Attempts", offer.Attempts != 0, protocol.RevisionOfHandlerRules)
+		note("Backoff", offer.BackoffMS != 0, protocol.RevisionOfJobs)
+		note("OnDead", offer.OnDead != "", protocol.RevisionOfJobs)
 	}
 	return &revisions{log: log, needs: needs, retriesDefault: settings.retryFor == 0 && settings.attempts == 0}
 }
@@ -55,18 +60,16 @@ func newRevisions(settings workerSettings, offers []protocol.Offer, log *slog.Lo
 func (r *revisions) checkReply(revision int) error {
 	r.isOld = revision < protocol.RevisionOfLimits
 	var unknown []string
-	release := "0.3.0"
+	var newest int
 	for option, needed := range r.needs {
 		if revision < needed {
 			unknown = append(unknown, option)
-			if needed > protocol.RevisionOfGroups {
-				release = "0.4.0"
-			}
+			newest = max(newest, needed)
 		}
 	}
 	if len(unknown) > 0 {
 		slices.Sort(unknown)
-		options := strings.Join(unknown, ", ")
+		options, release := strings.Join(unknown, ", "), cmp.Or(releases[newest], "0.3.0")
 		return &SetupError{
 			Err: fmt.Errorf("it needs the dispatcher of waljet %s for %s, but the one that has answered is older, or "+
 				"has an older schema", release, options),

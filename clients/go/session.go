@@ -32,7 +32,7 @@ const (
 // A performer is a consumer with any type of transaction.
 type performer interface {
 	declareInTime(ctx context.Context, result chan<- declaration)
-	perform(ctx context.Context, task protocol.Task, report func(protocol.Answer))
+	perform(ctx context.Context, task protocol.Task, stopping <-chan struct{}, report func(protocol.Answer))
 	warnAboutSmallPool()
 }
 
@@ -47,7 +47,6 @@ type session struct {
 	revisions *revisions
 	broker    *broker
 	queue     queue
-	stopping  chan<- struct{}
 
 	// Each channel has room for all that may be sent, so no goroutine waits for a session that has ended.
 	finished   chan protocol.Answer
@@ -69,7 +68,7 @@ func newSession[Tx any](c *consumer[Tx]) *session {
 	identity, now := c.identity(), time.Now()
 	return &session{
 		settings: c.workerSettings, consumer: c, offers: identity.Handlers, encode: identity.Encoder(),
-		log: c.log, health: c.health, stopping: c.stopping,
+		log: c.log, health: c.health,
 		revisions: newRevisions(c.workerSettings, identity.Handlers, c.log), broker: newBroker(c.workerSettings, c.log),
 		queue:    queue{running: map[string]queued{}},
 		finished: make(chan protocol.Answer, c.concurrency), declared: make(chan declaration, 1),
@@ -140,8 +139,8 @@ func (s *session) work(ctx context.Context) {
 }
 
 func (s *session) stop(refusal error) {
-	if !s.isStopping {
-		close(s.stopping)
+	for id := range s.queue.running {
+		s.queue.announceStop(id)
 	}
 	s.refusal = cmp.Or(s.refusal, refusal)
 	s.isStopping, s.isRequestDue = true, true
@@ -163,7 +162,7 @@ func (s *session) startTasks(ctx context.Context) {
 			return
 		}
 		s.goroutines.Go(func() {
-			s.consumer.perform(ctx, task, func(answer protocol.Answer) { s.finished <- answer })
+			s.consumer.perform(ctx, task.Task, task.stopping, func(answer protocol.Answer) { s.finished <- answer })
 		})
 	}
 }
@@ -216,9 +215,12 @@ func (s *session) receive(body []byte) {
 	if reply.Recall {
 		s.queue.giveBackAll()
 	}
+	for _, id := range reply.Revoked {
+		s.queue.announceStop(id)
+	}
 	for _, task := range reply.Tasks {
 		offer := s.offers[task.Handler]
-		s.queue.waiting = append(s.queue.waiting, queued{task, cmp.Or(offer.Name, offer.Types[0]), s.heardAt})
+		s.queue.waiting = append(s.queue.waiting, queued{task, cmp.Or(offer.Name, offer.Types[0]), s.heardAt, nil})
 	}
 	if s.isStopping {
 		s.queue.giveBackAll()

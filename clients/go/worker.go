@@ -165,6 +165,6 @@ func (w *Worker[Tx]) consumer() (*consumer[Tx], error) {
 	log := w.log()
 	return &consumer[Tx]{
 		workerSettings: w.settings, database: w.database, routes: routes, wrappers: slices.Clone(w.wrappers),
-		log: log, health: &health{log: log}, stopping: make(chan struct{}),
+		log: log, health: &health{log: log},
 	}, nil
 }

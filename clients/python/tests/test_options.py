@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import waljet
+from waljet._protocol import Requests
 from waljet._revisions import Revisions
 from waljet.psycopg import Database
 
@@ -50,7 +51,7 @@ def examples(option: dict[str, Any]) -> tuple[list[object], list[object]]:
         case "flag":
             return [False, True], ["false"]
         case "choice":
-            return option["choices"], ["other", option["choices"][0].upper()]
+            return option["choices"][::-1], ["other", option["choices"][0].upper()]
         case "rate":
             accepted, refused = SHARED["rates"].values()
             return [rate["text"] for rate in accepted], [rate["text"] for rate in refused]
@@ -120,3 +121,26 @@ def test_a_rate_keeps_its_meaning() -> None:
 def test_a_text_that_does_not_say_false_turns_a_switch_on(warned) -> None:
     assert worker_with(worker={"inbox": "enabled"})._settings.inbox
     assert "counts as True" in warned()
+
+
+def test_a_limit_that_looks_like_a_rate_gets_one_warning(warned) -> None:
+    for name in SHARED["limits"]["accepted"]:
+        worker_with(handler={"limit": name})
+        assert not warned()
+    for name in ["10/sec", "5 per minute", *(example["text"] for example in SHARED["limits"]["warned"])]:
+        for _ in range(2):
+            worker_with(handler={"limit": name})
+        assert f"limit is {name!r}" in warned()
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [({"attempts": 1}, (60_000, "pass")), ({"on_dead": "park"}, (60_000, None)), ({"backoff": 1}, (1000, "pass"))],
+)
+def test_a_handler_inherits_backoff_and_on_dead_separately(own: dict[str, Any], expected: tuple) -> None:
+    worker = worker_with(worker={"backoff": 60, "on_dead": "pass"}, handler=own)
+    request = json.loads(Requests("w", worker._handlers, worker._settings).write(1, [], []))
+    [offer] = request["handlers"]
+    assert (offer["backoff_ms"], offer.get("on_dead")) == expected
+    assert request["retry_for_ms"] == 3 * 86_400_000
+    assert "waljet 0.5.0" in str(Revisions(worker._settings, worker._handlers).check_reply(5))

@@ -57,7 +57,14 @@ interface Orders {
 
 type Ordered = ActiveEvent<Orders | null | undefined>;
 
-interface HandlerSettings {
+/** What both a worker and a handler have in other units or under other names. */
+interface Retries {
+  retry_for?: number;
+  backoff?: number;
+  on_dead?: "park" | "pass";
+}
+
+interface HandlerSettings extends Retries {
   on: string;
   transaction?: boolean;
   batch?: number;
@@ -71,12 +78,10 @@ interface HandlerSettings {
   burst?: number;
   limit?: string;
   attempts?: number;
-  retry_for?: number;
 }
 
 const { WORKER_CONSUMER = "", WORKER_NAME = "", WORKER_OPTIONS = "{}", WORKER_HANDLERS = "[]" } = process.env;
-const { max_silence, retry_for, ...options }: WorkerOptions & { max_silence?: number; retry_for?: number } =
-  JSON.parse(WORKER_OPTIONS);
+const { max_silence, ...options }: WorkerOptions & Retries & { max_silence?: number } = JSON.parse(WORKER_OPTIONS);
 const handlers: HandlerSettings[] = JSON.parse(WORKER_HANDLERS);
 
 export const poolOptions = { connectionString: process.env.DATABASE_URL, max: options.concurrency ?? 8 };
@@ -94,25 +99,14 @@ const WITH_TOTAL: Schema<Orders> = {
 
 export async function work<Tx>(library: Library<Tx>): Promise<void> {
   const worker = new Worker(WORKER_CONSUMER, library.database, {
-    ...options,
+    ...withRetries(options),
     timeout: milliseconds(options.timeout),
     maxSilence: milliseconds(max_silence),
-    retryFor: milliseconds(retry_for),
     logger: { info: console.error, warn: console.error, error: console.error },
   });
   worker.around(wrap);
-  for (const {
-    on,
-    transaction,
-    batch,
-    group,
-    timeout,
-    typed,
-    max_running: maxRunning,
-    retry_for,
-    ...rest
-  } of handlers) {
-    const rules = { ...rest, maxRunning, retryFor: milliseconds(retry_for) };
+  for (const { on, transaction, batch, group, timeout, typed, max_running: maxRunning, ...rest } of handlers) {
+    const rules = { ...withRetries(rest), maxRunning };
     const common = { timeout: milliseconds(timeout), schema: typed ? WITH_TOTAL : undefined, ...rules };
     if (transaction === false) {
       worker.on<Orders>(on, (event) => handleWithoutTransaction(library, event), { ...common, transaction });
@@ -185,6 +179,10 @@ function watchLiveness(worker: { alive(): boolean }): NodeJS.Timeout {
     if (wasAlive && !worker.alive()) writeSync(1, "not alive\n");
     wasAlive = worker.alive();
   }, 100);
+}
+
+function withRetries<T extends Retries>({ retry_for, backoff, on_dead, ...rest }: T) {
+  return { ...rest, retryFor: milliseconds(retry_for), backoff: milliseconds(backoff), onDead: on_dead };
 }
 
 function milliseconds(seconds: number | undefined): number | undefined {

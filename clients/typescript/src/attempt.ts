@@ -18,7 +18,7 @@ import { notOpened, OPEN_LIMIT, TimeLimit } from "./time-limit.js";
 export interface Surroundings<Tx> {
   database: Database<Tx>;
   wrapper: Wrapper<Tx> | undefined;
-  /** Returns whether the worker of these events shuts down. */
+  /** Returns whether the worker of these events shuts down, or has lost their ticket. */
   isStopping(events: readonly Event[]): boolean;
   /** Is told that a claim has succeeded. */
   onClaimed?(): void;
@@ -69,7 +69,7 @@ export class Attempt<Tx> {
   }
 
   get isStopping(): boolean {
-    return this.#surroundings.isStopping(this.#events);
+    return this.#limit.aborted || this.#surroundings.isStopping(this.#events);
   }
 
   get #isGroup(): boolean {

@@ -22,8 +22,8 @@ export interface Event<Data = unknown> {
   /** A test can set it for `handle`. Without it, the handler sees false. */
   readonly isLastAttempt?: boolean;
   /**
-   * Becomes true when the worker shuts down. A long job can then save its progress, and throw `RetryLater`. A test can
-   * set it for `handle`.
+   * Becomes true when the worker shuts down, or when this call can no longer finish the event. A long job can then save
+   * its progress, and throw `RetryLater`. A test can set it for `handle`.
    */
   readonly isStopping?: boolean;
 }

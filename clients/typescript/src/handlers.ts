@@ -1,3 +1,4 @@
+import type { AfterFailure } from "./after-failure.js";
 import { describe } from "./errors.js";
 import { checkLimit, checkLimitName, checkSwitch } from "./limits.js";
 import { checkPatterns } from "./names.js";
@@ -5,7 +6,7 @@ import { checkRate, type Rate } from "./rate.js";
 import { checkSchema, type Schema } from "./schema.js";
 import { warnOnce } from "./warnings.js";
 
-export interface HandlerOptions<Data = unknown, RateText extends string = string> {
+export interface HandlerOptions<Data = unknown, RateText extends string = string> extends AfterFailure {
   /**
    * With `"first"`, a type that is new to the consumer also gets its kept earlier events. So it does not matter whether
    * a release starts its publishers or its workers first.
@@ -46,7 +47,7 @@ export interface HandlerOptions<Data = unknown, RateText extends string = string
 }
 
 /** An entry of the request. One call of `on` makes two if it has both exact types and patterns. */
-export interface Handler {
+export interface Handler extends AfterFailure {
   types: string[];
   /** Set if the call of `on` has several types. By it, the dispatcher knows that its entries share their limits. */
   name: string | undefined;
@@ -116,6 +117,8 @@ export class Handlers {
       limit: limit === null ? undefined : checkLimitName(limit),
       retryFor: retryFor === null ? undefined : checkLimit("retryFor", retryFor),
       attempts: attempts === null ? undefined : checkLimit("attempts", attempts),
+      backoff: options.backoff,
+      onDead: options.onDead,
     };
     this.#exact.push({ ...handler, types: types.filter((type) => !type.includes("*")) });
     this.#patterns.push({ ...handler, types: types.filter((type) => type.includes("*")) });

@@ -21,6 +21,7 @@ const LIMITS = {
   maxRunning: ["a whole number", 1, 1_000_000],
   burst: ["a whole number", 1, 1_000_000],
   retryFor: ["milliseconds", 1, 365 * 24 * HOUR],
+  backoff: ["milliseconds", 1, 30 * 24 * HOUR],
   timeout: ["milliseconds", 1, 24 * HOUR],
   maxSilence: ["milliseconds", DEFAULT_MAX_SILENCE, HOUR],
 } as const;
@@ -35,7 +36,12 @@ export function checkStream(name: string): void {
   );
 }
 
+const LIKE_A_RATE = /^\s*\d[\d.]*\s*(?:\/|per\b)\s*\d*\s*(s|sec|second|m|min|minute|h|hour|d|day)s?\b/i;
+
 export function checkLimitName(name: string): string {
+  if (typeof name === "string" && LIKE_A_RATE.test(name)) {
+    warnOnce(`option limit is ${describe(name)}, which is only a name and limits nothing: for a rate, set option rate`);
+  }
   if (typeof name === "string" && name !== "" && Buffer.byteLength(name) <= 200 && !/\p{Cs}/u.test(name)) return name;
   throw new TypeError(
     `option limit is ${describe(name).slice(0, 80)}, expected a name of 1 to 200 bytes such as "mailer"`,

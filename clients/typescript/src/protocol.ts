@@ -31,6 +31,8 @@ interface HandlerEntry
   timeout_ms: number;
   batch: number;
   max_running: number | undefined;
+  backoff_ms: number | undefined;
+  on_dead: "pass" | undefined;
 }
 
 /** The options of a worker that the dispatcher has to follow, as the user has set them. */
@@ -65,7 +67,9 @@ function identityOf(worker: string, handlers: readonly Handler[], terms: Terms):
 function entryOf(handler: Handler): HandlerEntry {
   const { types, name, timeout, batch = 1, group, rate, burst, maxRunning, per, limit, retryFor, attempts } = handler;
   const limits = { rate, burst, max_running: maxRunning, per, limit };
-  return { types, name, timeout_ms: timeout, batch, group, ...limits, retry_for_ms: retryFor, attempts };
+  const retries = { retry_for_ms: retryFor, attempts, backoff_ms: handler.backoff };
+  const on_dead = handler.onDead === "pass" ? "pass" : undefined;
+  return { types, name, timeout_ms: timeout, batch, group, ...limits, ...retries, on_dead };
 }
 
 export interface Answer {
@@ -87,6 +91,8 @@ export interface Reply<E = Event> {
   declare?: boolean;
   /** A handler has to pause, so the tasks that have not started go back. */
   recall?: boolean;
+  /** The ids of running tasks whose tickets can no longer be claimed. */
+  revoked?: string[];
   error?: string;
 }
 
@@ -97,6 +103,8 @@ export interface Task<E = Event> {
   /** An index into the request's `handlers`. */
   handler: number;
   events: E[];
+  /** The worker sets it when a later reply revokes the ticket. */
+  isRevoked?: boolean;
 }
 
 interface EventHead {

@@ -4,8 +4,9 @@ import type { Handler } from "./handlers.js";
 import type { Log } from "./log.js";
 import type { Reply, Terms } from "./protocol.js";
 
-/** The revisions of the protocol that have added `max_silence_ms`, limits and retries, `group`, and more rules. */
-const [WITH_SILENCE, WITH_LIMITS, WITH_GROUPS, WITH_HANDLER_RULES] = [2, 3, 4, 5];
+/** The revisions of the protocol that have added these features. */
+const [WITH_SILENCE, WITH_LIMITS, WITH_GROUPS, WITH_HANDLER_RULES, WITH_JOBS] = [2, 3, 4, 5, 6];
+const RELEASES: Record<number, string> = { [WITH_HANDLER_RULES]: "0.4.0", [WITH_JOBS]: "0.5.0" };
 const NEEDED: Record<string, number> = { maxSilence: WITH_SILENCE, group: WITH_GROUPS };
 
 const UPGRADE = "upgrade the dispatcher, and run `waljet init --consumer` for this database";
@@ -17,7 +18,7 @@ export class Revisions {
   readonly #log: Log;
   readonly #warnings = new Set<string>();
   /** The revision of the latest reply. */
-  #current = WITH_HANDLER_RULES;
+  #current = WITH_JOBS;
 
   constructor({ maxSilence, fair, retryFor, attempts }: Terms, handlers: readonly Handler[], log: Log) {
     const limits = handlers.flatMap(({ rate, maxRunning, per, group }) =>
@@ -30,6 +31,8 @@ export class Revisions {
       Object.entries({ rate: rate?.endsWith("/d"), burst, limit, retryFor, attempts }),
     );
     for (const [option, value] of rules) if (value) this.#needs.unshift([option, WITH_HANDLER_RULES]);
+    if (handlers.some(({ backoff }) => backoff)) this.#needs.unshift(["backoff", WITH_JOBS]);
+    if (handlers.some(({ onDead }) => onDead === "pass")) this.#needs.unshift(["onDead", WITH_JOBS]);
     this.#hasDefaultRetries = !retryFor && !attempts;
     this.#log = log;
   }
@@ -37,10 +40,10 @@ export class Revisions {
   /** Returns why the worker must not run the tasks of this reply, if there is a reason. */
   refusal({ revision = 1 }: Reply): Error | undefined {
     this.#current = revision;
-    if (revision >= WITH_HANDLER_RULES) return undefined;
+    if (revision >= WITH_JOBS) return undefined;
     const [option, needed] = this.#needs.find(([, needed]) => needed > revision) ?? [];
-    if (option) {
-      const release = needed === WITH_HANDLER_RULES ? "0.4.0" : "0.3.0";
+    if (needed) {
+      const release = RELEASES[needed] ?? "0.3.0";
       return new Error(
         `option ${option} needs a dispatcher of waljet ${release} or later: ${UPGRADE}, or remove the option`,
       );

@@ -129,6 +129,7 @@ export class Session {
     if (reply.error) this.#options.log.warnRarely("the dispatcher refuses this worker", reply.error);
     if (reply.declare) void this.#declareAgain();
     if (reply.recall) this.#returnTasks(() => true);
+    if (reply.revoked) for (const task of this.#running.keys()) task.isRevoked ||= reply.revoked.includes(task.id);
     for (const task of reply.tasks) {
       const handler = this.#options.handlers[task.handler];
       if (handler && this.#concurrency > 0) this.#queue.push({ task, handler, receivedAt: this.#repliedAt });

@@ -33,7 +33,7 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
   const surroundings: Surroundings<Tx> = {
     database,
     wrapper,
-    isStopping,
+    isStopping: (events) => task.isRevoked || isStopping(events),
     onClaimed: () => claims.succeeded(),
     traced: (events, work) => traced(name, events, work),
   };

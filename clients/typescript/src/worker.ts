@@ -1,6 +1,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { once } from "node:events";
 import type { ConnectionOptions } from "@nats-io/transport-node";
+import { type AfterFailure, checkAfterFailure } from "./after-failure.js";
 import type { Wrapper } from "./around.js";
 import { ClaimLog } from "./claim-log.js";
 import type { Database } from "./database.js";
@@ -20,7 +21,7 @@ import { type Declared, Start } from "./start.js";
 import { runTask } from "./task.js";
 import { warnOnce } from "./warnings.js";
 
-export interface WorkerOptions {
+export interface WorkerOptions extends AfterFailure {
   /** The stream whose events it gets, such as that of another service. Default: the dispatcher's `nats.stream`. */
   stream?: string | undefined;
   /** How many handlers run at once in this process. Default: 8. */
@@ -53,11 +54,9 @@ export interface WorkerOptions {
   signals?: readonly NodeJS.Signals[] | undefined;
 }
 
-const OPTIONS = "stream concurrency nats retryFor attempts fair timeout maxSilence start inbox logger signals".split(
-  " ",
-);
-const HANDLER_OPTIONS =
-  "start timeout schema bigints batch group transaction rate burst maxRunning per limit retryFor attempts".split(" ");
+const OF_BOTH = "start timeout retryFor attempts backoff onDead";
+const OPTIONS = `stream concurrency nats fair maxSilence inbox logger signals ${OF_BOTH}`.split(" ");
+const HANDLER_OPTIONS = `${OF_BOTH} schema bigints batch group transaction rate burst maxRunning per limit`.split(" ");
 
 type Types = string | readonly string[];
 
@@ -71,6 +70,7 @@ export class Worker<Tx> {
   wrapper: Wrapper<Tx> | undefined;
   readonly #name: string;
   readonly #options: WorkerOptions;
+  readonly #afterFailure: AfterFailure;
   readonly #log: Log;
   #run: { stop: AbortController; ended: Promise<void> } | undefined;
   #session: Session | undefined;
@@ -102,6 +102,7 @@ export class Worker<Tx> {
     this.#name = name;
     this.database = database;
     this.#options = options;
+    this.#afterFailure = checkAfterFailure(options);
     this.#log = new Log(options.logger ?? console, name);
   }
 
@@ -131,7 +132,8 @@ export class Worker<Tx> {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running: add all handlers before run()`);
     warnOfUnknownOption("on", options, HANDLER_OPTIONS);
     const timeout = options.timeout ?? this.#options.timeout ?? 30_000;
-    this.handlers.add([types].flat(), handler, { ...options, timeout, origin: callerOf(Worker.prototype.on) });
+    const inherited = { timeout, ...checkAfterFailure(options, this.#afterFailure) };
+    this.handlers.add([types].flat(), handler, { ...options, ...inherited, origin: callerOf(Worker.prototype.on) });
     if (this.#hasDeclared) {
       warnOnce(
         `the worker of ${this.#name} got its handler for ${types} after declare(), so it may skip such events until ` +

@@ -21,7 +21,7 @@ interface Examples<Accepted = string> {
   refused: { text: string; rule: string }[];
 }
 
-const SHARED: Record<"patterns" | "names" | "streams", Examples> & {
+const SHARED: Record<"patterns" | "names" | "streams" | "limits", Examples> & {
   options: Option[];
   rates: Examples<{ text: string; calls: number; seconds: number }>;
 } = JSON.parse(readFileSync(join(PACKAGE, "../conformance/options.json"), "utf8"));
@@ -47,6 +47,8 @@ function workerWith(of: Option["of"], options: object): Worker<never> {
   return worker.on("a.b", () => {}, of === "handler" ? options : {});
 }
 
+const handlersOf = (worker: object): unknown[] => Reflect.get(worker, "handlers").list();
+
 /** The last accepted value is not the default. */
 function examples(option: Option): { accepted: unknown[]; refused: unknown[] } {
   switch (option.kind) {
@@ -56,7 +58,7 @@ function examples(option: Option): { accepted: unknown[]; refused: unknown[] } {
     case "flag":
       return { accepted: [false, true], refused: ["false"] };
     case "choice":
-      return { accepted: option.choices, refused: ["other", option.choices[0]?.toUpperCase()] };
+      return { accepted: option.choices.toReversed(), refused: ["other", option.choices[0]?.toUpperCase()] };
     case "rate":
       return { accepted: texts(SHARED.rates.accepted), refused: texts(SHARED.rates.refused) };
     case "name":
@@ -97,7 +99,10 @@ test("each option needs the revision of options.json", async () => {
     const name = camelCase(option.name);
     const given = { [name]: examples(option).accepted.at(-1) };
     const log = { warn() {} };
-    const revisions = option.of === "worker" ? new Revisions(given, [], log) : new Revisions({}, [given], log);
+    const revisions =
+      option.of === "worker"
+        ? new Revisions(given, handlersOf(workerWith("worker", given)), log)
+        : new Revisions({}, [given], log);
     assert.equal(revisions.refusal({ revision: option.revision }), undefined);
     for (let revision = 1; revision < option.revision; revision++) {
       assert.match(String(revisions.refusal({ revision })), RegExp(`option ${name} needs`));
@@ -141,4 +146,25 @@ test("a text that does not say false turns a switch on", (t) => {
   const warning = watchWarnings(t);
   workerWith("worker", { inbox: "enabled" });
   assert.match(warning(), /counts as true/);
+});
+
+test("a limit that looks like a rate gets a warning", (t) => {
+  const warning = watchWarnings(t);
+  for (const limit of SHARED.limits.accepted) workerWith("handler", { limit });
+  assert.equal(warning(), "");
+  for (const limit of ["10/sec", "5 per minute", ...texts(SHARED.limits.warned ?? [])]) {
+    workerWith("handler", { limit });
+    assert.match(warning(), RegExp(`'${limit}'.* set option rate`));
+  }
+});
+
+test("a handler inherits backoff and onDead separately, and the backoff of BullMQ gets a warning", async (t) => {
+  const [{ encoderOf }, warning] = [await internal("protocol.js"), watchWarnings(t)];
+  const worker = new Worker("billing", database, { backoff: 60_000, onDead: "pass" });
+  const own: object[] = [{ attempts: 1 }, { onDead: "park" }, { backoff: 1000 }, { backoff: { delay: 5 } }];
+  for (const [n, options] of own.entries()) worker.on(`a.${n}`, () => {}, options);
+  assert.match(warning(), /option backoff is .* ignored/);
+  const { handlers } = JSON.parse(encoderOf("w", handlersOf(worker), {})({ concurrency: 1 }));
+  const sent = handlers.map((entry: Record<string, unknown>) => `${entry.backoff_ms} ${entry.on_dead}`);
+  assert.deepEqual(sent, ["60000 pass", "60000 undefined", "1000 pass", "60000 pass"]);
 });

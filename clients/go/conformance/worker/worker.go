@@ -23,6 +23,8 @@ type workerOptions struct {
 	Timeout               seconds
 	MaxSilence            seconds `json:"max_silence"`
 	RetryFor              seconds `json:"retry_for"`
+	Backoff               seconds
+	OnDead                waljet.DeadLetterOrder `json:"on_dead"`
 }
 
 type handlerOptions struct {
@@ -33,6 +35,8 @@ type handlerOptions struct {
 	Timeout                       seconds
 	MaxRunning                    int     `json:"max_running"`
 	RetryFor                      seconds `json:"retry_for"`
+	Backoff                       seconds
+	OnDead                        waljet.DeadLetterOrder `json:"on_dead"`
 }
 
 type seconds float64
@@ -101,6 +105,8 @@ func (o workerOptions) list() []waljet.WorkerOption {
 		{o.Attempts != 0, waljet.Attempts(o.Attempts)},
 		{o.Start == "new", waljet.StartAtNew()},
 		{o.Stream != "", waljet.Stream(o.Stream)},
+		{o.Backoff != 0, waljet.Backoff(o.Backoff.duration())},
+		{o.OnDead != "", waljet.OnDead(o.OnDead)},
 		{o.Inbox, waljet.Inbox()},
 		{o.Fair, waljet.Fair()},
 		{o.Timeout != 0, waljet.Timeout(o.Timeout.duration())},
@@ -121,6 +127,8 @@ func (o handlerOptions) list() []waljet.HandlerOption {
 		{o.Limit != "", waljet.Limit(o.Limit)},
 		{o.Attempts != 0, waljet.Attempts(o.Attempts)},
 		{o.RetryFor != 0, waljet.RetryFor(o.RetryFor.duration())},
+		{o.Backoff != 0, waljet.Backoff(o.Backoff.duration())},
+		{o.OnDead != "", waljet.OnDead(o.OnDead)},
 		{o.Group != 0, waljet.Group(o.Group)},
 		{o.Per == "tenant", waljet.PerTenant()},
 		{o.Timeout != 0, waljet.Timeout(o.Timeout.duration())},

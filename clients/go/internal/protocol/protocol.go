@@ -18,6 +18,9 @@ const (
 
 	// RevisionOfHandlerRules has added shared limits, bursts, rates for a day, and the retries of a handler.
 	RevisionOfHandlerRules = 5
+
+	// RevisionOfJobs has added the backoff of a handler, and dead letters that hold nothing back.
+	RevisionOfJobs = 6
 )
 
 // A Request asks for tasks, and carries the answers to earlier ones.
@@ -68,6 +71,8 @@ type Offer struct {
 	Limit      string   `json:"limit,omitempty"`
 	RetryForMS int64    `json:"retry_for_ms,omitempty"`
 	Attempts   int      `json:"attempts,omitempty"`
+	BackoffMS  int64    `json:"backoff_ms,omitempty"`
+	OnDead     string   `json:"on_dead,omitempty"`
 }
 
 // An Answer explains how a task has ended. Only the database says what is done.
@@ -104,6 +109,8 @@ type Reply struct {
 	Declare  bool   `json:"declare"`
 	Recall   bool   `json:"recall"`
 	Error    string `json:"error"`
+	// Revoked has the ids of running tasks whose tickets can no longer be claimed.
+	Revoked []string `json:"revoked"`
 }
 
 // A Task has the events for one transaction. Handler is an index into the request's offers.

@@ -61,7 +61,10 @@ class Event(Generic[Data]):
     is_last_attempt: bool = False
     """Whether a failure of this call makes the event a dead letter. Always False with a dispatcher before 0.4.0."""
     is_stopping: bool = field(default=False, repr=False, compare=False)
-    """Becomes True when the worker shuts down. A long job can then save its progress, and raise `RetryLater`."""
+    """Becomes True when the worker shuts down, or when this call can no longer finish the event.
+
+    A long job can then save its progress, and raise `RetryLater`.
+    """
 
     _data: Any = field(default=_UNPARSED, init=False, repr=False, compare=False)
     _transactions: Transactions | None = field(default=None, init=False, repr=False, compare=False)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ._event import Event
-from ._limits import Limits, Retries
+from ._limits import AfterFailure, Limits, Retries
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +23,7 @@ class Handler:
     timeout: float
     limits: Limits
     retries: Retries
+    after_failure: AfterFailure
     start: str | None
 
     def matches(self, type: str) -> bool:

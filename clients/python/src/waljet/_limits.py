@@ -5,8 +5,10 @@ from dataclasses import asdict, dataclass
 from typing import Self
 
 from ._checks import DAY, check_count, duration
+from ._log import warn_once
 
 RATE = re.compile(r"\s*0*([1-9][0-9]{0,8})\s*(?:/\s*(s|m|min|h|d)\s*)?")
+LIKE_A_RATE = re.compile(r"(?i)\s*\d[\d.]*\s*(/|per\b)\s*\d*\s*(s|sec|second|m|min|minute|h|hour|d|day)s?\b")
 MOST_RUNNING = LARGEST_BURST = 1_000_000
 LONGEST_NAME = 200
 
@@ -35,6 +37,8 @@ class Limits:
                 raise ValueError("the handler has burst; expected rate beside it, such as rate='500/d'")
         if limit is not None and not (isinstance(limit, str) and 1 <= len(limit.encode()) <= LONGEST_NAME):
             raise ValueError(f"limit is {limit!r:.80}; expected a name of 1 to {LONGEST_NAME} bytes, such as 'mailer'")
+        if limit is not None and LIKE_A_RATE.match(limit):
+            warn_once(f"limit is {limit!r}, which is only a name and limits nothing; for a rate, set the option rate")
         if max_running is not None:
             check_count("max_running", max_running, MOST_RUNNING)
         if per not in (None, "tenant"):
@@ -73,6 +77,24 @@ class Retries:
     def given(self) -> dict[str, object]:
         time = None if self.retry_for is None else round(self.retry_for * 1000)
         return {name: value for name, value in {"retry_for_ms": time, "attempts": self.attempts}.items() if value}
+
+
+@dataclass(frozen=True, slots=True)
+class AfterFailure:
+    """What follows a failure. Unlike with `Retries`, a handler inherits each of these from its worker separately."""
+
+    backoff: float | None = None
+    on_dead: str = "park"
+
+    def overridden(self, backoff: object, on_dead: str | None) -> Self:
+        if on_dead not in (None, "park", "pass"):
+            raise ValueError(f"on_dead is {on_dead!r:.80}; expected 'park' or 'pass'")
+        seconds = self.backoff if backoff is None else duration("backoff", backoff, 0.001, 30 * DAY)
+        return type(self)(seconds, on_dead or self.on_dead)
+
+    def given(self) -> dict[str, object]:
+        members: dict[str, object] = {"on_dead": "pass"} if self.on_dead == "pass" else {}
+        return members | ({"backoff_ms": round(self.backoff * 1000)} if self.backoff else {})
 
 
 def _rate(value: object) -> str:

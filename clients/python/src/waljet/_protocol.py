@@ -37,6 +37,7 @@ class Reply:
     recall: bool
     error: str | None
     revision: int
+    revoked: list[str]
 
 
 def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> Reply:
@@ -50,7 +51,12 @@ def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> 
             offset += event["size"]
         tasks.append(Task(consumer, task["id"], task["ticket"], handlers[task["handler"]], events))
     return Reply(
-        tasks, head.get("declare", False), head.get("recall", False), head.get("error"), head.get("revision", 1)
+        tasks,
+        head.get("declare", False),
+        head.get("recall", False),
+        head.get("error"),
+        head.get("revision", 1),
+        head.get("revoked", []),
     )
 
 
@@ -59,7 +65,7 @@ def _offer(handler: Handler) -> dict[str, object]:
     offer = {"types": [handler.pattern], "timeout_ms": round(handler.timeout * 1000), "batch": handler.batch or 1}
     if handler.group:
         offer["group"] = handler.group
-    offer |= handler.limits.given() | handler.retries.given()
+    offer |= handler.limits.given() | handler.retries.given() | handler.after_failure.given()
     return offer | ({"name": handler.name} if handler.name != handler.pattern else {})
 
 

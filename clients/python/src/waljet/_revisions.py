@@ -11,7 +11,8 @@ from ._settings import DEFAULT_SILENCE, Settings
 from ._task import Answer
 
 # The revisions of the protocol that have added these features.
-SILENCE, LIMITS, GROUPS, HANDLER_RULES = 2, 3, 4, 5
+SILENCE, LIMITS, GROUPS, HANDLER_RULES, JOBS = 2, 3, 4, 5, 6
+RELEASES = {HANDLER_RULES: "0.4.0", JOBS: "0.5.0"}
 
 UPGRADE_TO = "upgrade all dispatchers to waljet {}, and run `waljet init` for this database"
 UPGRADE = UPGRADE_TO.format("0.3.0")
@@ -25,7 +26,7 @@ OLD_RETRY_LATER = f"the dispatcher does not know RetryLater, so it counts an att
 class Revisions:
     def __init__(self, settings: Settings, handlers: Sequence[Handler]) -> None:
         self._settings = settings
-        self._current = HANDLER_RULES
+        self._current = JOBS
         self._warnings: set[str] = set()
         self._needs = {option: LIMITS for handler in handlers for option in handler.limits.given()}
         if any(handler.group for handler in handlers):
@@ -38,11 +39,15 @@ class Revisions:
             self._needs["max_silence"] = SILENCE
         for handler in handlers:
             self._needs |= dict.fromkeys(_handler_rules(handler), HANDLER_RULES)
+            if handler.after_failure.backoff:
+                self._needs["backoff"] = JOBS
+            if handler.after_failure.on_dead == "pass":
+                self._needs["on_dead"] = JOBS
 
     def check_reply(self, revision: int) -> WorkerError | None:
         """Returns the error with which the worker has to end, if it cannot work with this dispatcher."""
         self._current = revision
-        if revision >= HANDLER_RULES:
+        if revision >= JOBS:
             return None
         if unknown := [option for option, needed in self._needs.items() if revision < needed]:
             return self._refusal(unknown)
@@ -56,7 +61,7 @@ class Revisions:
 
     def _refusal(self, options: list[str]) -> WorkerError:
         subject = f"the option {options[0]} needs" if len(options) == 1 else f"the options {', '.join(options)} need"
-        release = "0.4.0" if any(self._needs[option] > GROUPS for option in options) else "0.3.0"
+        release = RELEASES.get(max(self._needs[option] for option in options), "0.3.0")
         return WorkerError(
             f"{self._settings.name}: {subject} the dispatcher of waljet {release}, but the one that has answered is "
             f"older, or has an older schema\nhint: {UPGRADE_TO.format(release)}; or do without {', '.join(options)}"

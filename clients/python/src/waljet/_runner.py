@@ -94,8 +94,14 @@ class Runner:
         self._concurrency = 0
         self.return_waiting_tasks()
         with self._lock:
-            for task in self._running | self._abandoned:
+            for task in self._running:
                 task.announce_stop()
+
+    def announce_stop_to(self, ids: list[str]) -> None:
+        with self._lock:
+            for task in self._running:
+                if task.id in ids:
+                    task.announce_stop()
 
     def return_waiting_tasks(self) -> None:
         self._give_back(float("inf"))

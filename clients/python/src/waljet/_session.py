@@ -40,7 +40,9 @@ class Session:
         self.is_declared = asyncio.Event()
         self._settings, self._handlers, self._name = settings, handlers, settings.name
         claims, loop = ClaimHealth(self._name), asyncio.get_running_loop()
-        self._consumer = Consumer(self._name, settings.database, settings.inbox, claims, loop)
+        self._consumer = Consumer(
+            self._name, settings.database, settings.inbox, claims, loop, settings.retries.attempts
+        )
         access = Access(settings.database, handlers[0].asynchronous)
         self._declaration = Declaration(access, settings, handlers)
         self._due = asyncio.Event()
@@ -165,6 +167,8 @@ class Session:
             self._change("working", logging.INFO, "the dispatcher answers")
         if reply.recall:
             self._runner.return_waiting_tasks()
+        if reply.revoked:
+            self._runner.announce_stop_to(reply.revoked)
         self._runner.add(reply.tasks)
 
     async def _stay_declared(self) -> None:

@@ -58,6 +58,7 @@ class Consumer:
     inbox: bool
     claims: ClaimHealth
     loop: asyncio.AbstractEventLoop | None
+    attempts: int | None = None
 
 
 class Phase(enum.Enum):
@@ -128,13 +129,14 @@ class Task:
             if now < self._deadline or (only_in_handler and self.phase is not Phase.HANDLER):
                 return None
             self.abandoned = True
+        self.announce_stop()
         hint = self._hint_for_full_pool()
         self._watch.interrupt()
         too_long = f"ran for more than {self.handler.timeout:g} s"
         if self._watch.has_committed:
             return self._done_with_problem(too_long)
         if self.phase is Phase.HANDLER:
-            return self._report("timed_out", f"the handler {too_long}{hint}")
+            return self._report("timed_out", f"the handler {too_long}{hint}", logging.ERROR)
         if self.phase is Phase.CLAIM:
             return self._not_claimed(f"no connection came in time, or the database did not answer the claim{hint}")
         return self._report("interrupted", "the database did not answer the commit in time")
@@ -334,8 +336,17 @@ class Task:
 
     def _postponed(self, wish: RetryLater) -> Answer:
         reason = describe(wish) + (f", after {describe(wish.__cause__)}" if wish.__cause__ is not None else "")
-        answer = self._report("retry_later", reason, logging.INFO if wish.pause else logging.DEBUG)
+        if self._is_out_of_time():
+            answer = self._report("retry_later", reason, logging.ERROR, wish)
+        else:
+            answer = self._report("retry_later", reason, logging.INFO if wish.pause else logging.DEBUG)
         return answer | {"retry_after_ms": math.ceil(wish.seconds * 1000)} | ({"pause": True} if wish.pause else {})
+
+    def _is_out_of_time(self) -> bool:
+        """`RetryLater` is no attempt, so it makes a dead letter only when `retry_for` has ended."""
+        event, own = self._events[0], self.handler.retries
+        attempts = self._consumer.attempts if own.is_default else own.attempts
+        return event.is_last_attempt and (attempts is None or event.attempt < attempts)
 
     def _not_claimed(self, reason: str, code: str | None = None) -> Answer:
         if code != ALREADY_CLAIMED:
@@ -354,7 +365,11 @@ class Task:
         self, outcome: str, reason: str, level: int = logging.WARNING, error: BaseException | None = None
     ) -> Answer:
         attempt = f", attempt {self._events[0].attempt}" if len(self._events) == 1 else ""
-        log(level, self._consumer.name, f"{self._names()}{attempt}: {outcome.replace('_', ' ')}: {reason}", error)
+        if outcome == "interrupted" and self._events[0].is_last_attempt:
+            level = logging.ERROR
+        # Error trackers group records without an exception by their format, which is the same for all of ours.
+        logged = TimeoutError(f"{self.handler.name}: {reason}") if outcome == "timed_out" else error
+        log(level, self._consumer.name, f"{self._names()}{attempt}: {outcome.replace('_', ' ')}: {reason}", logged)
         answer: Answer = {"task": self.id, "outcome": outcome, "reason": reason[:LONGEST_REASON]}
         if error is not None:
             answer["stack"] = stack_trace(error)

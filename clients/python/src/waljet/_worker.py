@@ -16,7 +16,7 @@ from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_st
 from ._declaration import Declaration
 from ._errors import WorkerError, describe
 from ._handler import Handler, is_asynchronous, takes
-from ._limits import Limits, Retries
+from ._limits import AfterFailure, Limits, Retries
 from ._log import log, warn_once
 from ._names import check_consumer, check_pattern
 from ._payload import parser
@@ -43,6 +43,8 @@ class Worker:
         retry_for: For so many seconds a failing event is tried again, and then it is a dead letter. The default is
             3 days, unless `attempts` is set.
         attempts: After so many failures an event is a dead letter. With `retry_for`, the first that ends decides.
+        backoff: Seconds before the first retry. The pauses double, up to the larger of this and an hour.
+        on_dead: With "pass", a dead letter does not hold back the later events of its aggregate, or its schedule.
         fair: Tenants take turns, so that the backlog of one does not delay the events of another.
         timeout: Seconds after which a handler has failed.
         start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones. The
@@ -63,6 +65,8 @@ class Worker:
         nats: str | Mapping[str, Any] | None = None,
         retry_for: float | timedelta | None = None,
         attempts: int | None = None,
+        backoff: float | timedelta | None = None,
+        on_dead: Literal["park", "pass"] = "park",
         fair: bool = False,
         timeout: float = 30,
         start: Literal["first", "new"] | None = None,
@@ -97,6 +101,7 @@ class Worker:
             alive_file=Path(alive_file) if alive_file else None,
         )
         self._timeout = timeout
+        self._after_failure = AfterFailure().overridden(backoff, on_dead)
         # As the user has written them. `_prepared_handlers` adds the wrapper and the adapter.
         self._handlers: list[Handler] = []
         self._wrappers: list[Callable[..., Any]] = []
@@ -120,6 +125,8 @@ class Worker:
         limit: str | None = None,
         retry_for: float | timedelta | None = None,
         attempts: int | None = None,
+        backoff: float | timedelta | None = None,
+        on_dead: Literal["park", "pass"] | None = None,
     ) -> Callable[[Function], Function]:
         """Makes the decorated function the handler of these types. A `*` in a type stands for any characters.
 
@@ -144,6 +151,8 @@ class Worker:
             limit: A name. The consumer's handlers with the same one share their limits and pauses, and take turns.
             retry_for: As for the worker. With this or `attempts`, neither setting of the worker counts for the handler.
             attempts: As for the worker.
+            backoff: In place of the worker's.
+            on_dead: In place of the worker's.
         """
         if not types or callable(types[0]):
             raise TypeError('on() needs a type, as in @worker.on("order.created")')
@@ -157,7 +166,7 @@ class Worker:
         seconds = self._timeout if timeout is None else timeout
         check_seconds("timeout", seconds, 0.001, DAY)
         limits = Limits.checked(rate, max_running, per, burst, limit)
-        retries = Retries.checked(attempts, retry_for)
+        rules = limits, Retries.checked(attempts, retry_for), self._after_failure.overridden(backoff, on_dead)
         if group is not None:
             _check_group(group, transaction, batch, limits)
         name = ", ".join(sorted(types))
@@ -177,9 +186,7 @@ class Worker:
                 if any(handler.pattern == pattern for handler in self._handlers):
                     raise ValueError(f"worker {self.name} has a handler for {pattern}; a second needs its own Worker")
                 self._handlers.append(
-                    Handler(
-                        pattern, name, checked, asynchronous, transaction, batch, group, seconds, limits, retries, start
-                    )
+                    Handler(pattern, name, checked, asynchronous, transaction, batch, group, seconds, *rules, start)
                 )
             if self._has_declared:
                 warn_once(
