@@ -1,7 +1,7 @@
 //! All faults of the sink, and the table of the broker's error codes with their consequences.
 
 use waljet_fault::{Code, Fault, Hint, shell_word};
-pub use waljet_pipeline::error::STREAM_WENT_BACK;
+pub use waljet_pipeline::error::{MODE_CHANGE, STREAM_WENT_BACK};
 
 /// The server could not be reached.
 pub const UNREACHABLE: Code = Code::retry("nats-unreachable");
@@ -70,8 +70,6 @@ pub const ACK_TIMEOUT: Code = Code::retry("publish-ack-timeout");
 pub const ACK_ORDER: Code = Code::retry("publish-ack-order");
 /// An acknowledgement came from another stream.
 pub const ACK_STREAM: Code = Code::retry("publish-ack-stream");
-/// The publisher changes its mode.
-pub const MODE_CHANGE: Code = Code::retry("publish-mode-change");
 /// The message exceeds a size limit.
 pub const MESSAGE_TOO_LARGE: Code = Code::dead_letter("message-too-large");
 /// The headers exceed a size limit.

@@ -7,6 +7,8 @@ use waljet_fault::{Code, Hint, hint};
 pub const UNDECODABLE: Code = Code::retry("undecodable-message");
 /// Replication messages came in an order that the protocol does not allow.
 pub const PROTOCOL: Code = Code::retry("broken-protocol");
+/// The publisher changes its mode. That ends a generation, although nothing has failed.
+pub const MODE_CHANGE: Code = Code::retry("publish-mode-change");
 /// A column of a row cannot be read.
 pub const ROW_UNREADABLE: Code = Code::dead_letter("row-unreadable");
 /// A logical message with the prefix of events is not an event.
@@ -315,7 +317,8 @@ pub const CODES: &[(Code, &str)] = &[
         "`waljet replay` or `waljet seek` cannot tell which event you mean, and has changed nothing. After a restore, \
          a move or a failover, a database can use the same LSN a second time. Give the whole header `Waljet-Position` \
          instead of its LSN. The hint lists the positions that the LSN can mean. A whole position is refused if no \
-         event of its history is kept.",
+         event of its history is kept. \
+         `waljet seek --consumer` also refuses an LSN that is beyond both the WAL and the stream.",
     ),
     (
         POLL_START,

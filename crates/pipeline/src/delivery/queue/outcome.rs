@@ -7,7 +7,7 @@ use std::time::Duration;
 use prometheus::local::LocalHistogram;
 use tokio::time::Instant;
 use tracing::field::display;
-use tracing::{debug, error, trace, warn};
+use tracing::{debug, error, info, trace, warn};
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
@@ -199,6 +199,8 @@ impl Queue {
         if matches!(fault.action, Action::Halt | Action::Gap) {
             // The caller logs it when it ends the process.
             debug!(%code, error, waiting, "publishing failed for good");
+        } else if code == error::MODE_CHANGE {
+            info!(%code, "{error}");
         } else if self.logged.should_log(fault.code) {
             warn!(%code, error, hint, waiting, "publishing failed; resuming from the first event that is not confirmed as stored");
         } else {
