@@ -58,6 +58,8 @@ pub enum Kind {
         /// The maximum.
         max: &'static str,
     },
+    /// Such a size, or `"all"` for no limit.
+    BytesOrAll(&'static str, &'static str),
     /// One of these words.
     Choice(&'static [&'static str]),
     /// Texts: an array, or one text that has an array or commas.
@@ -111,6 +113,7 @@ impl Kind {
             Self::Integer { min, max } => format!("a whole number from {min} to {max}"),
             Self::Duration { min, max } => format!("a duration such as \"5s\", from {min} to {max}"),
             Self::Bytes { min, max } => format!("a size such as \"8MiB\", from {min} to {max}"),
+            Self::BytesOrAll(min, max) => Self::Bytes { min, max }.expects() + ", or \"all\"",
             Self::Choice(words) => words.iter().map(|word| format!("\"{word}\"")).collect::<Vec<_>>().join(" or "),
             Self::List => "a list of strings".to_owned(),
             Self::Ports => "a port number, or a list of them".to_owned(),

@@ -168,6 +168,7 @@ impl Value {
                 };
                 (parse_bytes(min)? <= value && value <= parse_bytes(max)?).then_some(Self::Bytes(value))
             }
+            Kind::BytesOrAll(min, max) => text_if(&|text| text == "all").or(Self::parse(Kind::Bytes { min, max }, raw)),
             Kind::Choice(values) => text_if(&|text| values.contains(&text)),
             Kind::List => raw.items().map(Self::List),
             Kind::Ports => list_if(&|item| item.parse::<u16>().is_ok_and(|port| port > 0)),

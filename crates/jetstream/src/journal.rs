@@ -271,6 +271,14 @@ impl JournaledStream for StreamOfJournal {
         })
     }
 
+    fn consumers_before(&self, sequence: u64) -> Call<'_, Vec<(Timestamp, String)>> {
+        Box::pin(async move {
+            let listed = self.api()?.consumers::<ConsumerInfo>(self.name()).await;
+            let listed = listed.map_err(self.failed("list the consumers"))?;
+            Ok(listed.into_iter().filter_map(|consumer| consumer.asking_before(sequence)).collect())
+        })
+    }
+
     fn begin_at(&self, sequence: u64) -> Call<'_, ()> {
         Box::pin(async move {
             // The server would take 1 for "all messages".

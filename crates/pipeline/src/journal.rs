@@ -39,7 +39,7 @@ mod trimming;
 pub mod upkeep;
 
 pub use self::boundary::{Boundary, InheritedSnapshot, Limit, Limits, Survey, Surveyor};
-pub use self::cache::{Backing, Cache, Capacity, Holder, ReaderPosition, ReplayRoom, Shortfall};
+pub use self::cache::{Backing, Cache, Capacity, Holder, LateReader, ReaderPosition, ReplayRoom, Shortfall};
 pub(crate) use self::cache::{Room, stored_size};
 pub use self::completion::complete;
 pub use self::id_rules::{IdRule, TableIds};

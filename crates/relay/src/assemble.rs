@@ -13,7 +13,7 @@ use waljet_fault::{Code, Fault, Hint, hint};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Cache, Holder, Holes, Progress, Recorder, ReplayRoom, Shortfall};
+use waljet_pipeline::journal::{Cache, Holder, Holes, LateReader, Progress, Recorder, ReplayRoom, Shortfall};
 use waljet_pipeline::status::CheckpointStatus;
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
@@ -155,6 +155,7 @@ fn assemble_with<S: Source>(
         hold: Mutex::new(None),
         holes: recorder.as_ref().map(Recorder::holes),
         holder: recorder.as_ref().and_then(Recorder::cache).map(Cache::holder),
+        late_reader: recorder.as_ref().and_then(Recorder::cache).map(Cache::late_reader),
         shortfall: recorder.as_ref().and_then(Recorder::cache).map(Cache::shortfall),
         metrics: relay_metrics,
         registry,
@@ -213,6 +214,7 @@ pub struct Views {
     holes: Option<watch::Receiver<Option<Holes>>>,
     /// Who keeps the built-in store above its limit.
     holder: Option<watch::Receiver<Option<Holder>>>,
+    late_reader: Option<watch::Receiver<Option<LateReader>>>,
     shortfall: Option<watch::Receiver<Option<Shortfall>>>,
     metrics: RelayMetrics,
     /// Holds all metrics.
@@ -246,6 +248,8 @@ pub struct RelayStatus {
     clean_up_waits_for: Option<Hold>,
     #[serde(skip_serializing_if = "Option::is_none")]
     store_is_held_by: Option<Holder>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    late_reader: Option<LateReader>,
     /// The events that the stream lacks without a known reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holes: Option<Holes>,
@@ -545,6 +549,7 @@ impl Views {
             refill_fault: self.refilling().and_then(|refill| Some(refill.waits_for?.0)),
             stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
             holes,
+            late_reader: self.late_reader.as_ref().and_then(|reader| reader.borrow().clone()),
             store_is_held_by: self.holder.as_ref().and_then(|holder| holder.borrow().clone()),
             clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }

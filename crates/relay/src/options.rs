@@ -42,8 +42,8 @@ pub struct RelayOptions {
     pub nats: NatsOptions,
     /// Whether that server belongs to `waljet serve`. No other relay publishes there, and it need not keep anything.
     pub has_own_broker: bool,
-    /// `serve.max_store`: the most bytes in the folder of that server.
-    pub max_store: u64,
+    /// `serve.max_store`: the most bytes in the folder of that server. `None` if it has all kept events.
+    pub max_store: Option<u64>,
     /// `deliver.replays`: the replays whose copies it keeps for targets.
     pub target_replays: Vec<String>,
     /// `[nats]`: the stream.

@@ -88,11 +88,12 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key(
         "serve.max_store",
-        Kind::Bytes { min: "5MiB", max: "1024TiB" },
+        Kind::BytesOrAll("5MiB", "1024TiB"),
         "256MiB",
         "The largest size of the temporary folder of `waljet serve`, in which [the built-in NATS \
          server](../run/serve.md#the-built-in-store) has the newest events. It takes at most half of the free space. \
-         Below 32MiB, a backlog is published more slowly.",
+         Below 32MiB, a backlog is published more slowly. With \"all\", the folder has no limit, and each start \
+         copies all kept events into it, for readers that cannot get them from PostgreSQL.",
     ),
     unset(
         "deliver.master_key",

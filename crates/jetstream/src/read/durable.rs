@@ -62,6 +62,7 @@ pub struct StuckMessage {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerInfo {
+    name: String,
     created: String,
     pub(crate) config: ConsumerConfig,
     delivered: Place,
@@ -79,6 +80,8 @@ pub(crate) struct ConsumerInfo {
 #[serde(default)]
 pub(crate) struct ConsumerConfig {
     durable_name: String,
+    deliver_policy: String,
+    opt_start_seq: u64,
     filter_subject: String,
     filter_subjects: Vec<String>,
     pub(crate) ack_policy: String,
@@ -149,6 +152,17 @@ impl ConsumerInfo {
     /// Returns how many messages are not delivered yet, or not acknowledged.
     pub(crate) fn waiting(&self) -> u64 {
         self.num_pending + self.num_ack_pending
+    }
+
+    /// Returns when it was created and its name, if it may have asked for messages before a sequence.
+    pub(crate) fn asking_before(self, sequence: u64) -> Option<(Timestamp, String)> {
+        let has_asked = match &*self.config.deliver_policy {
+            "new" | "last" => false,
+            // The readers of waljet are ephemeral, and know what to do about a missing beginning.
+            "by_start_sequence" => !self.config.durable_name.is_empty() && self.config.opt_start_seq < sequence,
+            _ => true,
+        };
+        has_asked.then_some((parse_commit_time(&self.created)?, self.name))
     }
 
     /// Returns its position and its name, if it is durable and messages wait for it.

@@ -7,19 +7,21 @@
 //!
 //! - `fill` lets a refill begin near the end.
 //! - `eviction` makes room for the lane.
+//! - `late` finds the readers that cannot read the journal, and have come too late for evicted events.
 //! - `read_back` tells the lane about the evicted events that its source sends again.
 //!
 //! See `docs/contributing/decisions/0024`.
 
 mod eviction;
 mod fill;
+mod late;
 mod read_back;
 mod room;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
@@ -45,6 +47,9 @@ pub struct Cache {
     is_crowded: AtomicBool,
     holder: watch::Sender<Option<Holder>>,
     shortfall: watch::Sender<Option<Shortfall>>,
+    late_reader: watch::Sender<Option<LateReader>>,
+    /// The consumers of NATS that were created up to this time have found all events, or were noticed.
+    clients_known_until: AtomicI64,
     has_warned: AtomicBool,
     /// The crates without a dispatcher that were there before the first eviction, or were noticed since then.
     known_crates: OnceLock<Mutex<BTreeSet<String>>>,
@@ -83,6 +88,23 @@ pub struct Shortfall {
     pub consumer: String,
     /// The sequences of the events.
     pub sequences: Range<u64>,
+}
+
+/// A reader of the stream alone that has begun while the stream lacked kept events. Scripts rely on the member names.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct LateReader {
+    /// The name of the consumer.
+    pub name: String,
+    /// How it gets those events.
+    pub hint: Hint,
+}
+
+impl LateReader {
+    /// Says who may miss events.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        format!("consumer {:?} reads only the built-in store, which lacked older events when it began", self.name)
+    }
 }
 
 /// A reader that keeps a cache above its limit. Scripts rely on the member names.
@@ -148,6 +170,8 @@ impl Cache {
             is_crowded: AtomicBool::new(false),
             holder: watch::Sender::new(None),
             shortfall: watch::Sender::new(None),
+            late_reader: watch::Sender::new(None),
+            clients_known_until: AtomicI64::new(0),
             has_warned: AtomicBool::new(false),
             known_crates: OnceLock::new(),
             first_from: OnceLock::new(),
@@ -164,6 +188,12 @@ impl Cache {
     #[must_use]
     pub fn shortfall(&self) -> watch::Receiver<Option<Shortfall>> {
         self.shortfall.subscribe()
+    }
+
+    /// Returns a view of the last reader that has begun too late.
+    #[must_use]
+    pub fn late_reader(&self) -> watch::Receiver<Option<LateReader>> {
+        self.late_reader.subscribe()
     }
 
     /// Returns whether an idle lane should make room: a replay may fill the stream, or a holder may have caught up.

@@ -224,6 +224,12 @@ pub trait JournaledStream: Debug + Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
+    /// Lists the consumers of other clients that may have asked for messages before a sequence: when each was created,
+    /// and its name.
+    fn consumers_before(&self, _sequence: u64) -> Call<'_, Vec<(Timestamp, String)>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     /// Removes all messages before a sequence. A stream that is shorter continues there.
     fn begin_at(&self, sequence: u64) -> Call<'_, ()>;
 

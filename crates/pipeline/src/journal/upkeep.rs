@@ -92,9 +92,10 @@ impl Recorder {
         }
         if let Some(cache) = self.cache.as_ref().filter(|_| state.first > head.floor) {
             if known.looks_at_cache.is_multiple_of(LOOKS_UNTIL_READERS) {
-                Box::pin(cache.look_for_shortfall(&*self.journal, &state)).await?;
+                Box::pin(cache.look_at_crates(&*self.journal, &state)).await?;
             }
             known.looks_at_cache += 1;
+            Box::pin(cache.look_at_clients((&*self.journal, &*self.stream), &state)).await?;
         }
         // The broker counts the age of a refilled message from the refill.
         if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first)

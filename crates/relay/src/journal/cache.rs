@@ -23,7 +23,9 @@ pub(super) fn cache(config: &RelayOptions) -> Option<Cache> {
 pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
     // At `nats.max_bytes`, the stream refuses new messages.
     let of_stream = Capacity(config.stream.max_bytes.unwrap_or(u64::MAX));
-    config.has_own_broker.then(|| Capacity::of_folder(config.max_store).min(of_stream))
+    config
+        .has_own_broker
+        .then(|| config.max_store.map_or(Capacity::ALL, |most| Capacity::of_folder(most).min(of_stream)))
 }
 
 /// It keeps no connection of its own, since evictions are rare.

@@ -174,12 +174,11 @@ impl Base {
             (self.own_nats.is_some() && relay.retention.mode.is_some()).then_some(("retention.stream", "true")),
         );
         // A replay beside this process has to know the lower limit, too.
-        let max_store = relay.max_store.min(room_for_store());
-        let lowered = format!("{}MiB", max_store >> 20);
-        defaults
-            .extend((self.own_nats.is_some() && max_store < relay.max_store).then_some(("serve.max_store", &*lowered)));
+        let room = room_for_store();
+        let (is_lowered, lowered) = (relay.max_store > Some(room), format!("{}MiB", room >> 20));
+        defaults.extend((self.own_nats.is_some() && is_lowered).then_some(("serve.max_store", &*lowered)));
         let (mut config, inputs) = self.load_with(defaults)?;
-        config.relay.max_store = config.relay.max_store.min(max_store);
+        config.relay.max_store = config.relay.max_store.map(|bytes| bytes.min(room));
         config.relay.source.longest_sender_timeout = Some(SLOT_LEASE);
         config.relay.retention.rows_since = rows_since;
         for database in &mut config.dispatch.options.databases {

@@ -126,7 +126,7 @@ impl<'a> ServeTurn<'a> {
     async fn wait_for_lease(&self, views: &Views) -> Waited {
         let spare = self.context.base.own_nats.is_some().then(|| Spare::new(&self.prepared.config.relay));
         let max_store = self.prepared.config.relay.max_store;
-        if spare.is_some() && max_store < SMALL_STORE {
+        if spare.is_some() && max_store.is_some_and(|bytes| bytes < SMALL_STORE) {
             let hint = "give serve.max_store 32MiB or more, and the temporary folder twice as much free space";
             warn!(code = %SERVE, max_store, hint, "the built-in store is so small that events are published slowly");
         }

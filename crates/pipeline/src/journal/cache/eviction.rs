@@ -52,6 +52,9 @@ impl Recorder {
                 cache.report(holder.filter(|_| state.bytes > cache.capacity.0));
                 break;
             }
+            if state.first <= head.floor {
+                cache.clients_known_until.store(now.0, Ordering::Relaxed);
+            }
             cache.evicted_before.store(first, Ordering::Relaxed);
             self.stream.begin_at(first).await?;
             debug!(first, "the oldest messages of the built-in store are evicted");

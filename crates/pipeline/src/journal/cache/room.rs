@@ -27,6 +27,9 @@ const LOOKS: u32 = 150;
 pub struct Capacity(pub u64);
 
 impl Capacity {
+    /// The stream has all kept events.
+    pub const ALL: Self = Self(u64::MAX);
+
     /// Returns the capacity with which the files of nats-server stay within so many bytes.
     ///
     /// A file has up to 8 MiB. Evicted messages stay in it until they are half of it, and it has 2 MiB. The server then
