@@ -205,7 +205,7 @@ impl Consumer {
             Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())).hint(SILENCE_HINT)
         });
         let problem = stall.as_ref().map(Problem::from).or_else(|| self.problem.clone());
-        let OwnerStatus { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, attempts, report } =
+        let OwnerStatus { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, results, .. } =
             status;
         Some(ConsumerStatus {
             name: self.name(),
@@ -219,8 +219,9 @@ impl Consumer {
             succeeded,
             failed,
             failures,
-            attempts,
-            report,
+            results,
+            attempts: status.attempts,
+            report: status.report,
         })
     }
 }

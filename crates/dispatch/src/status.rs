@@ -8,7 +8,7 @@ use async_nats::Client;
 use async_nats::connection::State;
 use serde::Serialize;
 use tokio::sync::watch;
-use waljet_engine::database::{Failures, Report};
+use waljet_engine::database::{Failures, HandlerResults, Report};
 use waljet_engine::rules::AttemptCounts;
 use waljet_fault::{Fault, Hint};
 
@@ -68,6 +68,8 @@ pub struct ConsumerStatus {
     pub failed: u64,
     /// What has gone wrong since then, by the type of the event.
     pub failures: BTreeMap<String, Failures>,
+    /// What each running handler has done since then, under each of its types and patterns.
+    pub results: BTreeMap<String, HandlerResults>,
     /// How many attempts the events have needed that have had their effect since then.
     pub attempts: AttemptCounts,
     /// The limits of the handlers, and why events wait.

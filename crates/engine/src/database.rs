@@ -29,7 +29,7 @@ pub use self::long_jobs::{JobChanges, JobReport, JobTable, NewJob, StoredJob, Ti
 pub(crate) use self::marks::{journal_end, store_floor};
 pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
 pub(crate) use self::ownership::{STAND_BY, add, look, prepare, renew, take_over};
-pub use self::report::{Failures, HandlerReport, Hindrance, Report};
+pub use self::report::{Failures, HandlerReport, HandlerResults, Hindrance, Report};
 pub use self::skip::Skip;
 pub use self::tickets::Issuer;
 pub use self::workers::{Declaration, DeclaredType, OperatorPauses, OwnerStatus};

@@ -6,7 +6,7 @@ import { showLetters } from './dead-letters.js';
 import { button, byId, fill, input, table, tag, wrong } from './dom.js';
 import { duration, number, set, timed } from './values.js';
 
-/** @import { Consumer, DurableConsumer, Handler, Overview, Owner, Unprocessed } from './types.d.ts' */
+/** @import { Consumer, Dispatched, DurableConsumer, Handler, Overview, Owner, Status, Unprocessed } from './types.d.ts' */
 
 const ALL_TYPES = '*';
 /** The most rows of each kind of consumer, and of types. A browser needs long to lay out a thousand. */
@@ -29,8 +29,11 @@ const TRY_NOW = {
   what: 'Its failed events are tried now, which counts as no attempt. Dead letters stay.',
 };
 
-/** @param {Overview} overview */
-export function consumers({ consumers: all, durable_consumers: durable, problems, actions }) {
+/**
+ * @param {Overview} overview
+ * @param {Status | undefined} status
+ */
+export function consumers({ consumers: all, durable_consumers: durable, problems, actions }, status) {
   const search = input('consumer-search').value.trim().toLowerCase();
   const troubled = new Set(problems.filter(({ part }) => part.endsWith('consumer')).map(({ name }) => name));
   /** @type {<T extends { name: string }>(some: T[]) => T[]} */
@@ -46,16 +49,20 @@ export function consumers({ consumers: all, durable_consumers: durable, problems
   const ownRows = own.map((consumer) => ownRow(consumer, actions));
   const types = own.flatMap(typesOf);
   // The one consumer that somebody has asked for is shown whole.
-  const typeRows = (own.length > 1 ? types.slice(0, SHOWN_TYPES) : types).map((type) => typeRow(type, actions));
+  const shownTypes = own.length > 1 ? types.slice(0, SHOWN_TYPES) : types;
+  const served = status?.dispatch?.consumers.filter(({ state }) => state === 'owner') ?? [];
+  const typeRows = shownTypes.map((type) => typeRow(type, actions).toSpliced(-1, 0, ...results(type, served)));
   const which = search ? 'that match' : 'those with problems first';
   const notes = [
     shown < count && `${number(shown)} of ${number(count)} consumers, ${which}.`,
     typeRows.length < types.length && `${number(typeRows.length)} of their ${number(types.length)} types.`,
+    typeRows.length && !served.length && 'The page of the dispatcher has the counts and durations of handlers.',
   ];
   if (typeRows.length < types.length) byId('consumer-form').hidden = false;
   set(byId('consumer-note'), notes.filter(Boolean).join(' '));
   fill('consumer-table', table(['Name', 'Stream', 'Workers', 'Lag', 'Waiting events', 'Dead letters', ''], ownRows));
-  fill('handler-table', table(['Handler for', 'Limits', 'Waiting events', 'State', ''], typeRows));
+  const head = ['Handler for', 'Limits', 'Waiting events', 'State', 'Finished', 'Failed tries', 'Typical duration', ''];
+  fill('handler-table', table(head, typeRows));
   fill('durable-table', table(['Durable consumer', 'Lag', 'Stuck on'], others.map(durableRow)));
 }
 
@@ -140,6 +147,20 @@ function typeRow({ consumer, type, handler }, actions) {
       !isPaused && change(PAUSE, consumer, type),
     ],
   ];
+}
+
+/**
+ * Returns what a handler has done since this process began to serve its consumer. No other process knows that.
+ * @param {HandledType} handled
+ * @param {Dispatched[]} served
+ */
+function results({ consumer, type, handler }, served) {
+  const own = served.find(({ name, database }) => name === consumer.name && database === consumer.database);
+  if (!own || !handler) return ['–', '–', '–'];
+  const { finished = 0, failed = 0, microseconds: time } = own.results[type] ?? {};
+  const shared = handler.types.length > 1 && tag('small', {}, `for ${number(handler.types.length)} types together`);
+  const typical = time && (time < 1e6 ? `${Number((time / 1000).toPrecision(2))}ms` : duration(time / 1e6));
+  return [[number(finished), shared], number(failed), typical || '–'];
 }
 
 /**

@@ -99,7 +99,8 @@ async function readOverview() {
     set(byId('process'), overview.process);
     set(byId('actions'), overview.actions ? '' : OFF);
     byId('lookup-section').hidden = !overview.actions;
-    for (const show of [problems, way, consumers, targets, readers]) show(overview);
+    for (const show of [problems, way, targets, readers]) show(overview);
+    consumers(overview, status);
   }
   if (answeredAt) headline();
 }

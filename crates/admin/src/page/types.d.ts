@@ -12,7 +12,15 @@ export interface Status {
   actions?: boolean;
   paused?: { by: string; reason: string | null; at: string } | null;
   lag_bytes?: number | null;
+  dispatch?: { consumers: Dispatched[] };
   source?: { fault: { code: string; message: string } | null };
+}
+
+export interface Dispatched {
+  name: string;
+  database: string;
+  state: string;
+  results: Record<string, { finished: number; failed: number; microseconds: number | null }>;
 }
 
 export interface Stage {

@@ -14,15 +14,12 @@ export function bytes(value) {
   return `${Number.isInteger(shown) ? shown : shown.toFixed(1)} ${units[step]}`;
 }
 
+/** Writes a time as the program does in the texts that the page shows, such as 1m17s. */
 export function duration(seconds) {
   if (isMissing(seconds)) return '–';
-  if (seconds < 9.95) return `${Math.round(seconds * 10) / 10} s`;
-  const whole = Math.round(seconds);
-  const [minutes, hours, days] = [60, 3600, 86400].map((unit) => Math.floor(whole / unit));
-  const both = (one, other, unit) => (other ? `${one} ${other} ${unit}` : one);
-  if (minutes < 1) return `${whole} s`;
-  if (hours < 1) return both(`${minutes} min`, whole % 60, 's');
-  return days < 1 ? both(`${hours} h`, minutes % 60, 'min') : both(`${days} d`, hours % 24, 'h');
+  if (seconds < 10) return `${Math.floor(seconds * 10) / 10}s`;
+  const parts = [seconds / 86400, (seconds / 3600) % 24, (seconds / 60) % 60, seconds % 60].map(Math.floor);
+  return parts.map((part, index) => (part ? part + 'dhms'[index] : '')).join('');
 }
 
 export const clockTime = (date) => date.toLocaleTimeString([], { hourCycle: 'h23' });

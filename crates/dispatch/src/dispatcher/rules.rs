@@ -434,7 +434,7 @@ impl<M> Dispatch<M> {
             self.scheduler.note_end(pass);
             let circumstances = Circumstances { now, is_outage: self.gates.is_down(pass), workers: &self.workers };
             for failed in verdict.apply(flow, &mut self.blame, circumstances) {
-                self.counts.add_failed_event(&failed);
+                self.counts.add_failed_event(pass.gate, &failed);
                 if failed.is_first_failure_of_handler && self.gates.first_attempt_failed(pass, &failed.key, now) {
                     self.gate_has_closed(pass.gate);
                 }

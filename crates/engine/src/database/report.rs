@@ -81,3 +81,14 @@ pub struct Failures {
     /// The events that have become dead letters.
     pub dead_letters: u64,
 }
+
+/// What a handler has done since this process became the owner. It changes all the time, so no [`Report`] has it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct HandlerResults {
+    /// The events that have had their effect.
+    pub finished: u64,
+    /// The tries that count as [`Failures::failed`].
+    pub failed: u64,
+    /// A moving average of how long its successful calls take for an event.
+    pub microseconds: Option<u64>,
+}

@@ -105,6 +105,8 @@ pub struct OwnerStatus {
     pub failed: u64,
     /// What has gone wrong since then, by the type of the event. Of more than 200 types, the others count as `other`.
     pub failures: BTreeMap<String, Failures>,
+    /// What each running handler has done since then, under each of its types and patterns.
+    pub results: BTreeMap<String, super::HandlerResults>,
     /// How many attempts the events have needed that have had their effect since then.
     pub attempts: AttemptCounts,
     /// The limits of the handlers, and why events wait.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use waljet_engine::database::Failures;
+use waljet_engine::database::{Failures, HandlerResults};
 use waljet_engine::rules::Failure;
 
 use super::clock::Beat;
+use super::handler::GateId;
 use super::request::Answer;
 use super::tasks::{FailedEvent, Verdict};
 
@@ -27,6 +28,7 @@ pub(super) struct Counts {
     succeeded: u64,
     failed_tasks: u64,
     failures: BTreeMap<String, Failures>,
+    pub(super) results: BTreeMap<GateId, HandlerResults>,
     /// How many tasks in a row have failed because of a server or a worker.
     unavailable_in_a_row: u32,
     returns: Option<Returns>,
@@ -46,6 +48,7 @@ impl Counts {
     pub(super) fn add_verdict(&mut self, verdict: &Verdict, beat: Beat) {
         let answer = verdict.answer();
         self.succeeded += verdict.done_events() as u64;
+        self.results.entry(verdict.task().pass.gate).or_default().finished += verdict.done_events() as u64;
         self.failed_tasks += u64::from(verdict.is_failure());
         let is_unavailable =
             !verdict.is_done() && matches!(answer, Answer::Failed(Failure::Server | Failure::Worker, _));
@@ -53,10 +56,11 @@ impl Counts {
         self.note_return(answer, beat);
     }
 
-    pub(super) fn add_failed_event(&mut self, event: &FailedEvent) {
+    pub(super) fn add_failed_event(&mut self, gate: GateId, event: &FailedEvent) {
         if !event.is_dead && !event.has_handler_failed {
             return;
         }
+        self.results.entry(gate).or_default().failed += 1;
         let has_room = self.failures.len() < COUNTED_TYPES || self.failures.contains_key(&*event.kind);
         let kind = if has_room { &event.kind } else { OTHER_TYPES };
         let failures = self.failures.entry(kind.to_owned()).or_default();

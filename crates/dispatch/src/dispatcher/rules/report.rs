@@ -1,6 +1,6 @@
 //! What a dispatcher tells operators. It only reads the parts.
 
-use waljet_engine::database::{OwnerStatus, Report};
+use waljet_engine::database::{HandlerResults, OwnerStatus, Report};
 
 use super::Dispatch;
 use super::clock::{Beat, Clock};
@@ -20,6 +20,11 @@ impl<M> Dispatch<M> {
         let unserved_types: Vec<_> = declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect();
         let awaits_workers =
             !unserved_types.is_empty() && (*beat < ALL_HAVE_ASKED || self.roll_call.end(*now).is_some());
+        let results = workers.options().flat_map(|options| options.handlers.iter()).filter_map(|handler| {
+            let microseconds = gates.get(handler.gate)?.time_for_event().map(|time| time.as_micros() as u64);
+            let results = HandlerResults { microseconds, ..*counts.results.get(&handler.gate)? };
+            Some(handler.types.iter().map(move |pattern| (pattern.clone(), results)))
+        });
         OwnerStatus {
             workers: workers.running().count(),
             idle_workers: workers.running().filter(|worker| worker.is_idle()).count(),
@@ -28,6 +33,7 @@ impl<M> Dispatch<M> {
             succeeded: counts.succeeded(),
             failed: counts.failed_tasks(),
             failures: counts.failures().clone(),
+            results: results.flatten().collect(),
             report: Report {
                 handlers: gates.report(is_declared, *now),
                 awaits_workers,
