@@ -117,10 +117,11 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         EXPIRED,
-        "Events were removed from the stream before a target got them. Later events are still delivered to the target. \
-         To send the missing events, choose a name for a replay, add the name to `deliver.replays`, and run `waljet \
-         replay` with `--run` and that name. To prevent this, let the stream keep messages for longer than \
-         `deliver.max_outage`.",
+        "Events were removed before a target got them: from the stream, or with the built-in NATS server from the \
+         outbox. Later events are still delivered. If the outbox has their rows, choose a name for a replay, add it to \
+         `deliver.replays`, and run `waljet replay` with `--run` and that name. Otherwise, your service has to publish \
+         them again. `waljet status` reports the loss until you run `waljet targets accept-gap --yes`. To prevent \
+         this, keep events for longer than `deliver.max_outage`.",
     ),
     (
         CLOCK,

@@ -10,6 +10,7 @@ mod decisions;
 mod history;
 mod journaled;
 mod lease;
+mod losses;
 mod master_key;
 mod patience;
 mod progress;

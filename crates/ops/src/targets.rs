@@ -134,6 +134,15 @@ pub struct KeyAcceptance {
     pub accepted: bool,
 }
 
+/// The result of accepting that targets have lost events.
+#[derive(Debug, Serialize)]
+pub struct GapAcceptance {
+    /// Whether the status has reported a loss.
+    pub events_lost: bool,
+    /// `false` in a dry run.
+    pub accepted: bool,
+}
+
 impl Target {
     pub(crate) fn new(row: TargetRow, status: TargetStatus) -> Self {
         let host = row.host();
@@ -243,6 +252,19 @@ impl<'a> Targets<'a> {
             );
             let outcome = Outcome::of(KeyAcceptance { key_changed: true, accepted }).remark(next);
             Ok(outcome.and(effect.confirm("the new master key would be accepted")))
+        })
+    }
+
+    /// Declares that an operator knows of the lost events, so that the status stops reporting them as a problem.
+    pub fn accept_gap(&self, effect: Effect) -> Operation<'_, GapAcceptance> {
+        Box::pin(async move {
+            let events_lost = self.store.open_loss().await?.is_some();
+            let accepted = events_lost && effect.is_confirmed();
+            if accepted {
+                self.store.accept_loss().await?;
+            }
+            let outcome = Outcome::of(GapAcceptance { events_lost, accepted });
+            Ok(if events_lost { outcome.and(effect.confirm("the loss of events would be accepted")) } else { outcome })
         })
     }
 

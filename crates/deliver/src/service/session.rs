@@ -29,7 +29,7 @@ use crate::error::{ATTEMPTS, STREAM};
 use crate::http::most_requests;
 use crate::message::Message;
 use crate::registry::Registry;
-use crate::rules::{Limits, Outcome, Scheduler, Sequence, Time};
+use crate::rules::{Limits, Notice, Outcome, Scheduler, Sequence, Time};
 use crate::store::{Database, Lease, Next, Recent, Save};
 use crate::stream::follow;
 
@@ -62,6 +62,8 @@ pub(super) struct Session {
     recent: Recent,
     /// The changes of targets that the next save removes.
     applied: Vec<i64>,
+    /// Whether the next save has to note that events are lost.
+    has_loss: bool,
     maintenance: Maintenance,
     /// The last report, and when the next one is due.
     reported: (State, Instant),
@@ -112,6 +114,7 @@ impl Session {
             saver: Saver::new(database.clone(), lease.clone(), marks),
             recent: Recent::default(),
             applied: Vec::new(),
+            has_loss: false,
             reported: (State::Delivering, taken),
         };
         session.restore(database, &lease).await?;
@@ -203,14 +206,23 @@ impl Session {
         }
     }
 
+    fn take_notices(&mut self) {
+        let notices = self.scheduler.take_notices();
+        self.has_loss |= notices.iter().any(|(_, notice)| matches!(notice, Notice::Expired(_) | Notice::MaybeExpired));
+        notices::log(notices, &self.registry, &*self.sender.observer);
+    }
+
     fn save(&mut self, next: Next) {
+        // A loss is saved together with the position that has passed it.
+        self.take_notices();
+        let (number, has_loss) = (self.saver.next_number(), std::mem::take(&mut self.has_loss));
         let (changes, recent, applied) =
             (self.scheduler.take_changes(), self.recent.take(), std::mem::take(&mut self.applied));
         if !changes.removed.is_empty() {
             self.maintenance.forget_removed();
         }
         let (head, journaled) = (self.head, self.journal.follow(self.head));
-        self.saver.begin(Save { number: self.saver.next_number(), head, journaled, changes, recent, applied, next });
+        self.saver.begin(Save { number, head, journaled, changes, recent, applied, has_loss, next });
     }
 
     /// Returns false if this process is not the owner any more.
@@ -243,7 +255,7 @@ impl Session {
         }
         deliverer.observer.state(&state);
         self.reported = (state, now + REPORT_EVERY);
-        notices::log(self.scheduler.take_notices(), &self.registry, &*self.sender.observer);
+        self.take_notices();
         self.maintenance.publish_attempts(now);
         self.scanner.close_unused();
     }
@@ -271,7 +283,7 @@ impl Session {
             );
         }
         self.requests.abort_all();
-        notices::log(self.scheduler.take_notices(), &self.registry, &*self.sender.observer);
+        self.take_notices();
         let saved = async {
             self.saver.settle().await;
             self.save(Next::Stop);

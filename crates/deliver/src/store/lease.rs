@@ -142,6 +142,11 @@ impl Lease {
         self.key_fingerprint.is_some()
     }
 
+    /// The same for version 7, which has the notes about gaps.
+    pub(super) fn has_version_7(&self) -> bool {
+        self.head_fingerprint.is_some()
+    }
+
     /// Returns the condition under which the row is still this owner's.
     pub(super) fn is_mine(&self) -> String {
         format!("token = {}", quote_literal(&self.token))
@@ -166,8 +171,7 @@ impl Lease {
 
     /// Notes that the deliverer continues after a gap, so that `waljet status` and `waljet trace` show it.
     pub(crate) async fn note_given_up(&self, database: &Database, gap: Gap) -> Result<(), Fault> {
-        // Tables before version 7 lack the column.
-        if self.head_fingerprint.is_none() {
+        if !self.has_version_7() {
             return Ok(());
         }
         let (name, events, since) = match gap {

@@ -6,6 +6,7 @@ use waljet_stream::reader::Position;
 
 use super::database::{Database, numbers, push_json};
 use super::lease::{Lease, Progress, RELEASE, renewal};
+use super::losses::note_loss;
 use super::recent::Delivered;
 use super::rows::Change;
 use crate::rules::{Changes, Time};
@@ -91,6 +92,8 @@ pub(crate) struct Save {
     pub(crate) recent: Vec<Delivered>,
     /// The rows of `waljet.target_change` whose effects are in `changes`.
     pub(crate) applied: Vec<i64>,
+    /// Whether events were passed that a target may have wanted, because they are gone.
+    pub(crate) has_loss: bool,
     pub(crate) next: Next,
 }
 
@@ -100,6 +103,7 @@ impl Save {
             && self.changes.removed.is_empty()
             && self.recent.is_empty()
             && self.applied.is_empty()
+            && !self.has_loss
     }
 
     /// Returns the progress after this save.
@@ -135,8 +139,9 @@ impl Save {
         let Self { head, journaled, .. } = self;
         let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
         let applied = applied.map(|last| format!("applied = greatest(applied, {last}),")).unwrap_or_default();
+        let loss = if self.has_loss && lease.has_version_7() { note_loss(lease) } else { String::new() };
         let mut sql = format!(
-            "WITH mine AS (UPDATE waljet.delivery SET saves = {number}, {}, {applied} {}
+            "{loss}WITH mine AS (UPDATE waljet.delivery SET saves = {number}, {}, {applied} {}
                 WHERE {} AND saves IN ({number} - 1, {number}) RETURNING 1)",
             lease.set_head(*head, *journaled),
             if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use waljet_config::Config;
+use waljet_deliver::error::EXPIRED;
 use waljet_deliver::{PauseCause, TargetStatus};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
@@ -105,7 +106,20 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
         let what = format!("{unlisted} more targets are not listed, and may have problems, too");
         Problem::new(Part::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
     });
-    stopped.into_iter().chain(behind).chain(of_targets).chain(of_types).chain(more_of_types).chain(cut).collect()
+    let of_deliverer = stopped.into_iter().chain(behind).chain(webhooks.loss.as_deref().map(of_loss));
+    of_deliverer.chain(of_targets).chain(of_types).chain(more_of_types).chain(cut).collect()
+}
+
+/// Of a message that the deliverer has never read, nobody knows the targets.
+fn of_loss(counts: &[(String, u64)]) -> Problem {
+    let known = counts.iter().map(|(name, count)| format!("; target {name} has lost {} so far", events(*count)));
+    let what = format!("events were removed before they could be delivered{}", known.collect::<String>());
+    let (how, accept) = (command(format!("docs errors {EXPIRED}")), command("targets accept-gap --yes"));
+    Problem::new(Part::Webhooks, "", Attention, "lost events", what).hint(hint!(
+        "how to send them: {}; afterwards, or to do without them: {}",
+        how,
+        accept
+    ))
 }
 
 fn no_deliverer(config: &Config, webhooks: &Webhooks) -> Problem {
@@ -159,8 +173,11 @@ pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
     })
 }
 
+/// Writes a lag as `duration` in the page's `values.js` does.
 pub(super) fn lag(seconds: Option<f64>) -> Option<String> {
-    seconds.map(|seconds| format!("lag {seconds:.1} s"))
+    let seconds = seconds?;
+    let whole = format_duration(Duration::from_secs(seconds as u64));
+    Some(if seconds < 10.0 { format!("lag {}s", (seconds * 10.0).floor() / 10.0) } else { format!("lag {whole}") })
 }
 
 pub(super) fn waiting(count: u64) -> Option<String> {
@@ -178,7 +195,7 @@ pub(super) fn backlog(consumer: &ConsumerState) -> Option<String> {
         (None, stored, Some(messages)) => format!("{stored} waiting, {messages} behind"),
     };
     let age = consumer.lag_seconds.filter(|seconds| *seconds >= NOTICEABLE);
-    let age = age.map(|seconds| format!(", lag {}", format_duration(Duration::from_secs(seconds as u64))));
+    let age = lag(age).map(|lag| format!(", {lag}"));
     Some(count + &age.unwrap_or_default())
 }
 
@@ -199,7 +216,15 @@ mod tests {
             let (owner, targets, totals) = (Some("host:1".to_owned()), Vec::new(), waljet_deliver::Totals::default());
             let mut problems = of_webhooks(
                 &waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"),
-                &Webhooks { owner, target_count: 1, targets, totals, head: None, with_suspect_patterns: Vec::new() },
+                &Webhooks {
+                    owner,
+                    target_count: 1,
+                    targets,
+                    totals,
+                    head: None,
+                    with_suspect_patterns: Vec::new(),
+                    loss: None,
+                },
                 Some(since),
             );
             problems.extend(serde_json::from_value(target).ok().as_ref().and_then(of_target));

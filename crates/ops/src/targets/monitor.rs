@@ -53,6 +53,9 @@ pub(crate) struct Webhooks {
     /// These seem healthy, so they need not be among `targets`. One more than is listed shows that the list is cut.
     #[serde(skip)]
     pub(crate) with_suspect_patterns: Vec<TargetRow>,
+    /// Set while nobody has accepted a loss: the targets that have lost most events.
+    #[serde(skip)]
+    pub(crate) loss: Option<Vec<(String, u64)>>,
 }
 
 /// Has the last reading of the targets.
@@ -175,7 +178,8 @@ impl TargetReader {
         let Some(Overview { owner, target_count, head, .. }) = in_use else { return Ok(None) };
         let (targets, totals) = (self.list("").await?, self.store.totals().await?);
         let with_suspect_patterns = self.store.with_suspect_patterns(IN_OVERVIEW + 1).await?;
-        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns }))
+        let loss = self.store.open_loss().await?;
+        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns, loss }))
     }
 
     async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {

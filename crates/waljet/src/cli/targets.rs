@@ -101,6 +101,12 @@ enum Command {
         #[arg(long)]
         yes: bool,
     },
+    /// Confirm that targets have lost events which were removed too early; until then, `waljet status` reports the loss
+    AcceptGap {
+        /// Make the change; without this flag, the command is a dry run
+        #[arg(long)]
+        yes: bool,
+    },
     /// Remove a target with its waiting events and dead letters
     Remove {
         #[command(flatten)]
@@ -164,6 +170,10 @@ pub(crate) fn run(global: &Global, args: &Targets) -> Result<Exit, Failure> {
             })
         }
         Command::AcceptKey { yes } => global.print(wait(targets.accept_key(effect(*yes)))?, json, key_acceptance),
+        Command::AcceptGap { yes } => global.print(wait(targets.accept_gap(effect(*yes)))?, json, |of| {
+            let open = if of.events_lost { "not accepted yet" } else { "none" };
+            lines([("lost events", if of.accepted { "accepted" } else { open }.to_owned())])
+        }),
         Command::Remove { target, yes } => {
             global.print(wait(targets.remove(&target.name, effect(*yes)))?, json, removal)
         }

@@ -200,16 +200,20 @@ impl<B: Clone> Scheduler<B> {
     /// A scan has found that the stream has no messages up to this sequence any more.
     pub(crate) fn expired(&mut self, to: Sequence) {
         let to = to.min(self.reading.head);
-        let visits = self.visits(Sequence::MIN, to);
-        for id in visits.keys() {
-            // Events that were counted are reported when the target has caught up: only then is their number known.
-            self.update(*id, |target, shared| {
+        self.removed(Sequence::MIN, to);
+        self.end_visits(self.visits(Sequence::MIN, to), to);
+    }
+
+    /// A scan has found that messages after one sequence and up to another are gone. Events that were counted are
+    /// reported when their target has caught up: only then is their number known.
+    pub(crate) fn removed(&mut self, after: Sequence, to: Sequence) {
+        for id in self.visits(after, to).into_keys() {
+            self.update(id, |target, shared| {
                 if target.backlog.behind.and_then(|behind| behind.counted_to).is_some_and(|counted| counted < to) {
-                    shared.notices.push((*id, Notice::MaybeExpired));
+                    shared.notices.push((id, Notice::MaybeExpired));
                 }
             });
         }
-        self.end_visits(visits, to);
     }
 
     fn visits(&self, after: Sequence, to: Sequence) -> BTreeMap<TargetId, Visits> {

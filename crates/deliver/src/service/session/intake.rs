@@ -89,6 +89,7 @@ impl Session {
             let messages = matched(&page, &mut self.registry, &self.sender.memory);
             self.scheduler.read(messages, page.to.sequence.cast_signed());
             self.head = page.to;
+            self.has_loss |= page.removed.is_some() && self.registry.rows().next().is_some();
         }
         if self.poll_at().is_some_and(|at| at <= now) {
             self.saver.poll(self.applied.clone());
@@ -116,6 +117,9 @@ impl Session {
     pub(super) fn scanned(&mut self, page: ScanResult) -> Result<(), Gap> {
         match page {
             Ok(page) => {
+                if let Some((_, last)) = page.removed {
+                    self.scheduler.removed(page.after.cast_signed(), last.cast_signed());
+                }
                 let messages = matched(&page, &mut self.registry, &self.sender.memory);
                 self.scheduler.scanned(page.after.cast_signed(), messages, page.to.sequence.cast_signed());
             }

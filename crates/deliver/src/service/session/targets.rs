@@ -10,7 +10,6 @@ use super::Session;
 use crate::error::SETTINGS;
 use crate::registry::{Prepared, Registry};
 use crate::rules::Instruction;
-use crate::service::notices;
 use crate::store::{Change, Database, Lease, TargetRow};
 
 impl Session {
@@ -56,7 +55,7 @@ impl Session {
         self.applied.push(change.number);
         let Some(row) = change.current else {
             self.scheduler.remove_target(id);
-            notices::log(self.scheduler.take_notices(), &self.registry, &*self.sender.observer);
+            self.take_notices();
             self.registry.remove(id);
             self.recent.forget(id);
             // If it is a target of the configuration, it gets a new row.

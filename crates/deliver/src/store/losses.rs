@@ -1,0 +1,44 @@
+//! The note that targets have lost events. It is a problem in the status until an operator accepts it.
+//!
+//! The deliverer does not stop for these, since one erased message must not hold up all targets. The note is one of
+//! those about gaps, and keeps a fixed id for as long as it is open.
+
+use waljet_fault::Fault;
+use waljet_postgres::add_given_up;
+
+use super::lease::Lease;
+use super::targets::Targets;
+
+/// The id of the open note, and the notes that contain it.
+const OPEN: &str = "removed";
+const WITH_OPEN: &str = r#"'[{"gave_up": "removed"}]'"#;
+
+/// Returns a statement that adds the note, unless it is open already.
+pub(super) fn note_loss(lease: &Lease) -> String {
+    let (note, is_mine) = (add_given_up(OPEN, None, "NULL::timestamptz"), lease.is_mine());
+    format!("UPDATE waljet.delivery SET {note} WHERE {is_mine} AND NOT given_up @> {WITH_OPEN};")
+}
+
+/// Each method fails with any fault of the connection or of its statement.
+impl Targets {
+    /// If the note is open, returns the five targets that have lost most events so far, each with that number.
+    pub async fn open_loss(&self) -> Result<Option<Vec<(String, u64)>>, Fault> {
+        // Tables before version 7 lack the column.
+        let sql = format!(
+            "SELECT to_json(ARRAY(SELECT json_build_array(name, expired) FROM waljet.target_status
+                WHERE expired > 0 ORDER BY expired DESC, name LIMIT 5))
+            FROM waljet.delivery d WHERE to_jsonb(d) -> 'given_up' @> {WITH_OPEN}"
+        );
+        Ok(self.0.cached("read which targets have lost events", &sql).await?.pop())
+    }
+
+    /// Closes the note, by giving it an id of its own.
+    pub async fn accept_loss(&self) -> Result<(), Fault> {
+        let sql = format!(
+            "UPDATE waljet.delivery SET given_up = (SELECT jsonb_agg(CASE WHEN note ->> 'gave_up' = '{OPEN}'
+                THEN note || jsonb_build_object('gave_up', '{OPEN}-' || (note ->> 'at')) ELSE note END)
+            FROM jsonb_array_elements(given_up) note) WHERE given_up @> {WITH_OPEN}"
+        );
+        self.0.run("accept that targets have lost events", &sql).await.map(drop)
+    }
+}
