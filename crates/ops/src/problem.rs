@@ -29,6 +29,15 @@ pub enum Part {
     Target,
 }
 
+impl Part {
+    /// Says on one line what is wrong at the part with this name, and what helps.
+    pub(crate) fn line(self, name: &str, what: &Hint, hint: Option<&Hint>) -> Hint {
+        let owner = format!("{} {name}", serde_json::json!(self).as_str().unwrap_or_default());
+        let helps = hint.map(|hint| hint!("; {}", hint)).unwrap_or_default();
+        hint!("{}: {}{}", plain_text(owner.trim_end()), what.escaped(), helps)
+    }
+}
+
 /// How a part is. The worst comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -68,10 +77,7 @@ pub struct Problem {
 impl Problem {
     /// Says on one line whose problem it is, what is wrong, and what helps.
     pub fn line(&self) -> Hint {
-        let part = serde_json::json!(self.part);
-        let owner = format!("{} {}", part.as_str().unwrap_or_default(), self.name);
-        let helps = self.hint.as_ref().map(|hint| hint!("; {}", hint)).unwrap_or_default();
-        hint!("{}: {}{}", plain_text(owner.trim_end()), self.what.escaped(), helps)
+        self.part.line(&self.name, &self.what, self.hint.as_ref())
     }
 
     pub(crate) fn new(
@@ -119,10 +125,10 @@ pub fn counted(count: u64, noun: &str) -> String {
 }
 
 pub(crate) fn events(count: u64) -> String {
-    format!("{count} {}", if count == 1 { "event" } else { "events" })
+    counted(count, "event")
 }
 
 pub(crate) fn dead_letters(dead: u64, waiting: u64) -> String {
     let more = if waiting > 0 { format!(", and {} waiting", events(waiting)) } else { String::new() };
-    format!("{dead} dead {}{more}", if dead == 1 { "letter" } else { "letters" })
+    counted(dead, "dead letter") + &more
 }

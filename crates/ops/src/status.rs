@@ -49,6 +49,13 @@ pub struct Status {
     pub given_up: Vec<GivenUp>,
 }
 
+impl Status {
+    /// Takes what is known about the relay.
+    pub fn of_relay(from: String, answer: Answer, problems: Vec<Problem>) -> Self {
+        Self { from, answer, problems, failures: Vec::new(), given_up: Vec::new() }
+    }
+}
+
 /// The failed events of a consumer that have one state.
 #[derive(Debug, Serialize)]
 pub struct Failures {
@@ -208,8 +215,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
                 problems
                     .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_companions));
                 let answer = Answer::Relay(Box::new(relay));
-                let outcome =
-                    Outcome::of(Status { from, answer, problems, failures: Vec::new(), given_up: Vec::new() });
+                let outcome = Outcome::of(Status::of_relay(from, answer, problems));
                 return Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome });
             }
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
@@ -224,13 +230,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
-        let status = Status {
-            from: format!("the servers, since {why}"),
-            answer,
-            problems,
-            failures: Vec::new(),
-            given_up: Vec::new(),
-        };
+        let status = Status::of_relay(format!("the servers, since {why}"), answer, problems);
         let outcome = Outcome::of(status).missing(faults);
         Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome })
     })
@@ -245,14 +245,7 @@ async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
         ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
     }];
     faults.push(stopped);
-    Outcome::of(Status {
-        from: "the database".to_owned(),
-        answer,
-        problems,
-        failures: Vec::new(),
-        given_up: Vec::new(),
-    })
-    .missing(faults)
+    Outcome::of(Status::of_relay("the database".to_owned(), answer, problems)).missing(faults)
 }
 
 /// Describes the stream with which the next built-in NATS server begins.

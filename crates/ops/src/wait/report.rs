@@ -1,8 +1,8 @@
 //! What a wait reports. Scripts rely on the member names.
 
 use serde::Serialize;
+use waljet_fault::Hint;
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, hint};
 
 use crate::consumers::FailedEvents;
 use crate::overview::Part;
@@ -65,9 +65,6 @@ impl Unfinished {
 
     /// Says on one line what is unfinished, and what helps.
     pub fn line(&self) -> Hint {
-        let part = serde_json::json!(self.part);
-        let owner = format!("{} {}", part.as_str().unwrap_or_default(), self.name);
-        let helps = self.hint.as_ref().map(|hint| hint!("; {}", hint)).unwrap_or_default();
-        hint!("{}: {}{}", owner.trim_end(), self.what, helps)
+        self.part.line(&self.name, &self.what.clone().into(), self.hint.as_ref())
     }
 }

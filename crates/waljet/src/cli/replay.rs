@@ -58,7 +58,7 @@ pub(crate) struct Replay {
     run: Option<String>,
     /// Publish the events; without this flag, a dry run counts them
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,

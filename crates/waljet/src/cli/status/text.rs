@@ -1,6 +1,8 @@
 //! The status as text, one line for each item.
 
+use waljet_fault::Hint;
 use waljet_job::units::human_bytes;
+use waljet_ops::counted;
 use waljet_ops::overview::{Condition, Part, Problem};
 use waljet_ops::running_relay::{
     Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot,
@@ -33,6 +35,7 @@ pub(super) fn text(status: &Status, style: Style) -> String {
         Answer::Relay(relay) => {
             rows.extend(readiness(relay));
             rows.append(&mut of_others);
+            rows.extend(relay.details.consumers.iter().map(consumer));
             rows.extend(details(&relay.details));
         }
         Answer::Polled { checkpoint: polled, stream: state, .. } => {
@@ -113,25 +116,17 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
     rows.extend(
         postgres.held_back.iter().map(|holder| ("old WAL", format!("kept by {}: {}", holder.what, holder.remedy))),
     );
-    rows.extend(
-        relay
-            .clean_up_waits_for
-            .iter()
-            .map(|hold| ("clean-up", format!("{}; {}", hold.describe(), hold.hint().printed()))),
-    );
-    rows.extend(
-        relay
-            .store_is_held_by
-            .iter()
-            .map(|holder| ("store", format!("{}; {}", holder.describe(), holder.hint().printed()))),
-    );
-    rows.extend(relay.consumers.iter().map(consumer));
+    let with_hint = |title, what: String, hint: &Hint| (title, format!("{what}; {}", hint.printed()));
+    rows.extend(relay.clean_up_waits_for.iter().map(|hold| with_hint("clean-up", hold.describe(), &hold.hint())));
+    rows.extend(relay.store_is_held_by.iter().map(|holder| with_hint("store", holder.describe(), &holder.hint())));
+    rows.extend(relay.late_reader.iter().map(|reader| with_hint("store", reader.describe(), &reader.hint)));
     rows
 }
 
 fn consumer(Consumer { name, lag_seconds, waiting, dead_letters }: &Consumer) -> Line {
     let lag = word(&lag_seconds.map(|lag| format!("{lag:.1} s")));
-    ("consumer", format!("{name}: lag {lag}, {waiting} waiting in its database, {dead_letters} dead letters"))
+    let dead_letters = counted(*dead_letters, "dead letter");
+    ("consumer", format!("{name}: lag {lag}, {waiting} waiting in its database, {dead_letters}"))
 }
 
 /// Says how much of the stream was read back, and what could not be found out.
@@ -160,7 +155,7 @@ fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> V
         1 => ", and 1 later event waits".to_owned(),
         _ => format!(", and {parked} later events wait"),
     };
-    let mut rows = vec![("dead letters", format!("{dead} open{parked}{more}"))];
+    let mut rows = vec![("dead letters", format!("{dead} open at the relay{parked}{more}"))];
     rows.extend(reasons.iter().map(|(code, of)| ("", format!("{code}: {} open, {} waiting", of.dead, of.parked))));
     rows.extend(fault.as_ref().map(|fault| ("", format!("they cannot be read: {}", fault.message))));
     rows
@@ -198,7 +193,7 @@ mod tests {
     fn a_running_relay_is_shown_with_its_reason_and_remedy() {
         let status = json!({
             "version": "0.1.0", "ready": false, "reason": "sink: no stream [stream-missing]",
-            "hint": "waljet init",
+            "hint": "waljet init", "consumers": [{ "name": "billing", "lag_seconds": 0.5, "dead_letters": 1 }],
             "source": { "state": "open", "received_lsn": "0/20", "confirmed_lsn": "0/10", "fault": null },
             "sink": {
                 "state": "waiting", "mode": null, "last_sequence": 7, "fault": { "code": "stream-missing" },
@@ -212,17 +207,12 @@ mod tests {
             "nats": { "server": "n1", "server_version": "2.12.0", "stream": "OUTBOX" },
         });
         let answer = Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap()));
-        let status = Status {
-            from: "the relay at 127.0.0.1:9464".to_owned(),
-            answer,
-            problems: Vec::new(),
-            failures: Vec::new(),
-            given_up: Vec::new(),
-        };
+        let status = Status::of_relay("the relay at 127.0.0.1:9464".to_owned(), answer, Vec::new());
         let expected = "\
 from          the relay at 127.0.0.1:9464
 ready         no: publishing: no stream [stream-missing]
 hint          waljet init
+consumer      billing: lag 0.5 s, 0 waiting in its database, 1 dead letter
 version       0.1.0
 postgres      open, server 18.1
 nats          waiting, server n1 2.12.0
@@ -235,7 +225,7 @@ events        7 stored since start, 1 already stored
 read back     12 messages in 2 read-backs and 1.2 s, 4 events found
 not known     messages were removed; 3 events were sent without knowing whether they are stored
 checkpoint    postgres, position 0/10
-dead letters  0 open
+dead letters  0 open at the relay
 slot          does not exist, or cannot be read
 ";
         assert_eq!(text(&status, Style::Plain), expected);
@@ -261,13 +251,7 @@ slot          does not exist, or cannot be read
             server_version: "2.12.0".into(),
         };
         let answer = Answer::Replicated { slot: Some(Box::new(slot)), stream: Some(stream) };
-        let status = Status {
-            from: "the servers, since admin.listen is \"off\"".to_owned(),
-            answer,
-            problems: Vec::new(),
-            failures: Vec::new(),
-            given_up: Vec::new(),
-        };
+        let status = Status::of_relay("the servers, since admin.listen is \"off\"".to_owned(), answer, Vec::new());
         let expected = "\
 from        the servers, since admin.listen is \"off\"
 slot        waljet, nobody reads it, confirmed 0/10, WAL kept 4.0 KiB (no limit), wal_status reserved
