@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
-use waljet_consumer::{Consumer, Event, Pool, Rejected, RetryLater};
+use waljet_consumer::{Consumer, Event, OnDead, Pool, Rejected, RetryLater};
 use waljet_event::headers::{COMMIT_TIME, SCHEMA_VERSION};
 
 /// A transaction of either driver.
@@ -34,6 +34,8 @@ pub(crate) struct Handler {
     limit: Option<String>,
     attempts: Option<u32>,
     retry_for: Option<f64>,
+    backoff: Option<f64>,
+    on_dead: Option<OnDead>,
     group: Option<usize>,
     pub(crate) batch: Option<usize>,
     pub(crate) transaction: Option<bool>,
@@ -75,6 +77,12 @@ impl Handler {
     pub(crate) fn apply<P: Pool + Clone>(&self, mut consumer: Consumer<P>) -> Consumer<P> {
         if let Some(seconds) = self.timeout {
             consumer = consumer.timeout(Duration::from_secs_f64(seconds));
+        }
+        if let Some(seconds) = self.backoff {
+            consumer = consumer.handler_backoff(Duration::from_secs_f64(seconds));
+        }
+        if let Some(choice) = self.on_dead {
+            consumer = consumer.handler_on_dead(choice);
         }
         if let Some(rate) = &self.rate {
             consumer = consumer.rate(rate);

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use sqlx::postgres::PgPoolOptions;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::NoTls;
-use waljet_consumer::{Consumer, Database, Error, Pool, connect};
+use waljet_consumer::{Consumer, Database, Error, OnDead, Pool, connect};
 
 use self::handler::Handler;
 
@@ -32,6 +32,8 @@ struct Options {
     max_silence: Option<f64>,
     stream: Option<String>,
     retry_for: Option<f64>,
+    backoff: Option<f64>,
+    on_dead: Option<OnDead>,
     #[serde(default)]
     fair: bool,
     start: Option<String>,
@@ -110,6 +112,12 @@ impl Options {
         }
         if let Some(seconds) = self.retry_for {
             worker = worker.retry_for(Duration::from_secs_f64(seconds));
+        }
+        if let Some(seconds) = self.backoff {
+            worker = worker.backoff(Duration::from_secs_f64(seconds));
+        }
+        if let Some(choice) = self.on_dead {
+            worker = worker.on_dead(choice);
         }
         if self.fair {
             worker = worker.fair();

@@ -102,6 +102,7 @@
 //! more, and later events of its aggregate wait for your decision. Look at the dead letters. When the cause is fixed,
 //! try one again, or discard it if its effect is not needed. A [worker](Consumer::worker_for) tries an event
 //! [for 3 days](Consumer::retry_for) instead.
+//! [`backoff`](Consumer::backoff) sets other pauses, and [`on_dead`](Consumer::on_dead) lets the later events continue.
 //!
 //! ```sh
 //! waljet dead-letters list --consumer billing --database "$DATABASE_URL"
@@ -211,6 +212,7 @@ pub use library::events::Events;
 pub use library::failure::{Rejected, RetryLater};
 pub use library::nats::Nats;
 pub use waljet_engine::database::SCHEMA;
+pub use waljet_engine::rules::OnDead;
 pub use waljet_engine::sql::{Pool, Transaction};
 pub use waljet_stream::Event;
 

@@ -25,6 +25,7 @@ use self::world::World;
 /// How many seeds a test run has. Together they take about half a minute.
 const SEEDS: u64 = 2_000;
 const SEEDS_WITH_WORKERS: u64 = 150;
+const SEEDS_WITH_JOBS: u64 = 20;
 const SEEDS_WITH_DEPLOYMENTS: u64 = 25;
 const SEEDS_WITH_RELEASES: u64 = 8;
 const SEEDS_WITH_RESTORES: u64 = 40;
@@ -113,6 +114,18 @@ fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deploy
     let is_whole = run(SEEDS_WITH_RELEASES, new, |world| backfilled += world.backfilled());
     println!("backfills have given {backfilled} events");
     assert!(!is_whole || backfilled > 0);
+}
+
+#[test]
+fn each_event_has_its_effect_once_and_only_a_stored_dead_letter_is_passed() {
+    let mut passed = 0;
+    let new = |seed: u64| {
+        let world = World::new(seed).with_workers().with_jobs();
+        if seed.is_multiple_of(3) { world.with_deployments() } else { world }
+    };
+    let is_whole = run(SEEDS_WITH_JOBS, new, |world| passed += world.passed());
+    println!("{passed} dead letters were passed");
+    assert!(!is_whole || passed > 0);
 }
 
 #[test]

@@ -10,6 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use waljet_event::Rate;
 
+use crate::rules::OnDead;
+
 /// The most tasks that a worker runs at once, and the most events of a task.
 pub const MOST: usize = 1000;
 /// The longest time limit of a handler.
@@ -22,7 +24,7 @@ pub const LONGEST_SILENCE: Duration = Duration::from_secs(3600);
 pub const MOST_RUNNING: usize = 1_000_000;
 /// The longest `retry_for`.
 pub const LONGEST_RETRY_FOR: Duration = Duration::from_secs(365 * 86_400);
-/// The longest time after which a handler can want its event again.
+/// The longest time after which a handler can want its event again, and the longest `backoff`.
 pub const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(30 * 86_400);
 /// The revision of the protocol that has added `max_silence_ms`.
 pub const REVISION_WITH_SILENCE: u32 = 2;
@@ -32,6 +34,8 @@ pub const REVISION_WITH_LIMITS: u32 = 3;
 pub const REVISION_WITH_GROUPS: u32 = 4;
 /// The one that has added `limit`, `burst`, rates for a day, the retries of a handler, and `is_last_attempt`.
 pub const REVISION_WITH_HANDLER_RULES: u32 = 5;
+/// The one that has added `backoff_ms`, `on_dead` and `revoked`.
+pub const REVISION_WITH_JOBS: u32 = 6;
 /// The highest `burst`.
 pub const LARGEST_BURST: u32 = 1_000_000;
 /// The longest name of a `limit`, in bytes.
@@ -81,6 +85,10 @@ pub struct Handler {
     pub retry_for_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attempts: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backoff_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_dead: Option<OnDead>,
 }
 
 /// For whom the limits of a handler count separately.
@@ -142,6 +150,9 @@ pub struct Reply<T> {
     /// The worker has to return the tasks that it has not started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recall: bool,
+    /// The ids of the worker's tasks whose tickets are not valid any more.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoked: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -234,7 +245,7 @@ impl Request<'_> {
 }
 
 impl Handler {
-    /// Returns which limit a member of [`REVISION_WITH_HANDLER_RULES`] exceeds.
+    /// Returns which limit a member of [`REVISION_WITH_HANDLER_RULES`] or a later one exceeds.
     pub fn check_rules(&self) -> Result<(), String> {
         if let Some(burst) = self.burst.filter(|burst| !(1..=LARGEST_BURST).contains(burst)) {
             return Err(format!("burst is {burst}, expected 1 to {LARGEST_BURST}"));
@@ -244,6 +255,10 @@ impl Handler {
         }
         if let Some(name) = self.limit.as_ref().filter(|name| !(1..=LONGEST_LIMIT_NAME).contains(&name.len())) {
             return Err(format!("limit has {} bytes, expected a name of 1 to {LONGEST_LIMIT_NAME}", name.len()));
+        }
+        let longest = LONGEST_RETRY_AFTER.as_millis() as u64;
+        if let Some(time) = self.backoff_ms.filter(|time| !(1..=longest).contains(time)) {
+            return Err(format!("backoff_ms is {time}, expected 1 to {longest}"));
         }
         check_retries(self.retry_for_ms, self.attempts)
     }
@@ -262,7 +277,7 @@ fn check_retries(retry_for_ms: Option<u64>, attempts: Option<u32>) -> Result<(),
 
 impl<T: Serialize> Reply<T> {
     pub fn new(tasks: Vec<T>, revision: u32) -> Self {
-        Self { tasks, revision, declare: false, recall: false, error: None }
+        Self { tasks, revision, declare: false, recall: false, revoked: Vec::new(), error: None }
     }
 
     /// Returns the body of the message.
@@ -314,6 +329,9 @@ mod tests {
             assert!(with(&format!(r#", "group": 2, {other}"#)).unwrap_err().contains("has group"), "{other}");
         }
         assert_eq!(with(r#", "rate": "500/d", "burst": 50, "limit": "mailer", "attempts": 3"#), Ok(()));
+        assert_eq!(with(r#", "backoff_ms": 2592000000, "on_dead": "pass""#), Ok(()));
+        assert!(with(r#", "backoff_ms": 0"#).unwrap_err().contains("backoff_ms is 0"));
+        assert!(with(r#", "on_dead": "skip""#).unwrap_err().contains("expected `park` or `pass`"));
         assert!(with(r#", "burst": 50"#).unwrap_err().contains("expected rate"));
         assert!(with(r#", "limit": """#).unwrap_err().contains("limit has 0 bytes"));
         assert!(with(r#", "attempts": 0"#).unwrap_err().contains("attempts is 0"));

@@ -43,7 +43,7 @@ pub use origin::Origin;
 pub use queues::{Queue, QueuePosition, Tenant};
 pub use recent::{REMEMBERED, Recent};
 pub(crate) use retry::LONGEST_PAUSE;
-pub use retry::{FailedTry, Failure, Record, Retries, Tried, Tries};
+pub use retry::{FailedTry, Failure, OnDead, Record, Retries, Tried, Tries};
 pub use waljet_stream::StreamPosition as Position;
 pub use waljet_stream::gap;
 

@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use tokio::time::sleep;
 use tokio_postgres::Transaction;
-use waljet_consumer::{Event, Rejected};
+use waljet_consumer::{Event, OnDead, Rejected};
 use waljet_integration::LIMIT;
 use waljet_testbed::{Pair, wait_for};
 
@@ -54,6 +54,45 @@ async fn a_failing_event_holds_its_aggregate_and_nothing_else() -> Result<()> {
     world.check().await?;
     ensure!(world.number("SELECT count(*) FROM waljet.consumer_event").await? == 0);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_without_a_dispatcher_has_backoff_and_on_dead() -> Result<()> {
+    let mut world = World::new(&Pair::newest()?, 1).await?;
+    world.publish(3).await?;
+    let fails = AtomicBool::new(true);
+    let handler = async |tx: &mut Transaction<'_>, event: &Event| {
+        ensure!(event.id() != "0-1" || !fails.load(Ordering::Relaxed), "not yet");
+        record(tx, event).await
+    };
+    let consumer = world.consumer().await?.attempts(2).backoff(Duration::from_secs(3600)).on_dead(OnDead::Pass);
+    let retry = "UPDATE waljet.consumer_event SET dead = false, due = now() WHERE event_id = '0-1'";
+    world
+        .run_until(consumer, handler, async {
+            let waiting = "SELECT count(*) FROM waljet.consumer_event WHERE due >= changed_at + interval '1 hour'";
+            wait_for("the backoff", LIMIT, async || anyhow::Ok(world.number(waiting).await? == 1)).await?;
+            ensure!(world.number("SELECT count(*) FROM effect").await? == 0);
+            world.client.execute(retry, &[]).await?;
+            world.effects(2).await?;
+            fails.store(false, Ordering::Relaxed);
+            world.client.execute(retry, &[]).await?;
+            world.all_effects().await
+        })
+        .await?;
+    let order: Vec<i32> = world.client.query_one("SELECT array_agg(number ORDER BY n) FROM effect", &[]).await?.get(0);
+    ensure!(order == [2, 3, 1], "{order:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_call_is_told_to_stop_when_its_process_is_not_the_owner_any_more() -> Result<()> {
+    let mut world = World::new(&Pair::newest()?, 1).await?;
+    world.publish(1).await?;
+    let mut events = world.consumer().await?.events().await?;
+    let job = events.next().await?.context("no event")?;
+    ensure!(!job.is_stopping());
+    world.client.batch_execute("UPDATE waljet.consumer SET epoch = epoch + 1").await?;
+    wait_for("the sign to stop", LIMIT, async || anyhow::Ok(job.is_stopping())).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -116,7 +116,7 @@ async fn with_older_tables_events_wait_as_before_and_limits_come_with_the_upgrad
     worker.asking(shop.until("EXISTS (SELECT FROM waljet.consumer_event WHERE dead AND attempts = 3)")).await?;
 
     worker.asking(shop.run(&["init", "--consumer"])).await?;
-    wait_for("the revision with limits", LIMIT, async || anyhow::Ok(worker.reply().await?["revision"] == 5)).await?;
+    wait_for("the revision with limits", LIMIT, async || anyhow::Ok(worker.reply().await?["revision"] == 6)).await?;
     // The upgrade has changed the consumer's subject.
     worker.declare_again().await?;
     worker.asking(shop.run(&["dead-letters", "retry", "1", "--consumer", "billing"])).await?;

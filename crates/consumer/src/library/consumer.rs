@@ -286,7 +286,8 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Sets after how many attempts an event is a dead letter.
+    /// Sets after how many attempts an event is a dead letter. Without [`backoff`](Self::backoff), the pauses between 6
+    /// attempts add up to only 3 seconds.
     ///
     /// Without this and [`retry_for`](Self::retry_for), a [worker](Self::worker_for) tries an event for 3 days. A
     /// consumer without a dispatcher makes 15 attempts, which take about half an hour.
@@ -432,7 +433,8 @@ impl<P: Pool + Clone> Consumer<P> {
             ..self.handler_limits.read()?
         };
         let member = Member { handler, deliveries, starts_at_first: self.starts_at_first };
-        let Some(members) = self.team.join(member).await? else { return Ok(None) };
+        let Some(mut members) = self.team.join(member).await? else { return Ok(None) };
+        members.iter_mut().for_each(|member| member.inherit(self.limits.retries));
         let types_of = |is_meant: &dyn Fn(&Member) -> bool| {
             members.iter().filter(|member| is_meant(member)).flat_map(|member| member.handler.types.clone()).collect()
         };

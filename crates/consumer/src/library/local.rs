@@ -61,6 +61,8 @@ pub(crate) async fn run(
             never = announce_stop => never,
             () = guard => Ok(End::TakenOver),
         };
+        // The handlers that still run cannot commit under another owner.
+        stopping.store(true, Ordering::Relaxed);
         if let Ok(End::TakenOver) = end {
             tracing::warn!(
                 consumer = service.name,

@@ -17,10 +17,11 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use waljet_engine::protocol::{
-    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_HANDLER_RULES, REVISION_WITH_LIMITS,
-    REVISION_WITH_SILENCE, Reply, Request,
+    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_HANDLER_RULES, REVISION_WITH_JOBS,
+    REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, Reply, Request,
 };
 use waljet_engine::ready;
+use waljet_engine::rules::OnDead;
 use waljet_engine::service::stopped;
 use waljet_engine::sql::SqlError;
 use waljet_engine::ticks;
@@ -61,6 +62,8 @@ impl Options {
     pub(super) fn unknown_to(&self, revision: u32) -> Option<(&'static str, &'static str)> {
         let any = |has: fn(&Handler) -> bool| self.members.iter().any(|member| has(&member.handler));
         let options = [
+            ("backoff", any(|handler| handler.backoff_ms.is_some()), REVISION_WITH_JOBS),
+            ("on_dead", any(|handler| handler.on_dead == Some(OnDead::Pass)), REVISION_WITH_JOBS),
             ("limit", any(|handler| handler.limit.is_some()), REVISION_WITH_HANDLER_RULES),
             ("burst", any(|handler| handler.burst.is_some()), REVISION_WITH_HANDLER_RULES),
             ("handler_retry_for", any(|handler| handler.retry_for_ms.is_some()), REVISION_WITH_HANDLER_RULES),
@@ -75,7 +78,12 @@ impl Options {
             ("group", any(|handler| handler.group.is_some()), REVISION_WITH_GROUPS),
         ];
         let (name, _, since) = options.into_iter().find(|(_, is_set, since)| *is_set && revision < *since)?;
-        Some((name, if since > REVISION_WITH_GROUPS { "0.4.0" } else { "0.3.0" }))
+        let release = match since {
+            REVISION_WITH_JOBS => "0.5.0",
+            REVISION_WITH_HANDLER_RULES => "0.4.0",
+            _ => "0.3.0",
+        };
+        Some((name, release))
     }
 
     fn retry_for_or_default(&self) -> Option<Duration> {
@@ -97,8 +105,8 @@ pub(crate) struct Worker {
     inbox_name: Option<Arc<str>>,
     /// The tasks that have not started, and when they came.
     queue: VecDeque<(Task, Instant)>,
-    /// The tasks that have started, each with the index of its handler.
-    running: BTreeMap<String, usize>,
+    /// The tasks that have started, by their ids.
+    running: BTreeMap<String, Running>,
     answers: Vec<Answer>,
     /// When the last request was sent.
     asked: Instant,
@@ -112,8 +120,20 @@ pub(crate) struct Worker {
     has_warned_of_retry_later: bool,
     /// Why the worker stops by itself.
     fault: Option<Fault>,
-    /// Tells the running handlers that it stops.
+}
+
+/// A task that has started.
+struct Running {
+    /// The index of its handler.
+    handler: usize,
+    /// What [`Event::is_stopping`](crate::Event::is_stopping) returns for its events.
     stopping: Arc<AtomicBool>,
+}
+
+impl Running {
+    fn ask_to_stop(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Worker {
@@ -142,10 +162,9 @@ impl Worker {
             asked: Instant::now(),
             heard: Some(Instant::now()),
             is_alone: false,
-            revision: REVISION_WITH_HANDLER_RULES,
+            revision: REVISION_WITH_JOBS,
             has_warned_of_retry_later: false,
             fault: None,
-            stopping: Arc::default(),
         })
     }
 
@@ -228,6 +247,7 @@ impl Worker {
             let hint = "waljet 0.3.0 tries it for 3 days, once `waljet init` has upgraded the database";
             tracing::info!(hint, "with this dispatcher, an event is a dead letter after 15 attempts");
         }
+        reply.revoked.iter().filter_map(|id| self.running.get(id)).for_each(Running::ask_to_stop);
         if reply.recall {
             self.return_older_than(Duration::ZERO);
         }
@@ -241,7 +261,7 @@ impl Worker {
     fn note_answers(&mut self) {
         let mut pausing = Vec::new();
         for answer in &self.answers {
-            pausing.extend(self.running.remove(&answer.task).filter(|_| answer.pause));
+            pausing.extend(self.running.remove(&answer.task).filter(|_| answer.pause).map(|task| task.handler));
             let is_unknown = answer.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
             if is_unknown && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
                 tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
@@ -258,14 +278,15 @@ impl Worker {
 
     fn start_tasks(&mut self, answering: &mpsc::Sender<Answer>) {
         if self.options.concurrency == 0 {
-            self.stopping.store(true, Ordering::Relaxed);
+            self.running.values().for_each(Running::ask_to_stop);
             self.return_older_than(Duration::ZERO);
         }
         while self.running.len() < self.options.concurrency
             && let Some((task, _)) = self.queue.pop_front()
         {
-            task.new_events().iter().for_each(|event| event.follow(&self.stopping));
-            self.running.insert(task.id.clone(), task.handler);
+            let stopping = Arc::default();
+            task.new_events().iter().for_each(|event| event.follow(&stopping));
+            self.running.insert(task.id.clone(), Running { handler: task.handler, stopping });
             let member = self.options.members.get(task.handler);
             // There is room. If no handler takes the delivery, dropping it answers.
             let delivery = Delivery::of_worker(task, answering.clone());

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use waljet_engine::database::Issuer;
 use waljet_engine::error::BROKER;
 use waljet_engine::protocol::{
-    self, EventHead, LONGEST_RETRY_AFTER, Outcome, REVISION_WITH_HANDLER_RULES, REVISION_WITH_LIMITS,
-    REVISION_WITH_SILENCE, Reply, Task,
+    self, EventHead, LONGEST_RETRY_AFTER, Outcome, REVISION_WITH_JOBS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE,
+    Reply, Task,
 };
 use waljet_engine::rules::{Failure, Retries, Work};
 use waljet_engine::sql::{is_conflict_state, is_temporary_state};
@@ -39,10 +39,10 @@ const OTHER_ACCOUNT: &str = "_R_.";
 /// What has arrived.
 #[derive(Debug)]
 pub(super) enum Mail {
-    /// A request, with the name of its worker.
+    /// A request.
     Request {
         address: WorkerAddress,
-        worker: String,
+        names: Names,
         request: Request,
         /// Whether it was sent to a subject that the consumer had earlier.
         has_former_subject: bool,
@@ -53,6 +53,14 @@ pub(super) enum Mail {
     Undelivered(u64),
     /// The owner's own message: the broker works.
     Echo,
+}
+
+/// The texts of a request, which the rules do not need.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Names {
+    pub(super) worker: String,
+    /// The ids of the tasks in [`Request::working`].
+    pub(super) tasks: Vec<String>,
 }
 
 /// The subscriptions, which end when this is dropped.
@@ -91,7 +99,7 @@ impl Post {
         }
         let task_prefix = format!("{:x}-", issuer.token as u32);
         let size_limit = SizeLimit::default();
-        let revision = if issuer.owned.has_limits { REVISION_WITH_HANDLER_RULES } else { REVISION_WITH_SILENCE };
+        let revision = if issuer.owned.has_limits { REVISION_WITH_JOBS } else { REVISION_WITH_SILENCE };
         Ok(Self {
             client,
             issuer,
@@ -133,7 +141,7 @@ impl Post {
         }
         let has_former_subject = *message.subject != self.subject;
         Some(match read_request(&message.payload, &mut self.known_handlers, &self.task_prefix, self.revision) {
-            Ok((worker, request)) => Mail::Request { address, worker, request, has_former_subject },
+            Ok((names, request)) => Mail::Request { address, names, request, has_former_subject },
             Err(error) => Mail::Refused(address, error),
         })
     }
@@ -151,13 +159,22 @@ impl Post {
 
     /// Sends a reply without tasks.
     pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
-        let reply = Reply::<()> { declare, error, ..Reply::new(Vec::new(), self.revision) };
-        at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
+        self.tell(address, &Reply { declare, error, ..Reply::new(Vec::new(), self.revision) });
     }
 
     /// Tells a worker to return the tasks that it has not started.
     pub(super) fn recall(&self, address: &str) {
-        let reply = Reply::<()> { recall: true, ..Reply::new(Vec::new(), self.revision) };
+        self.tell(address, &Reply { recall: true, ..Reply::new(Vec::new(), self.revision) });
+    }
+
+    /// Tells a worker which of its tasks run in vain, if there are any.
+    pub(super) fn revoke(&self, address: &str, revoked: Vec<String>) {
+        if !revoked.is_empty() {
+            self.tell(address, &Reply { revoked, ..Reply::new(Vec::new(), self.revision) });
+        }
+    }
+
+    fn tell(&self, address: &str, reply: &Reply<()>) {
         at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
     }
 
@@ -222,13 +239,13 @@ fn at_once<T>(publish: impl Future<Output = T>) {
     tokio::task::unconstrained(publish).now_or_never();
 }
 
-/// Returns the name of a worker and what it says, or why its request is refused.
+/// Returns what a worker says, or why its request is refused.
 pub(super) fn read_request(
     body: &[u8],
     known: &mut KnownHandlers,
     task_prefix: &str,
     revision: u32,
-) -> Result<(String, Request), String> {
+) -> Result<(Names, Request), String> {
     if let Some((rest, handlers)) = known.take_out(body)
         && let Ok(request) = parse(&rest, revision)
         && request.handlers.is_empty()
@@ -250,7 +267,7 @@ fn parse(body: &[u8], revision: u32) -> Result<protocol::Request<'_>, String> {
     Ok(request)
 }
 
-fn translate(mut request: protocol::Request<'_>, handlers: Handlers, task_prefix: &str) -> (String, Request) {
+fn translate(mut request: protocol::Request<'_>, handlers: Handlers, task_prefix: &str) -> (Names, Request) {
     let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
     let part = |task: &str, index| u64::from_str_radix(task.split('-').nth(index)?, 16).ok();
     let id = |task: &str| {
@@ -279,7 +296,7 @@ fn translate(mut request: protocol::Request<'_>, handlers: Handlers, task_prefix
         answers,
         former_answers,
     };
-    (request.worker.into_owned(), heard)
+    (Names { worker: request.worker.into_owned(), tasks: request.working }, heard)
 }
 
 fn handler(handler: protocol::Handler) -> Handler {
@@ -291,6 +308,8 @@ fn handler(handler: protocol::Handler) -> Handler {
         quota: Quota { rate, burst, max_running, is_per_tenant: per.is_some() },
         limit,
         retry_policy: retry_policy(handler.retry_for_ms, handler.attempts),
+        backoff: handler.backoff_ms.map(Duration::from_millis),
+        on_dead: handler.on_dead.unwrap_or_default(),
         has_groups: group.is_some(),
         ..plain
     }

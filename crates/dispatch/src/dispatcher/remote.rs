@@ -19,7 +19,7 @@ use waljet_fault::{Repeats, hint};
 use waljet_stream::{Broker, Event};
 
 use super::earlier_events::EarlierEvents;
-use super::post::{Mail, Post};
+use super::post::{Mail, Names, Post};
 use super::results::ResultLog;
 use super::rules::{Answer, Answered, Assignment, Beat, CAUSES_OF_SILENCE, Dispatch, RunningJobs, Stop};
 use super::scout::Scout;
@@ -121,7 +121,7 @@ impl RemoteWorkers {
     fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
         let now = self.ownership.since.elapsed();
         match mail {
-            Mail::Request { address, worker, mut request, has_former_subject } => {
+            Mail::Request { address, names: Names { worker, tasks }, mut request, has_former_subject } => {
                 if has_former_subject {
                     // It may work for a copy of the database. So it gets no tasks, but its running calls count.
                     request.concurrency = 0;
@@ -141,6 +141,11 @@ impl RemoteWorkers {
                 // A worker declares again if it hears nothing, though it may only be busy.
                 let needs_reply = self.rules.is_first_in_beat(&address);
                 let declare = needs_reply && (has_former_subject || !self.rules.knows(&request.options.handlers));
+                // The tickets of another database's owner, or of this one's successor, are valid.
+                if needs_reply && !has_former_subject && self.ownership.holds() {
+                    let revoked = request.working.iter().zip(tasks).filter(|(task, _)| self.rules.is_revoked(task));
+                    self.post.revoke(&address, revoked.map(|(_, id)| id).collect());
+                }
                 // Commands rely on the report when they refuse to remove what a worker needs.
                 if self.rules.hear(flow, &address, request, now) {
                     self.report(flow);

@@ -4,7 +4,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use fastrand::Rng;
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::{Failure, OnDead};
 
 use super::database::{Claim, Database, Transaction, ticket};
 use super::stream::Message;
@@ -74,19 +74,33 @@ pub(super) struct Crew {
     pub(super) is_calm: bool,
     /// Whether all tasks are long jobs, and dispatchers stop again and again.
     pub(super) has_deployments: bool,
+    /// Whether handlers can have `on_dead` and `backoff`.
+    has_jobs: bool,
     pub(super) incidents: Vec<Incident>,
 }
 
 impl Crew {
     pub(super) fn new(random: &mut Rng) -> Self {
-        let mut crew =
-            Self { workers: Vec::new(), started: 0, is_calm: false, has_deployments: false, incidents: Vec::new() };
+        let mut crew = Self {
+            workers: Vec::new(),
+            started: 0,
+            is_calm: false,
+            has_deployments: false,
+            has_jobs: false,
+            incidents: Vec::new(),
+        };
         (0..WORKERS).for_each(|_| crew.start_any(random));
         crew
     }
 
     pub(super) fn begin_deployments(&mut self, random: &mut Rng) {
         self.has_deployments = true;
+        self.workers.clear();
+        (0..WORKERS).for_each(|_| self.start_any(random));
+    }
+
+    pub(super) fn begin_jobs(&mut self, random: &mut Rng) {
+        self.has_jobs = true;
         self.workers.clear();
         (0..WORKERS).for_each(|_| self.start_any(random));
     }
@@ -123,13 +137,18 @@ impl Crew {
             };
             // Each release may give a handler another type.
             let types = [pattern].into_iter().chain((random.u8(..4) == 0).then_some("user.created"));
-            let handler = Handler {
+            let mut handler = Handler {
                 quota,
                 has_groups: !quota.is_limited() && random.bool(),
                 limit: (random.u8(..5) == 0).then(|| "shared".to_owned()),
                 retry_policy: (random.u8(..6) == 0).then_some(RetryPolicy { retry_for: None, attempts: 3 }),
                 ..Handler::new(types.map(str::to_owned).collect(), timeout, random.usize(1..5))
             };
+            if self.has_jobs && random.u8(..4) > 0 {
+                handler.on_dead = OnDead::Pass;
+                handler.backoff = random.bool().then_some(Duration::from_millis(300));
+                handler.retry_policy = Some(RetryPolicy { retry_for: None, attempts: random.u32(1..3) });
+            }
             handlers.extend((random.u8(..5) < 3).then_some(handler));
         }
         let max_silence = Duration::from_secs([6, 6, 6, 20, 20, 60][random.usize(..6)]);

@@ -92,6 +92,8 @@ pub(super) struct Database {
     pub(super) skips: Vec<Skip>,
     /// The events that were skipped.
     pub(super) skipped: Vec<(usize, u32)>,
+    /// The events that were stored as dead letters which later events may pass.
+    pub(super) passed: BTreeSet<(usize, u32)>,
     /// A setting of the dispatchers.
     pub(super) max_moved_events: usize,
     pub(super) handover: StoredHandover,
@@ -234,9 +236,7 @@ impl Database {
             }
             _ if epoch != self.epoch => {}
             Command::Store(events) => self.store(events, now),
-            Command::Postpone(row, _, tried) => {
-                self.rows.get_mut(row).into_iter().for_each(|row| row.tried(tried, now));
-            }
+            Command::Postpone(row, _, tried) => self.postpone(*row, tried, now),
             Command::Delete(row) => self.delete(*row),
             Command::Wake => {
                 let has_no_handler = |row: &&mut Row| row.reason.as_deref().is_some_and(is_no_handler_reason);
@@ -323,7 +323,8 @@ impl Database {
     }
 
     fn store(&mut self, events: &[Waiting<Message>], now: Time) {
-        for event in events.iter().filter(|event| self.done.insert(event.position)) {
+        let fresh: Vec<_> = events.iter().filter(|event| self.done.insert(event.position)).collect();
+        for event in fresh {
             self.id_hashes.insert(event.position, IdHash::of(&event.message.id));
             if event.skipped.is_some() {
                 self.skipped.extend(event.message.event);
@@ -332,11 +333,20 @@ impl Database {
             self.last_row += 1;
             let key = event.key.clone();
             let message = event.message.clone();
-            let mut row =
-                Row { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
+            let row = Row { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
             self.index.insert((event.key.clone(), self.last_row));
-            event.tried.iter().for_each(|tried| row.tried(tried, now));
             self.rows.insert(self.last_row, row);
+            event.tried.iter().for_each(|tried| self.postpone(self.last_row, tried, now));
+        }
+    }
+
+    fn postpone(&mut self, number: i64, tried: &Tried, now: Time) {
+        let Some(row) = self.rows.get_mut(&number) else { return };
+        row.tried(tried, now);
+        if let Some(own_key) = &tried.own_key {
+            self.index.remove(&(std::mem::replace(&mut row.key, own_key.clone()), number));
+            self.index.insert((own_key.clone(), number));
+            self.passed.extend(row.message.event);
         }
     }
 

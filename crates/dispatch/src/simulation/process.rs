@@ -17,7 +17,7 @@ use super::stream::{Message, Stream};
 /// Few lanes and short times, so that every limit is met.
 const LIMITS: Limits = Limits {
     lanes: 4,
-    retries: Retries { quick_for: Time::from_millis(200), attempts: 5, retry_for: None },
+    retries: Retries { quick_for: Time::from_millis(200), attempts: 5, ..Retries::DEFAULT },
     queued: 8,
     window: 12,
 };

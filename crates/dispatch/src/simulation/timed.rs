@@ -6,6 +6,7 @@
 mod backlogs;
 mod deployments;
 mod fairness;
+mod jobs;
 mod limits;
 mod neighbours;
 mod outages;

@@ -85,6 +85,17 @@ impl World {
         self
     }
 
+    /// Gives most handlers of those workers few attempts, `on_dead` and `backoff`.
+    pub(super) fn with_jobs(mut self) -> Self {
+        self.crew.iter_mut().for_each(|crew| crew.begin_jobs(&mut self.random));
+        self
+    }
+
+    /// Returns how many dead letters later events could pass.
+    pub(super) fn passed(&self) -> usize {
+        self.database.passed.len()
+    }
+
     /// Lets the handlers of those workers come before or after their events.
     pub(super) fn with_releases(mut self) -> Self {
         self.loses = false;
@@ -292,7 +303,8 @@ impl World {
         for (aggregate, events) in self.stream.events.iter().enumerate() {
             let effects = self.database.effects.iter().filter(|effect| effect.0 == aggregate);
             let effects: Vec<u32> = effects.map(|effect| effect.1).collect();
-            if !effects.is_sorted_by(|a, b| a < b) {
+            let ordered = effects.iter().filter(|event| !self.database.passed.contains(&(aggregate, **event)));
+            if !ordered.is_sorted() || effects.iter().collect::<BTreeSet<_>>().len() < effects.len() {
                 return Err(format!("effects of aggregate {aggregate} are duplicated or reordered: {effects:?}"));
             }
             let is_declared = |event: &u32| !self.undeclared.contains(&(aggregate, *event));

@@ -24,6 +24,7 @@ const REASON: &str =
     "CASE WHEN getdatabaseencoding() = 'UTF8' THEN convert_from(decode(t.utf8, 'base64'), 'UTF8') ELSE t.plain END";
 /// The members of [`TriesJson`].
 const TRIES: &str = "attempts integer, pause float8, dead boolean, utf8 text, plain text, history text,
+    own_key text,
     retried_for float8, is_postponed boolean, is_early boolean, was_early_after_outage boolean";
 /// The columns of a [`Record`] that older tables lack, and what stands for them there.
 const RECORD: &str = "retried_for, is_postponed, is_early, was_early_after_outage";
@@ -40,6 +41,7 @@ struct TriesJson {
     pause: Option<f64>,
     dead: bool,
     history: String,
+    own_key: Option<String>,
     /// The reason, for [`REASON`].
     utf8: Option<String>,
     plain: Option<String>,
@@ -63,6 +65,7 @@ impl TriesJson {
             pause: tried.and_then(|tried| tried.next).map(|pause| pause.as_secs_f64()),
             dead: tried.is_some_and(|tried| tried.next.is_none()),
             history: base64(last_tries.map(failed_tries::lines).unwrap_or_default()),
+            own_key: tried.and_then(|tried| tried.own_key.as_deref()).map(str::to_owned),
             utf8: reason.as_ref().map(base64),
             plain: reason.map(|reason| reason.replace(|c: char| !c.is_ascii(), "?")),
         }
@@ -146,8 +149,8 @@ impl Owned {
                 ON CONFLICT DO NOTHING RETURNING sequence)
             INSERT INTO waljet.consumer_event
                 (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason, history {more_columns})
-            SELECT {consumer}, sequence, key, event_id, decode(head, 'base64'), decode(payload, 'base64'), attempts,
-                {due}, dead, {REASON}, decode(history, 'base64') {more_values}
+            SELECT {consumer}, sequence, coalesce(own_key, key), event_id, decode(head, 'base64'),
+                decode(payload, 'base64'), attempts, {due}, dead, {REASON}, decode(history, 'base64') {more_values}
             FROM t JOIN fresh USING (sequence) ORDER BY sequence RETURNING number::text, sequence::text"
         );
         let mut keys = HashSet::new();
@@ -186,7 +189,7 @@ impl Owned {
         let statement = format!(
             "UPDATE waljet.consumer_event e
             SET attempts = t.attempts, due = now() + t.pause * interval '1 s', dead = t.dead,
-                reason = {REASON}, changed_at = now() {more}
+                key = coalesce(t.own_key, e.key), reason = {REASON}, changed_at = now() {more}
             FROM json_to_record($1::json) t({TRIES}) WHERE e.number = {number}"
         );
         tx.rows(&statement, &[json(&TriesJson::of(Some(tried)))?]).await.map(drop)
@@ -215,6 +218,9 @@ impl Owned {
         }
         let consumer = self.consumer;
         let is_after_outage = early_retry.is_after_outage;
+        let [is_meant, is_excepted] = ["$1", "$2"].map(|list| {
+            format!("event_type LIKE ANY (ARRAY(SELECT decode(one, 'base64') FROM json_array_elements_text({list}::json) one))")
+        });
         // The type of a row that an older program has stored is not known.
         let statement = format!(
             "UPDATE waljet.consumer_event
@@ -222,11 +228,11 @@ impl Owned {
                 was_early_after_outage = was_early_after_outage OR {is_after_outage}
             WHERE consumer = {consumer} AND {WAITS_AFTER_FAILURE}
                 AND NOT (was_early_after_outage AND {is_after_outage})
-                AND (event_type IS NULL OR event_type LIKE ANY (
-                    ARRAY(SELECT decode(pattern, 'base64') FROM json_array_elements_text($1::json) pattern)))"
+                AND (event_type IS NULL OR {is_meant}) AND NOT {is_excepted}"
         );
-        let patterns: Value = early_retry.types.iter().map(|pattern| base64(like_pattern(pattern))).collect();
-        tx.rows(&statement, &[patterns.to_string()]).await.map(drop)
+        let patterns = [&early_retry.types, &early_retry.except]
+            .map(|list| list.iter().map(|pattern| base64(like_pattern(pattern))).collect::<Value>().to_string());
+        tx.rows(&statement, &patterns).await.map(drop)
     }
 
     /// Reads up to `depth` of the first stored events of each key. It answers for as many of the first keys as fit.

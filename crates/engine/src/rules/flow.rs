@@ -12,6 +12,7 @@ mod backfill;
 mod backlog;
 mod invariants;
 mod loading;
+mod passing;
 mod room;
 mod schedule;
 mod sharing;
@@ -27,6 +28,7 @@ use waljet_stream::EventKey;
 
 use self::backlog::Turns;
 use self::loading::Loads;
+use self::passing::passed_aggregate;
 use self::room::Amount;
 pub use self::schedule::Schedule;
 pub use self::storage::{Command, EarlyRetry};
@@ -36,7 +38,7 @@ use super::queues::Queues;
 use super::recent::Recent;
 use super::retry::{Moment, Next};
 use super::window::Window;
-use super::{Arrived, AttemptCounts, EventLocation, FailedTry, Position, Queue, Retries, Time, Waiting};
+use super::{Arrived, AttemptCounts, EventLocation, FailedTry, OnDead, Position, Queue, Retries, Time, Waiting};
 
 /// With so many bytes of events in memory, nothing more is read.
 const QUEUED_BYTES: usize = 32 << 20;
@@ -114,6 +116,8 @@ pub struct Flow<M> {
     done: Marks,
     lanes: HashMap<Arc<str>, Lane<M>>,
     held: HashMap<Arc<str>, Held>,
+    /// The aggregates of the [passed](passing) dead letters that are running.
+    retrying_aggregates: HashSet<String>,
     /// The keys whose first event could start, and those of them that have it in memory.
     waiting: Queues,
     ready: Queues,
@@ -155,6 +159,7 @@ impl<M> Flow<M> {
             lanes: HashMap::new(),
             stored_events: opened.held.len(),
             held: opened.held.into_iter().map(|key| (key, Held::default())).collect(),
+            retrying_aggregates: HashSet::new(),
             waiting: Queues::default(),
             ready: Queues::default(),
             changed_queues: None,
@@ -303,7 +308,7 @@ impl<M> Flow<M> {
 
     /// Returns when the next event can start: at once, later, or when something else has happened.
     pub fn next_start(&self) -> Option<Time> {
-        let next = if self.ready.is_empty() { self.next_resumption() } else { Some(Time::ZERO) };
+        let next = if self.startable_lanes().next().is_none() { self.next_resumption() } else { Some(Time::ZERO) };
         next.filter(|_| self.running < self.limits.lanes)
     }
 
@@ -315,10 +320,16 @@ impl<M> Flow<M> {
     /// Returns the next event to process. Never two of one key at once.
     pub fn start(&mut self, now: Time) -> Option<Work<M>> {
         self.schedule().resume(now);
-        let firsts = self.ready.names().filter_map(|queue| self.ready.all(queue).next());
-        let (_, key) = firsts.min_by_key(|(position, _)| position.turn).filter(|_| self.running < self.limits.lanes)?;
+        let (_, key) =
+            self.startable_lanes().min_by_key(|(turn, _)| *turn).filter(|_| self.running < self.limits.lanes)?;
         let key = key.clone();
         self.schedule().start_run(&key, 1).pop()
+    }
+
+    /// Returns the first lane of each queue that can start, with its turn.
+    fn startable_lanes(&self) -> impl Iterator<Item = (u64, &Arc<str>)> {
+        let first = |queue| self.ready.all(queue).find(|(_, key)| !self.is_aggregate_busy(key));
+        self.ready.names().filter_map(first).map(|(position, key)| (position.turn, key))
     }
 
     /// Returns the events of a key that are in memory.
@@ -369,6 +380,7 @@ impl<M> Flow<M> {
         let Some(lane) = self.make_idle(key) else { return false };
         let Some(item) = lane.events.front_mut() else { return false };
         let attempt = item.tries.record.attempts + 1;
+        let location = item.location;
         item.last_tries.get_or_insert_default().add(attempt, now, &failed_try.reason, failed_try.stack.as_deref());
         let next = item.tries.failed(&failed_try, moment, retries);
         item.reason = Some(failed_try.reason);
@@ -378,6 +390,7 @@ impl<M> Flow<M> {
                 self.paused.insert((now + pause, key.clone()));
             }
             Next::Store(pause) => self.set_aside(key, Some(pause)),
+            Next::Dead if retries.on_dead == OnDead::Pass => self.pass_dead_letter(key, location),
             Next::Dead => self.set_aside(key, None),
         }
         next == Next::Dead
@@ -443,6 +456,9 @@ impl<M> Flow<M> {
             }
             State::Running(events) => {
                 self.running -= events;
+                if let Some(aggregate) = passed_aggregate(key) {
+                    self.retrying_aggregates.remove(aggregate);
+                }
                 self.loaded += Amount::of_stored(lane.events.iter().take(events));
             }
             State::Paused(at) => drop(self.paused.remove(&(at, key.clone()))),

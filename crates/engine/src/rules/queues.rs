@@ -39,10 +39,6 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    pub(super) fn is_empty(&self) -> bool {
-        self.queues.is_empty()
-    }
-
     pub(super) fn len(&self) -> usize {
         self.lanes
     }

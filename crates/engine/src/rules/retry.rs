@@ -5,6 +5,7 @@
 //! operator's pause, or for the end of an outage.
 
 use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 /// The same with `retry_for`, where more tries do not make a dead letter sooner.
 const LONGEST_WAIT_WITH_RETRY_FOR: Duration = Duration::from_secs(300);
-/// Jitter shortens a pause by up to this part, so that events which failed together do not come back together.
+/// Jitter changes a pause by up to this part, so that events which failed together do not come back together.
 const JITTER: f64 = 0.2;
 /// After so many failures in a row that look like the server's, while other events succeed, the event is at fault.
 const DOUBTFUL: u32 = 3;
@@ -40,9 +41,33 @@ pub struct Retries {
     pub attempts: u32,
     /// After this time it is a dead letter, too.
     pub retry_for: Option<Duration>,
+    /// The first pause, if the service has chosen it. There are no quick attempts then.
+    pub backoff: Option<Duration>,
+    /// What happens after a dead letter.
+    pub on_dead: OnDead,
+}
+
+/// What happens to the later events of a dead letter's aggregate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OnDead {
+    /// They wait until the dead letter is retried or discarded, which keeps their order.
+    #[default]
+    Park,
+    /// They continue. The dead letter can still be retried, out of order.
+    Pass,
 }
 
 impl Retries {
+    /// The rules of a consumer that sets nothing.
+    pub const DEFAULT: Self = Self {
+        quick_for: Duration::from_secs(30),
+        attempts: 15,
+        retry_for: None,
+        backoff: None,
+        on_dead: OnDead::Park,
+    };
+
     /// Returns the pause after so many attempts, without jitter.
     fn wait(self, attempts: u32) -> Duration {
         let quick_for = self.quick_for.max(FIRST_PAUSE);
@@ -60,7 +85,7 @@ impl Retries {
 
 impl Default for Retries {
     fn default() -> Self {
-        Self { quick_for: Duration::from_secs(30), attempts: 15, retry_for: None }
+        Self::DEFAULT
     }
 }
 
@@ -124,7 +149,16 @@ pub(super) struct Moment {
 
 impl Moment {
     fn with_jitter(self, pause: Duration) -> Duration {
-        pause.mul_f64(1.0 - JITTER * f64::from(self.random) / f64::from(u16::MAX))
+        pause.mul_f64(1.0 - self.jitter())
+    }
+
+    /// Returns the pause after so many attempts of a handler with `backoff`. Nothing may shorten it, not even jitter.
+    fn backoff(self, first: Duration, attempts: u32) -> Duration {
+        pause(first, attempts, first.max(LONGEST_WAIT)).mul_f64(1.0 + self.jitter())
+    }
+
+    fn jitter(self) -> f64 {
+        JITTER * f64::from(self.random) / f64::from(u16::MAX)
     }
 }
 
@@ -192,6 +226,8 @@ pub struct Tried {
     pub reason: Option<String>,
     /// Its tries that have failed since it was last stored.
     pub last_tries: Option<Box<LastTries>>,
+    /// Set for a dead letter that later events pass: the key that it gets instead of its aggregate's.
+    pub own_key: Option<Arc<str>>,
 }
 
 /// The tries of one event.
@@ -237,9 +273,10 @@ impl Tries {
         if failure == Failure::Rejected || is_used_up {
             return Next::Dead;
         }
-        let (is_stored, pause) = match failure {
+        let (is_stored, pause) = match (failure, retries.backoff) {
             // In memory, a takeover would forget the time.
-            Failure::RetryLater { after, .. } => (true, after.max(FIRST_PAUSE)),
+            (Failure::RetryLater { after, .. }, _) => (true, after.max(FIRST_PAUSE)),
+            (_, Some(first)) => (true, moment.backoff(first, self.record.attempts)),
             // The dispatcher spaces the tries of an outage. In the database, operators see the handler's error.
             _ if is_outage => (true, FIRST_PAUSE),
             _ => {
@@ -303,14 +340,14 @@ impl Tries {
 }
 
 fn pause(first: Duration, attempt: u32, longest: Duration) -> Duration {
-    first.saturating_mul(1 << attempt.saturating_sub(1).min(16)).min(longest)
+    first.saturating_mul(1 << attempt.saturating_sub(1).min(u32::BITS - 1)).min(longest)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const RETRIES: Retries = Retries { quick_for: Duration::from_secs(30), attempts: 15, retry_for: None };
+    const RETRIES: Retries = Retries::DEFAULT;
     const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
 
     fn for_a_time(retry_for: Duration) -> Retries {
@@ -436,6 +473,25 @@ mod tests {
         let quick = [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000].map(Duration::from_millis);
         let slow = [1, 2, 4, 8, 16, 32, 60, 60].map(|minutes| Duration::from_secs(60 * minutes));
         assert_eq!(pauses, [&quick[..], &slow[..]].concat());
+    }
+
+    #[test]
+    fn a_backoff_doubles_up_to_the_larger_of_itself_and_an_hour_and_jitter_only_adds() {
+        for first in [1, 60_000, 7_200_000].map(Duration::from_millis) {
+            let retries = Retries { attempts: 40, backoff: Some(first), ..RETRIES };
+            let mut least = first;
+            for pause in until_dead(&failed_try(Failure::Event), retries).0 {
+                assert!((least..least * 5 / 4).contains(&pause), "{pause:?} instead of {least:?}");
+                least = (least * 2).min(LONGEST_WAIT).max(first);
+            }
+        }
+        assert_eq!(Moment { random: u16::MAX, ..at(Time::ZERO, 0) }.backoff(Duration::from_secs(61), 1).as_secs(), 73);
+    }
+
+    #[test]
+    fn retry_for_shortens_no_backoff() {
+        let retries = Retries { backoff: Some(LONGEST_WAIT), ..for_a_time(Duration::from_secs(1)) };
+        assert_eq!(until_dead(&failed_try(Failure::Event), retries).0, [LONGEST_WAIT]);
     }
 
     #[test]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use waljet_engine::protocol::{DEFAULT_SILENCE, LONGEST_RETRY_FOR, LONGEST_SILENCE, MOST};
+use waljet_engine::protocol::{DEFAULT_SILENCE, LONGEST_RETRY_AFTER, LONGEST_RETRY_FOR, LONGEST_SILENCE, MOST};
+use waljet_engine::rules::{OnDead, Retries};
 use waljet_event::{check_pattern, is_space};
 use waljet_fault::Fault;
 
@@ -30,12 +31,12 @@ impl<P> Consumer<P> {
         let of_type = |pattern: &String| {
             check_pattern(pattern).err().map(|why| format!("the type {pattern:?} {why}; {}", why.hint()))
         };
-        of_name.into_iter().chain(self.types.iter().filter_map(of_type))
+        of_name.into_iter().chain(self.types.iter().filter_map(of_type)).chain(self.handler_limits.warning())
     }
 
     pub(super) fn check(&self) -> Result<(), Fault> {
         let has_limits = self.handler_limits.is_any_set() || self.is_fair;
-        let retry_for = self.limits.retries.retry_for;
+        let Retries { retry_for, backoff, .. } = self.limits.retries;
         let needs_worker = has_limits
             || self.batch.is_some()
             || self.group.is_some()
@@ -75,6 +76,8 @@ impl<P> Consumer<P> {
             format!("`timeout` is {:?}, expected more than 0 and at most a day", self.timeout)
         } else if let Some(time) = retry_for.filter(|time| time.as_millis() == 0 || *time > LONGEST_RETRY_FOR) {
             format!("`retry_for` is {time:?}, expected a millisecond to a year")
+        } else if let Some(time) = backoff.filter(|time| time.as_millis() == 0 || *time > LONGEST_RETRY_AFTER) {
+            format!("`backoff` is {time:?}, expected a millisecond to 30 days")
         } else if self.attempts == Some(0) {
             "`attempts` is 0, expected at least 1".to_owned()
         } else {
@@ -85,7 +88,8 @@ impl<P> Consumer<P> {
 
     /// Returns whether anything is set that counts for all handlers of a worker.
     fn has_common_settings(&self) -> bool {
-        let has_retries = self.attempts.is_some() || self.limits.retries.retry_for.is_some();
+        let Retries { retry_for, backoff, on_dead, .. } = self.limits.retries;
+        let has_retries = self.attempts.is_some() || retry_for.or(backoff).is_some() || on_dead == OnDead::Pass;
         let has_limits = self.limits.lanes != DEFAULT_LANES || has_retries || self.is_fair;
         let has_options = self.has_inbox || self.start.is_some() || self.max_silence.is_some() || self.stop.is_some();
         !self.name.is_empty() || self.stream.is_some() || has_limits || has_options

@@ -1,8 +1,9 @@
-//! The settings with which a worker respects a provider. The dispatcher does the counting.
+//! The settings with which a consumer respects a provider. The dispatcher does the counting for a worker.
 
 use std::time::Duration;
 
 use waljet_engine::protocol::{Handler, MOST_RUNNING, Per};
+use waljet_engine::rules::OnDead;
 use waljet_fault::Fault;
 
 use super::Consumer;
@@ -18,6 +19,8 @@ pub(super) struct HandlerLimits {
     burst: Option<u32>,
     retry_for: Option<Duration>,
     attempts: Option<u32>,
+    backoff: Option<Duration>,
+    on_dead: Option<OnDead>,
 }
 
 impl HandlerLimits {
@@ -27,6 +30,15 @@ impl HandlerLimits {
 
     pub(super) fn counts_calls(&self) -> bool {
         self.rate.is_some() || self.max_running.is_some()
+    }
+
+    /// Returns a warning if the name of the limit looks like a rate.
+    pub(super) fn warning(&self) -> Option<String> {
+        let name = self.name.as_ref()?;
+        let (calls, time) = name.split_once('/').or_else(|| name.split_once(" per "))?;
+        let unit = time.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit()).to_ascii_lowercase();
+        (calls.trim().parse::<f64>().is_ok() && unit.starts_with(['s', 'm', 'h', 'd', 'w']))
+            .then(|| format!("`limit` is {name:?}, but it is only a name and limits nothing; use `rate` instead"))
     }
 
     /// Returns a handler that has only these limits, or says which of them is invalid.
@@ -39,10 +51,22 @@ impl HandlerLimits {
         }
         let rate = self.rate.as_ref().map(parse).transpose()?;
         let per = self.is_per_tenant.then_some(Per::Tenant);
-        let Self { max_running, burst, attempts, .. } = *self;
-        let retry_for_ms = self.retry_for.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let Self { max_running, burst, attempts, on_dead, .. } = *self;
+        let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let (retry_for_ms, backoff_ms) = (self.retry_for.map(milliseconds), self.backoff.map(milliseconds));
         let limit = self.name.clone();
-        let handler = Handler { rate, max_running, per, limit, burst, retry_for_ms, attempts, ..Handler::default() };
+        let handler = Handler {
+            rate,
+            max_running,
+            per,
+            limit,
+            burst,
+            retry_for_ms,
+            attempts,
+            backoff_ms,
+            on_dead,
+            ..Handler::default()
+        };
         handler.check_rules().map_err(|wrong| Fault::new(SETTINGS, wrong))?;
         Ok(handler)
     }
@@ -84,6 +108,34 @@ impl<P> Consumer<P> {
     /// Like [`attempts`](Self::attempts), but only for this handler.
     pub fn handler_attempts(mut self, attempts: u32) -> Self {
         self.handler_limits.attempts = Some(attempts);
+        self
+    }
+
+    /// Sets the pause before the first retry, at most 30 days. The pauses double, up to the larger of it and an hour,
+    /// and jitter adds up to a fifth. Only an operator can retry earlier.
+    ///
+    /// A [worker](Self::worker_for) needs the dispatcher of waljet 0.5.0 for this and for [`OnDead::Pass`]. With an
+    /// older one, it ends with an error.
+    pub fn backoff(mut self, first_pause: Duration) -> Self {
+        self.limits.retries.backoff = Some(first_pause);
+        self
+    }
+
+    /// Like [`backoff`](Self::backoff), but only for this handler of a worker.
+    pub fn handler_backoff(mut self, first_pause: Duration) -> Self {
+        self.handler_limits.backoff = Some(first_pause);
+        self
+    }
+
+    /// Sets whether the later events of an aggregate wait behind its dead letter, which they do unless this is set.
+    pub fn on_dead(mut self, choice: OnDead) -> Self {
+        self.limits.retries.on_dead = choice;
+        self
+    }
+
+    /// Like [`on_dead`](Self::on_dead), but only for this handler of a worker.
+    pub fn handler_on_dead(mut self, choice: OnDead) -> Self {
+        self.handler_limits.on_dead = Some(choice);
         self
     }
 

@@ -9,9 +9,9 @@ use waljet_engine::protocol::Handler;
 use waljet_stream::Requests;
 
 use super::Consumer;
-use crate::Database;
 use crate::library::worker::Options;
 use crate::library::worker::team::Member;
+use crate::{Database, OnDead};
 
 fn shared(section: &str) -> Value {
     // Cargo runs a test in the folder of its crate.
@@ -51,6 +51,10 @@ fn with(worker: Consumer<Database>, option: &str, number: u64) -> Consumer<Datab
         "limit" => worker.limit("mailer"),
         "handler attempts" => worker.handler_attempts(number as u32),
         "handler retry_for" => worker.handler_retry_for(time),
+        "backoff" => worker.backoff(time),
+        "handler backoff" => worker.handler_backoff(time),
+        "on_dead" => worker.on_dead(OnDead::Pass),
+        "handler on_dead" => worker.handler_on_dead(OnDead::Pass),
         "group" => worker.group(number as usize),
         other => panic!("the crate does not know the option {other}"),
     }
@@ -59,8 +63,10 @@ fn with(worker: Consumer<Database>, option: &str, number: u64) -> Consumer<Datab
 /// Returns whether a worker works with a dispatcher of this revision.
 fn works_with(worker: &Consumer<Database>, revision: u64) -> bool {
     let handler = Handler { group: worker.group, ..worker.handler_limits.read().unwrap() };
+    let mut member = Member { handler, deliveries: mpsc::channel(1).0, starts_at_first: false };
+    member.inherit(worker.limits.retries);
     let options = Options {
-        members: vec![Member { handler, deliveries: mpsc::channel(1).0, starts_at_first: false }],
+        members: vec![member],
         concurrency: worker.limits.lanes,
         has_inbox: worker.has_inbox,
         max_silence: worker.max_silence,
@@ -78,6 +84,8 @@ async fn each_option_has_its_range_and_its_revision() {
             ("handler", "attempts") => "handler attempts",
             ("handler", "retry_for") => "handler retry_for",
             ("handler", "start") => "handler start",
+            ("handler", "backoff") => "handler backoff",
+            ("handler", "on_dead") => "handler on_dead",
             (_, name) => name,
         };
         let revision = option["revision"].as_u64().unwrap();
@@ -127,4 +135,14 @@ async fn unusual_patterns_and_names_only_get_a_warning() {
 async fn a_rate_for_a_day_needs_a_newer_dispatcher_than_other_rates() {
     let daily = worker().await.rate("500/d");
     assert!(works_with(&daily, 5) && !works_with(&daily, 4));
+}
+
+#[tokio::test]
+async fn a_rate_as_the_name_of_a_limit_gets_a_warning() {
+    for (list, warnings) in [("accepted", 0), ("warned", 1)] {
+        for example in shared("limits")[list].as_array().unwrap() {
+            let worker = worker().await.limit(example.as_str().or(example["text"].as_str()).unwrap());
+            assert!(worker.check().is_ok() && worker.warnings().count() == warnings, "{example}");
+        }
+    }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use waljet_engine::protocol::{Handler, MOST};
+use waljet_engine::rules::Retries;
 use waljet_fault::Fault;
 
 use crate::error::SETTINGS;
@@ -22,6 +23,14 @@ pub(crate) struct Member {
     pub(crate) deliveries: mpsc::Sender<Delivery>,
     /// Whether its types also get the events from before their declaration.
     pub(crate) starts_at_first: bool,
+}
+
+impl Member {
+    /// Takes the settings of its worker that it has not set itself. The protocol has them only for handlers.
+    pub(crate) fn inherit(&mut self, worker: Retries) {
+        self.handler.backoff_ms = self.handler.backoff_ms.or(worker.backoff.map(|time| time.as_millis() as u64));
+        self.handler.on_dead.get_or_insert(worker.on_dead);
+    }
 }
 
 /// A handler's link to the others, until it begins.

@@ -144,7 +144,7 @@ impl<M> Dispatch<M> {
     /// never a last attempt, because its events start again singly.
     fn terms(&self, flow: &Flow<M>, key: &str, worker: &(WorkerAddress, Offer), pass: Pass, is_single: bool) -> Terms {
         let (address, offer) = worker;
-        let declared = flow.limits.retries;
+        let declared = Retries { backoff: offer.backoff, on_dead: offer.on_dead, ..flow.limits.retries };
         let own = |RetryPolicy { retry_for, attempts }| Retries { retry_for, attempts, ..declared };
         let retries = offer.retry_policy.map_or(declared, own);
         let is_last_attempt = flow.first(key).filter(|_| is_single).is_some_and(|first| {

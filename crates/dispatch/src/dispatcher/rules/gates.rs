@@ -234,7 +234,7 @@ impl Gates {
         if gate.outages().next().is_none() {
             self.down.remove(&pass.gate);
         }
-        Some(EarlyRetry { types: gate.types().to_vec(), is_after_outage: true })
+        Some(EarlyRetry { types: gate.types().to_vec(), except: self.types_with_backoff(), is_after_outage: true })
     }
 
     /// The database has refused the task with this number because of another one. The newest task is `last_task`.
@@ -267,6 +267,11 @@ impl Gates {
         self.limits.tidy(now);
     }
 
+    /// Only an operator brings their retries forward. A pattern of another handler can match them, too.
+    fn types_with_backoff(&self) -> Vec<String> {
+        self.all.values().filter(|gate| gate.has_backoff).flat_map(Gate::types).cloned().collect()
+    }
+
     fn find_down(&self) -> BTreeSet<GateId> {
         self.all.values().filter(|gate| gate.outages().next().is_some()).map(Gate::id).collect()
     }
@@ -283,15 +288,18 @@ impl Gates {
     /// Takes the handlers of all running workers. Where they disagree about a limit, the strictest one counts.
     pub(super) fn follow_handlers<'a>(&mut self, handlers: impl Iterator<Item = &'a Handler>, now: Time) {
         let handlers: Vec<_> = handlers.collect();
-        let mut by_gate = BTreeMap::<GateId, BTreeSet<&String>>::new();
+        let mut by_gate = BTreeMap::<GateId, Vec<&Handler>>::new();
         for handler in &handlers {
-            by_gate.entry(handler.gate).or_default().extend(&handler.types);
+            by_gate.entry(handler.gate).or_default().push(handler);
         }
         self.all.values_mut().for_each(Gate::lose_workers);
         self.named_quotas.follow(&handlers);
         for (id, limit) in self.limits.assign(&handlers, &self.named_quotas, now) {
-            let types = by_gate.remove(&id).into_iter().flatten().cloned().collect();
-            self.all.entry(id).or_insert_with(|| Gate::new(id)).serve(types, limit);
+            let entries = by_gate.remove(&id).unwrap_or_default();
+            let types: BTreeSet<_> = entries.iter().flat_map(|handler| &handler.types).collect();
+            let gate = self.all.entry(id).or_insert_with(|| Gate::new(id));
+            gate.serve(types.into_iter().cloned().collect(), limit);
+            gate.has_backoff = entries.iter().any(|handler| handler.backoff.is_some());
         }
         self.down = self.find_down();
     }
@@ -309,7 +317,7 @@ impl Gates {
                 types.extend_from_slice(gate.types());
             }
         }
-        (!types.is_empty()).then_some(EarlyRetry { types, is_after_outage: false })
+        (!types.is_empty()).then(|| EarlyRetry { types, except: self.types_with_backoff(), is_after_outage: false })
     }
 
     /// Takes the pauses of operators. After a run of `waljet consumers resume`, it returns which failed events should be
@@ -328,7 +336,7 @@ impl Gates {
         self.down = self.find_down();
         self.limits.resume(&resumed);
         self.resumes = resumes;
-        Some(EarlyRetry { types: vec![resumed], is_after_outage: false })
+        Some(EarlyRetry { types: vec![resumed], except: Vec::new(), is_after_outage: false })
     }
 }
 

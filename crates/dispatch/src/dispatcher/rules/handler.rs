@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use waljet_engine::rules::OnDead;
 use waljet_event::Rate;
 
 use super::patterns::PatternIndex;
@@ -31,13 +32,26 @@ pub(crate) struct Handler {
     pub(crate) limit: Option<String>,
     /// Without it, that of its worker counts.
     pub(crate) retry_policy: Option<RetryPolicy>,
+    pub(crate) backoff: Option<Duration>,
+    pub(crate) on_dead: OnDead,
 }
 
 impl Handler {
     /// Returns a handler without limits, which is known by its types.
     pub(crate) fn new(types: Vec<String>, timeout: Duration, batch: usize) -> Self {
         let (gate, quota) = (stable_hash(&types.join(", ")), Quota::default());
-        Self { gate, types, timeout, batch, has_groups: false, quota, limit: None, retry_policy: None }
+        Self {
+            gate,
+            types,
+            timeout,
+            batch,
+            has_groups: false,
+            quota,
+            limit: None,
+            retry_policy: None,
+            backoff: None,
+            on_dead: OnDead::Park,
+        }
     }
 }
 

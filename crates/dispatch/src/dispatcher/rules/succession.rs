@@ -7,7 +7,7 @@ use waljet_engine::rules::{Flow, Time};
 use super::clock::Clock;
 use super::long_jobs::{JobTerms, RunningJobs};
 use super::tasks::Task;
-use super::{Dispatch, Handover};
+use super::{Dispatch, Handover, Listed};
 
 /// Why an owner stops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -123,6 +123,11 @@ impl<M> Dispatch<M> {
             self.tasks.adopt(job, flow.limits.retries);
             self.count_inherited_calls();
         }
+    }
+
+    /// Returns whether a task can have no effect any more: it is from another owner, which has not handed it over.
+    pub(crate) fn is_revoked(&self, task: &Listed) -> bool {
+        task.id.is_some() && !self.jobs.includes(task)
     }
 
     /// Lets the limits count the calls that are no open tasks of this owner.

@@ -445,7 +445,7 @@ mod tests {
 
     /// Opens a task for these events of one aggregate, and ends it. Returns what the database is asked.
     fn run(tasks: &mut Tasks, sequences: &[u64], answer: Answer) -> Vec<EventLocation> {
-        let offer = Offer { handler: 0, timeout: Duration::ZERO, batch: 9, has_groups: false, retry_policy: None };
+        let offer = Offer { batch: 9, ..Offer::default() };
         let work = |sequence: &u64| Work {
             key: "order".into(),
             location: event(*sequence),

@@ -1,6 +1,6 @@
 //! Long jobs in a deployment, and workers that die together with their dispatcher.
 
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::{Failure, OnDead};
 
 use super::{Call, Service, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{Handler, RetryPolicy, Stop, WorkerOptions};
@@ -91,6 +91,46 @@ fn the_next_dispatcher_follows_the_answer_of_a_long_job() {
         service.deploy(stop, &shop());
         service.finish();
         assert_eq!(service.exports().iter().map(|call| call.attempt).collect::<Vec<_>>(), [1, 2], "{stop:?}");
+    }
+}
+
+#[test]
+fn the_next_dispatcher_follows_backoff_and_on_dead_of_a_long_job() {
+    let options = options(&[Handler {
+        timeout: seconds(600),
+        backoff: Some(seconds(30)),
+        on_dead: OnDead::Pass,
+        ..handler("*")
+    }]);
+    for stop in STOPS {
+        let mut service = exporting(&options, Some(Failure::Event));
+        service.deploy(stop, &options);
+        assert!(service.until(|service| service.exports().len() == 2) > seconds(88), "{stop:?}");
+
+        let mut service = exporting(&options, Some(Failure::Rejected));
+        service.deploy(stop, &options);
+        service.publish("order", None, [0]);
+        service.until(|service| service.database.effects == [(0, 2)]);
+    }
+}
+
+#[test]
+fn a_long_job_loses_its_ticket_in_a_crash_of_the_dispatcher_but_not_in_a_deployment() {
+    for is_crash in [false, true] {
+        let mut service = exporting(&shop(), None);
+        let is_revoked = |service: &mut Service| {
+            let owner = service.owner.as_ref().unwrap();
+            let worker = service.workers.iter_mut().find(|worker| !worker.running.is_empty()).unwrap();
+            owner.rules.is_revoked(&worker.request(Some(owner.epoch), worker.next_request).unwrap().working[0])
+        };
+        assert!(!is_revoked(&mut service));
+        if is_crash {
+            service.kill_dispatcher();
+        } else {
+            service.deploy(Stop::Alone, &shop());
+        }
+        service.pass(seconds(20));
+        assert_eq!(is_revoked(&mut service), is_crash);
     }
 }
 

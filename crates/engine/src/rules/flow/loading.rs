@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::super::lane::{Item, Lane};
 use super::super::{EventLocation, Loaded, Queue, QueuePosition, StoredEvent, Tries};
-use super::{Amount, Command, Flow};
+use super::{Amount, Command, Flow, passed_aggregate};
 
 /// For how many keys of each of the two lists events are read at once, and how many events for one key.
 const KEYS_AT_ONCE: usize = 100;
@@ -132,7 +132,7 @@ impl<M> Flow<M> {
             held.is_in_backlog = false;
             self.waiting.remove(queue, position);
         }
-        let was_single = take(&mut held.is_single);
+        let was_single = take(&mut held.is_single) || passed_aggregate(key).is_some();
         match loaded {
             Loaded::Blocked => {}
             Loaded::Nothing => drop(self.held.remove(key)),

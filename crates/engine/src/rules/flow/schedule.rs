@@ -8,7 +8,7 @@ use waljet_schema::waiting::{is_no_handler_reason, no_handler_reason};
 
 use super::super::lane::{Item, State};
 use super::super::{Queue, Time};
-use super::{Amount, Command, EarlyRetry, Flow, Work};
+use super::{Amount, Command, EarlyRetry, Flow, Work, passed_aggregate};
 
 /// The pause of an event that waits for a worker, unless it is woken.
 const WITHOUT_HANDLER: Duration = Duration::from_secs(3600);
@@ -63,6 +63,7 @@ impl<M> Schedule<'_, M> {
         let started = Amount::of_stored(lane.events.iter().take(events));
         self.flow.loaded -= started;
         self.flow.running += run.len();
+        self.flow.retrying_aggregates.extend(passed_aggregate(key).map(str::to_owned));
         run
     }
 

@@ -64,6 +64,8 @@ impl<M> Command<M> {
 pub struct EarlyRetry {
     /// The patterns of their types.
     pub types: Vec<String>,
+    /// The patterns of the types that are left out, because their handlers have a `backoff`.
+    pub except: Vec<String>,
     /// Whether the reason is the end of an outage.
     pub is_after_outage: bool,
 }
@@ -71,7 +73,8 @@ pub struct EarlyRetry {
 impl EarlyRetry {
     /// Returns whether the events of a type are among them.
     pub fn includes(&self, kind: &str) -> bool {
-        self.types.iter().any(|pattern| matches_pattern(pattern, kind))
+        let matches = |pattern: &String| matches_pattern(pattern, kind);
+        self.types.iter().any(matches) && !self.except.iter().any(matches)
     }
 }
 
@@ -150,6 +153,11 @@ impl<M> Flow<M> {
     /// Lets the first event of a lane wait in the database for so long, with all that come after it. Without a time, it
     /// is a dead letter.
     pub(super) fn set_aside(&mut self, key: &Arc<str>, next: Option<Duration>) {
+        self.set_aside_under(None, key, next);
+    }
+
+    /// The same, but the first event can get a [key of its own](super::passing).
+    pub(super) fn set_aside_under(&mut self, own_key: Option<Arc<str>>, key: &Arc<str>, next: Option<Duration>) {
         self.make_idle(key);
         let Some(mut lane) = self.lanes.remove(key) else { return };
         let held = self.held.entry(key.clone()).or_default();
@@ -158,6 +166,7 @@ impl<M> Flow<M> {
             next,
             reason: first.reason.take(),
             last_tries: first.last_tries.take(),
+            own_key,
         });
         self.loaded -= Amount::of_stored(&lane.events);
         for Item { location, size, message, .. } in lane.events {

@@ -36,6 +36,8 @@ pub(crate) struct Gate {
     id: GateId,
     /// Its patterns. They are not known until one of its workers has sent a request.
     types: Vec<String>,
+    /// Whether any of its last workers has set `backoff`.
+    pub(super) has_backoff: bool,
     limit: LimitId,
     /// That of its limit.
     quota: Quota,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waljet_engine::database::{JobReport, StoredJob, TicketId};
-use waljet_engine::rules::{EventLocation, Item, Schedule};
+use waljet_engine::rules::{EventLocation, Item, OnDead, Schedule};
 
 use super::super::clock::{Beat, HEARTBEAT};
 use super::super::gates::Pass;
@@ -27,6 +27,8 @@ pub(in super::super) struct JobTerms {
     pub(in super::super) pass: Pass,
     pub(in super::super) attempts: u32,
     pub(in super::super) retry_for: Option<Duration>,
+    pub(in super::super) backoff: Option<Duration>,
+    pub(in super::super) on_dead: OnDead,
     pub(in super::super) is_last_attempt: bool,
     pub(in super::super) timeout: Duration,
     /// For how long it has run, and for how many more beats it may.

@@ -65,6 +65,7 @@ impl Batching<'_> {
                 .inspect(|_| searchable -= 1)
                 .filter(|key| schedule.first(key).is_some_and(|first| has_tenant(&first.tenant)))
                 .filter(|key| !self.starts_singly(schedule, key) && !workers.still_run(key, route.gate))
+                .filter(|key| !schedule.is_aggregate_busy(key))
                 .take(most_lanes - runs.len())
                 .take_while(|key| !route.must_store || schedule.first(key).is_some_and(Item::is_stored))
                 .map(|key| (key.clone(), room.take(schedule.events_of(key), belongs)))

@@ -51,7 +51,7 @@ pub(super) fn search<M>(
     let chooser = Chooser { workers, route, beat: clock.beat, needs_free_capacity, reserved };
     let mut obstacle = Obstacle::default();
     for key in admitted_lanes(schedule, queue, &mut inquiry) {
-        if workers.still_run(key, route.gate) {
+        if workers.still_run(key, route.gate) || schedule.is_aggregate_busy(key) {
             obstacle.waits_for_worker = true;
             continue;
         }

@@ -31,6 +31,8 @@ impl Tasks {
                 pass,
                 attempts: task.retries.attempts,
                 retry_for: task.retries.retry_for,
+                backoff: task.retries.backoff,
+                on_dead: task.retries.on_dead,
                 is_last_attempt: task.is_last_attempt,
                 timeout: task.timeout,
                 took: clock.now.saturating_sub(task.started),
@@ -45,10 +47,11 @@ impl Tasks {
     /// Makes an ended task of a former owner's job, so that the database is asked about its events.
     pub(in super::super) fn adopt(&mut self, job: EndedJob, declared: Retries) {
         let EndedJob { terms, address, runs, outcome: JobOutcome { answer, stack }, .. } = job;
+        let JobTerms { attempts, retry_for, backoff, on_dead, .. } = terms;
         let task = Task {
             address,
             pass: terms.pass,
-            retries: Retries { attempts: terms.attempts, retry_for: terms.retry_for, ..declared },
+            retries: Retries { attempts, retry_for, backoff, on_dead, ..declared },
             is_last_attempt: terms.is_last_attempt,
             runs: runs.into_iter().map(|(key, locations)| Run { key, locations, done: 0 }).collect(),
             stack,

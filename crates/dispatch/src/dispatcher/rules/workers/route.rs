@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use waljet_engine::rules::OnDead;
 use waljet_event::Rate;
 
 use super::super::handler::{GateId, Handler, RetryPolicy};
@@ -25,7 +26,7 @@ pub(crate) struct Route {
 }
 
 /// The handler with which a worker would process a type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
@@ -33,6 +34,8 @@ pub(crate) struct Offer {
     pub(crate) has_groups: bool,
     /// Without it, the attempts of the declaration count.
     pub(crate) retry_policy: Option<RetryPolicy>,
+    pub(crate) backoff: Option<Duration>,
+    pub(crate) on_dead: OnDead,
 }
 
 impl Offer {
@@ -63,6 +66,8 @@ impl Route {
                 batch: handler.batch,
                 has_groups: handler.has_groups,
                 retry_policy: handler.retry_policy.or(options.retry_policy),
+                backoff: handler.backoff,
+                on_dead: handler.on_dead,
             });
             must_store |= handler.timeout.max(options.max_silence) > SLOW;
             handlers.push(handler);
