@@ -10,14 +10,13 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::journal::upkeep::LISTED;
 use waljet_pipeline::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, StreamState};
-use waljet_stream::{Message, RefillNote, note_copies};
+use waljet_stream::{Message, RefillNote, note_copies, places};
 
 use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::guard::check_accepts;
 use crate::read::durable::ConsumerInfo;
-use crate::read::placed::places;
 use crate::read::scan::{Head, Scan};
 use crate::setup::edits;
 use crate::setup::provision::planned;

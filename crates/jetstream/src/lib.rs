@@ -33,6 +33,7 @@ pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
 pub use read::bulk::{BulkReader, Expiry, StreamMessage};
 pub use read::durable::{DurableConsumer, DurableConsumers, StuckMessage};
+pub use read::find::{find_commit, find_event};
 pub use read::follow::{Arrived, Begin, FollowOptions, Follower};
 pub use read::removed::remains;
 pub use read::search::StreamSearch;
@@ -41,6 +42,7 @@ pub use read::seek::{
 };
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::times::StreamTimes;
+pub use read::{failed, open_stream};
 pub use setup::check::check;
 pub use setup::copiers::{Copier, copiers};
 pub use setup::provision::{Done, Inherited, Outcome, StreamSettings, check_init, init, plan};

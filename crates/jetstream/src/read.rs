@@ -2,8 +2,8 @@
 
 pub(crate) mod bulk;
 pub(crate) mod durable;
+pub(crate) mod find;
 pub(crate) mod follow;
-pub(crate) mod placed;
 pub(crate) mod readback;
 pub(crate) mod removed;
 pub(crate) mod scan;
@@ -12,12 +12,31 @@ pub(crate) mod seek;
 pub(crate) mod tail;
 pub(crate) mod times;
 
+use std::sync::Arc;
+
+use async_nats::Client;
+use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
-use waljet_stream::Refused;
+use waljet_stream::reader::{Access, Stream};
+use waljet_stream::{Archive, Refused, Requests};
 
 use crate::connect::api_error::ApiError;
+use crate::options::NatsOptions;
 
-/// Gives a failure of the shared reader the code that it has in this crate.
-pub(crate) fn failed(refused: Refused, stream: &str) -> Fault {
+/// [Opens a stream for a command](Stream::observe), with the error codes of this crate.
+pub fn open_stream<'a>(
+    client: &Client,
+    nats: &NatsOptions,
+    (stream, space): (&'a str, &'a str),
+    archive: Option<Arc<dyn Archive>>,
+    after: u64,
+) -> BoxFuture<'a, Result<Stream, Fault>> {
+    let requests = Requests::new(client.clone(), &nats.js_prefix()).with_archive(archive);
+    Stream::observe(Access::Nats(requests, stream), space, after, failed)
+}
+
+/// Gives a failure of the shared reader the code that it has in this crate. One of the archive keeps its own.
+#[must_use]
+pub fn failed(refused: Refused, stream: &str) -> Fault {
     ApiError::from(refused).fault("read the stream", stream)
 }

@@ -14,7 +14,7 @@ use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, NatsOptions};
 use waljet_job::now;
-use waljet_stream::reader::Stream;
+use waljet_stream::reader::{Access, Stream};
 use waljet_stream::{Archive, Broker, Journal, Requests};
 
 pub(crate) use self::search::StreamSearch;
@@ -64,6 +64,29 @@ impl Streams {
     /// Lets the next request open a new connection to NATS.
     pub(crate) fn disconnect(&mut self) {
         self.client.take();
+    }
+
+    /// Opens a stream, to read the messages that were published to the subjects of `space`.
+    pub(crate) async fn open(&self, name: &str, space: &str) -> Result<Stream, Fault> {
+        self.observe(name, space, 0).await
+    }
+
+    /// Opens a stream with all its subjects, [as far as it matters](Stream::observe) for a reader at a position.
+    pub(crate) async fn open_after(&self, name: &str, position: u64) -> Result<Stream, Fault> {
+        self.observe(name, ">", position).await
+    }
+
+    /// Returns the last sequence of a stream.
+    pub(crate) async fn end(&self, name: &str) -> Result<u64, Fault> {
+        Ok(self.open_after(name, u64::MAX).await?.bounds.last)
+    }
+
+    async fn observe(&self, name: &str, space: &str, after: u64) -> Result<Stream, Fault> {
+        let access = match self.client().await? {
+            Some(client) => Access::Nats(self.requests(client), name),
+            None => Access::Archive(self.only_archive(name)?, &self.space),
+        };
+        Stream::observe(access, space, after, waljet_jetstream::failed).await
     }
 
     /// Finds a stream, to see it as the owner of a consumer with these subjects does.

@@ -107,6 +107,8 @@ impl Evicted {
             commit_time: found.as_ref().map(|entry| entry.commit_time),
             first_commit: found.as_ref().map(|entry| entry.position.commit_lsn),
             first_sequence: head.floor,
+            may_lack_earlier: false,
+            is_beyond_stream: false,
             last_sequence: *last,
             deleted: head.deleted.iter().map(count).sum::<u64>().saturating_sub(copies),
         })

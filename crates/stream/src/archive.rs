@@ -31,21 +31,29 @@ pub trait Archive: Debug + Send + Sync {
     /// Reads the beginning of a range, as far as its limits of count and size allow.
     fn read(&self, range: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>>;
 
-    /// Like [`read`](Self::read), without the rows. Each message has only its position and the header with its id.
+    /// Like [`read`](Self::read), for a reader that ignores the payloads.
+    fn headers(&self, range: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>> {
+        self.read(range)
+    }
+
+    /// Like [`read`](Self::read), without the rows. Each message has [only its id](crate::reader::Detail::Ids).
     fn ids(&self, range: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>>;
 
     /// Finds the first event at or after a sequence, whether or not its row exists.
     fn position_from(&self, sequence: u64) -> BoxFuture<'_, Result<Option<StreamPosition>, Fault>> {
-        Box::pin(async move {
-            let mut range = sequence..=sequence;
-            loop {
-                let Excerpt { messages, last, .. } = self.ids(range.clone()).await?;
-                if !messages.is_empty() || last < *range.start() {
-                    return Ok(messages.first().map(|message| message.position));
-                }
-                range = last + 1..=u64::MAX;
-            }
-        })
+        Box::pin(async move { Ok(first_id(self, sequence).await?.map(|message| message.position)) })
+    }
+}
+
+/// Reads the id of the first event at or after a sequence.
+pub(crate) async fn first_id(archive: &(impl Archive + ?Sized), sequence: u64) -> Result<Option<Message>, Fault> {
+    let mut range = sequence..=sequence;
+    loop {
+        let Excerpt { messages, last, .. } = archive.ids(range.clone()).await?;
+        if !messages.is_empty() || last < *range.start() {
+            return Ok(messages.into_iter().next());
+        }
+        range = last + 1..=u64::MAX;
     }
 }
 

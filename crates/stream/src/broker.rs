@@ -1,12 +1,15 @@
 //! The stream: what it looks like, and single messages.
 
+mod bounds;
 mod evicted;
 mod removed;
+mod search;
 #[cfg(test)]
 mod simulation;
 mod store;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -14,13 +17,16 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;
-use waljet_event::filter::{of_destination, overlap};
+use waljet_event::filter::overlap;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Fault, hint};
 
+pub use self::bounds::Bounds;
+pub(crate) use self::evicted::Evicted;
 use self::store::{EmptyStore, Store};
 use crate::archive::SharedArchive;
 use crate::gap::Seen;
+use crate::placed::transformed;
 use crate::refill::{is_refilled, may_be_older_than};
 use crate::requests::micros;
 use crate::trail::Trail;
@@ -49,6 +55,10 @@ pub struct Broker {
     obstacles: Arc<Mutex<Vec<Weak<String>>>>,
     /// Whether the stream had a [`RefillNote`] when it was last seen. Then it comes back after it was lost.
     can_be_refilled: Arc<AtomicBool>,
+    /// Whether its reader waits for a stream that is missing. A command reports it at once.
+    awaits_refill: bool,
+    /// What only the archive had when the [`Bounds`] were read. Nothing returns to the store, so that saves queries.
+    known_evicted: Range<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -62,7 +72,7 @@ struct Info {
 struct Config {
     #[serde(default)]
     retention: String,
-    subject_transform: Option<Transform>,
+    subject_transform: Option<Value>,
     /// In nanoseconds. This and the next three are 0 or negative if there is no such limit.
     #[serde(default)]
     max_age: i64,
@@ -78,13 +88,6 @@ struct Config {
     description: String,
     sources: Option<Vec<Value>>,
     subjects: Option<Vec<String>>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Transform {
-    #[serde(default)]
-    src: String,
-    dest: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -230,6 +233,8 @@ impl Broker {
             trail: Arc::default(),
             obstacles: Arc::default(),
             can_be_refilled: Arc::default(),
+            awaits_refill: true,
+            known_evicted: 0..0,
         }
     }
 
@@ -246,6 +251,10 @@ impl Broker {
         Self { only_ids_to: sequence, ..self }
     }
 
+    pub(crate) fn with_subjects(&self, filter: &str) -> Self {
+        Self { subjects: vec![filter.to_owned()], ..self.clone() }
+    }
+
     pub(crate) fn has_archive(&self) -> bool {
         self.archive.is_some()
     }
@@ -257,8 +266,7 @@ impl Broker {
     /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages
     /// for others.
     fn check_transform(&self, config: &Config) -> Result<(), Fault> {
-        let Some(Transform { src, dest }) = &config.subject_transform else { return Ok(()) };
-        let (from, to) = (if src.is_empty() { ">" } else { src }, of_destination(dest));
+        let Some((from, to)) = transformed(config.subject_transform.as_ref()) else { return Ok(()) };
         let is_read = |filter: &str| self.subjects.iter().any(|subject| overlap(subject, filter));
         if !is_read(from) || is_read(&to) {
             return Ok(());
@@ -290,7 +298,7 @@ impl Broker {
 
     async fn info(&self) -> Result<Info, Refused> {
         let mut answer = self.store.info(&self.stream, json!({})).await;
-        if matches!(answer, Err(Refused::NotFound)) {
+        if self.awaits_refill && matches!(answer, Err(Refused::NotFound)) {
             sleep(ASK_AGAIN).await;
             answer = self.store.info(&self.stream, json!({})).await;
         }
@@ -302,7 +310,7 @@ impl Broker {
     /// A missing stream is no gap if a relay refills it. Any request can be the first one that finds it missing.
     fn unless_it_comes_back(&self, refused: Refused) -> Refused {
         match refused {
-            Refused::NotFound if self.can_be_refilled() => {
+            Refused::NotFound if self.awaits_refill && self.can_be_refilled() => {
                 let hint = hint!("create it with `{}`, and follow its advice", Init);
                 Refused::failed(Fault::new(STREAM, "the stream does not exist").hint(hint))
             }
@@ -320,8 +328,8 @@ impl Broker {
         Selection { stream: &self.stream, filters: &self.subjects, from, part }
     }
 
-    pub(crate) async fn cursor(&self, from: u64, batch: u64) -> Result<Cursor, Refused> {
-        self.store.cursor(self.selection(from, Part::Whole), batch).await
+    pub(crate) async fn cursor(&self, from: u64, part: Part, batch: u64) -> Result<Cursor, Refused> {
+        self.store.cursor(self.selection(from, part), batch).await
     }
 
     /// Reads the reader's first message in the store, at or after a sequence.
@@ -330,7 +338,7 @@ impl Broker {
     }
 
     /// Like [`first`](Self::first), whatever the subject is.
-    async fn first_of_all(&self, from: u64, part: Part) -> Result<Option<Message>, Refused> {
+    pub(crate) async fn first_of_all(&self, from: u64, part: Part) -> Result<Option<Message>, Refused> {
         let selection = Selection { filters: &[">".to_owned()], ..self.selection(from, part) };
         self.store.first(selection).await.map_err(|refused| self.unless_it_comes_back(refused))
     }
@@ -488,31 +496,6 @@ impl Broker {
     /// Returns whether the stream merges several others. After a loss, NATS may copy their events in another order.
     pub async fn is_merged(&self) -> Result<bool, Refused> {
         self.info().await.map(|info| info.is_merged())
-    }
-
-    /// Returns the position after which the messages are that were stored after this one. In a merged stream, earlier
-    /// ones may be among them.
-    pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
-        // Not with a consumer that starts at a time: its replica may be behind, and an account may allow none.
-        let info = self.refilled_info(StreamPosition::default()).await?;
-        let mut low = StreamPosition::new(self.beginning(&info).await? - 1, position.stored_at);
-        let mut high = info.state.last_seq;
-        while low.sequence < high {
-            let middle = low.sequence + (high - low.sequence).div_ceil(2);
-            // A refilled message has the time of its origin. In a merged stream, it can follow new events of another
-            // origin, which a search by that time would skip.
-            let found = if info.is_merged() {
-                let message = self.first_of_all(middle, Part::Headers).await?;
-                message.filter(|message| !is_refilled(message)).map(|message| message.position)
-            } else {
-                self.position_from(middle).await?
-            };
-            match found {
-                Some(found) if found.stored_at <= position.stored_at => low = found,
-                _ => high = middle - 1,
-            }
-        }
-        Ok(low)
     }
 }
 

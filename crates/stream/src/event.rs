@@ -151,7 +151,8 @@ impl Event {
         self.is_last_attempt
     }
 
-    /// Returns whether the consumer is shutting down. A long job can then save its progress, and return `RetryLater`.
+    /// Returns whether the consumer is shutting down, or this call can no longer commit. A long job can then save its
+    /// progress, and return `RetryLater`.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.stopping.get().is_some_and(|flag| flag.load(Ordering::Relaxed))

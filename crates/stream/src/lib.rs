@@ -16,7 +16,7 @@
 //! ones from PostgreSQL, and its readers see one stream.
 //!
 //! All readers see a message as an [`Event`], keep the order of its [`EventKey`], and put it into a database as a
-//! [`StoredHead`] and a payload. The [`reader`] gives the events in pages.
+//! [`StoredHead`] and a payload. The [`reader`] gives a deliverer the events in pages, and a command any range.
 
 #![forbid(unsafe_code)]
 
@@ -34,8 +34,10 @@ mod journaled;
 mod message;
 mod note;
 mod packed;
+mod placed;
 mod read_ahead;
 pub mod reader;
+mod records;
 mod refill;
 mod requests;
 mod selection;
@@ -50,6 +52,7 @@ pub use event::{Event, EventKey, StoredHead, WrittenRow};
 pub use journaled::{JournalEnd, Journaled};
 pub use message::{Message, Receipt, StreamPosition};
 pub use packed::PackedHeaders;
+pub use placed::places;
 pub use refill::RefillNote;
-pub use requests::{BROKER, Refused, Requests, STREAM};
+pub use requests::{BROKER, Refused, Requests, STREAM, Silence};
 pub use selection::{Part, Selection};

@@ -78,6 +78,10 @@ impl Message {
         Self { position: reported.with_headers(|name| headers.get(name)), subject, headers, payload }
     }
 
+    pub(crate) fn without_payload(self) -> Self {
+        Self { payload: Bytes::new(), ..self }
+    }
+
     /// Returns the bytes of its headers and its payload.
     pub(crate) fn size(&self) -> usize {
         self.headers.bytes() + self.payload.len()

@@ -1,6 +1,10 @@
-//! Reads the events of a stream in pages, for a reader that keeps its position itself, as `waljet deliver` does.
+//! Reads a stream for `waljet deliver`, which keeps its position itself, and for commands.
 //!
-//! A [`Stream`] answers single questions. Its [`Pages`] follow the stream, and check that nothing is missing.
+//! A [`Stream`] answers single questions. Its [`Pages`] follow the stream, wait at faults, and check that nothing is
+//! missing. Its [`Records`] are any range, and fail instead of waiting.
+
+mod range;
+mod search;
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,11 +14,16 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use waljet_fault::{Fault, hint};
 
+pub use self::range::Records;
+pub use self::search::Access;
 use crate::absences::within;
+pub use crate::broker::Bounds;
 pub use crate::gap::Gap;
 use crate::gap::{Reading, Seen, can_begin, same_stream};
+pub use crate::records::{Absence, Absent, Record};
 use crate::refill::may_be_older_than;
 use crate::requests::BROKER;
+pub use crate::selection::Detail;
 use crate::{Archive, Broker, Event, Message, Part, Refused};
 pub use crate::{Requests, StreamPosition as Position};
 
@@ -29,12 +38,18 @@ const LOOKS_UNTIL_WARNING: u64 = 6;
 /// How many microseconds the clock of the database may be ahead of the broker's.
 const CLOCKS_MAY_DIFFER: i64 = 3_600_000_000;
 
+/// Makes the fault of a command, from a failure to read the stream with this name.
+pub type Explain = fn(Refused, &str) -> Fault;
+
 /// Some subjects of a stream.
 #[derive(Clone, Debug)]
 pub struct Stream {
     broker: Broker,
     /// When it was created, in microseconds since 2000.
     pub created: i64,
+    /// What it had when it was [opened for a command](Self::observe), or last [measured](Self::measure).
+    pub bounds: Bounds,
+    explain: Explain,
     /// The furthest message that was read. While the stream has it, all earlier sequences still have their events.
     furthest: Arc<Mutex<Position>>,
     /// The replays whose copies are wanted.
@@ -69,7 +84,9 @@ impl Stream {
     /// Takes the stream of a broker, which was created at this time.
     #[must_use]
     pub fn of(broker: Broker, created: i64) -> Self {
-        Self { broker, created, furthest: Arc::default(), replays: Arc::default(), waits_at_holes: false }
+        let (bounds, furthest, replays) = Default::default();
+        let explain: Explain = |refused, _| not_seen(refused);
+        Self { broker, created, bounds, explain, furthest, replays, waits_at_holes: false }
     }
 
     /// Makes it the stream of a reader that must miss no event, and no copy of these replays. Such a reader passes an
@@ -113,21 +130,21 @@ impl Stream {
     ///
     /// A stream that does not exist is a fault, because it may come back from a backup.
     pub async fn event(&self, position: Position) -> Result<Option<Event>, Fault> {
-        let mut found = self.message(position.sequence).await?.filter(|found| found.position.is_same_message(position));
+        let mut found = self.whole(position.sequence).await?.filter(|found| found.position.is_same_message(position));
         let furthest = *self.furthest.lock().unwrap_or_else(PoisonError::into_inner);
         if found.is_none() && (self.broker.can_be_refilled() || furthest.sequence >= position.sequence) {
             // A refill changes the time of a message. And a message that is missing may be about to come back.
             let seen = self.broker.inspect(furthest).await.map_err(not_seen)?;
             if same_stream(self.created, furthest, &seen).is_ok() {
                 let latest = position.stored_at.saturating_add(CLOCKS_MAY_DIFFER);
-                found = self.message(position.sequence).await?.filter(|found| may_be_older_than(found, latest));
+                found = self.whole(position.sequence).await?.filter(|found| may_be_older_than(found, latest));
             }
         }
         if found.is_none() {
             let only = (position.sequence, position.sequence);
             let awaited = Box::pin(self.first_awaited(only, &[only])).await.map_err(not_seen)?;
             // The sequence may also have another event by now.
-            if awaited.is_some() && self.message(position.sequence).await?.is_none() {
+            if awaited.is_some() && self.whole(position.sequence).await?.is_none() {
                 return Err(Refused::failed(is_awaited(position.sequence)).fault("read a message"));
             }
         }
@@ -152,10 +169,20 @@ impl Stream {
 
     /// Reads the message that has this sequence now, whatever its subject is. `None` if there is none.
     pub async fn event_at(&self, sequence: u64) -> Result<Option<Event>, Fault> {
-        Ok(self.message(sequence).await?.map(|found| Event::new(found, &self.broker.stream)))
+        Ok(self.whole(sequence).await?.map(|found| Event::new(found, &self.broker.stream)))
     }
 
-    async fn message(&self, sequence: u64) -> Result<Option<Message>, Fault> {
+    /// Returns its name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.broker.stream
+    }
+
+    fn fault(&self, refused: Refused) -> Fault {
+        (self.explain)(refused, self.name())
+    }
+
+    async fn whole(&self, sequence: u64) -> Result<Option<Message>, Fault> {
         self.broker.message(sequence, Part::Whole).await.map_err(|refused| refused.fault("read a message"))
     }
 
@@ -325,7 +352,7 @@ impl Pages {
         loop {
             let fault = match self.stream.first_awaited((from, to), &empty).await {
                 Ok(None) => return Ok(false),
-                Ok(Some(sequence)) if matches!(self.stream.message(sequence).await, Ok(Some(_))) => return Ok(true),
+                Ok(Some(sequence)) if matches!(self.stream.whole(sequence).await, Ok(Some(_))) => return Ok(true),
                 Ok(Some(sequence)) => {
                     // After a repair, the journal no longer has it among its holes.
                     empty.extend((!empty.contains(&(sequence, sequence))).then_some((sequence, sequence)));

@@ -1,6 +1,7 @@
 //! Requests to the JetStream API, and single messages.
 
 use std::error::Error as StdError;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,9 +65,21 @@ impl Refused {
 
     pub(crate) fn of_archive(fault: Fault) -> Self {
         let what = format!("could not read kept events from PostgreSQL: {}", fault.summary());
-        Self::failed(Fault::new(fault.code, what).with_advice(fault.advice))
+        Self::failed(Fault::acting(fault.code, fault.action, what).with_advice(fault.advice))
     }
 }
+
+/// The cause of a [`Refused::Failed`] if a request to this subject has had no answer in time.
+#[derive(Debug)]
+pub struct Silence(pub String);
+
+impl fmt::Display for Silence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "no answer on {:?}; the user may lack the permission", self.0)
+    }
+}
+
+impl StdError for Silence {}
 
 impl From<AnswerError> for Refused {
     fn from(error: AnswerError) -> Self {
@@ -138,7 +151,7 @@ impl Requests {
             Ok(Ok(answer)) => Ok(answer.payload),
             Ok(Err(error)) if error.kind() != RequestErrorKind::TimedOut => Err(Refused::failed(error)),
             // The client may have a time limit of its own.
-            _ => Err(Refused::failed(format!("no answer on {subject:?}; the user may lack the permission"))),
+            _ => Err(Refused::failed(Silence(subject))),
         }
     }
 

@@ -17,6 +17,24 @@ pub enum Part {
     Whole,
 }
 
+/// How much of each message a reader needs. It may get more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Detail {
+    /// Its place, and the headers with its id, its position in the WAL and its commit time. An archive needs no rows for
+    /// these. It then gives all events, with empty subjects.
+    Ids,
+    /// All but the payload.
+    Headers,
+    /// Everything.
+    Whole,
+}
+
+impl Detail {
+    pub(crate) fn part(self) -> Part {
+        if self == Self::Whole { Part::Whole } else { Part::Headers }
+    }
+}
+
 /// Which messages are read.
 #[derive(Clone, Copy, Debug)]
 pub struct Selection<'a> {

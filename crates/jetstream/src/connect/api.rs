@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::header::{NATS_EXPECTED_LAST_SEQUENCE, NATS_EXPECTED_STREAM};
-use async_nats::{Client, HeaderMap, Request, RequestErrorKind};
+use async_nats::{Client, HeaderMap, Request};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
@@ -21,7 +21,7 @@ use waljet_fault::Fault;
 use waljet_stream::answer::{self, EncodedMessage, NO_STREAM, parse};
 use waljet_stream::{Part, RefillNote, Requests, Selection};
 
-use crate::connect::api_error::ApiError;
+use crate::connect::api_error::{ApiError, silent, unanswered};
 use crate::connect::client::{Connection, ConnectionEvents, Reconnect};
 use crate::connect::stored::{MessageHead, StoredHeaders, is_marker};
 use crate::connect::version::{METADATA_SINCE, version};
@@ -470,18 +470,7 @@ impl Api {
             };
             let fault = match result {
                 Ok(Ok(message)) => return Ok(message.payload),
-                Ok(Err(error)) => match error.kind() {
-                    RequestErrorKind::NoResponders => {
-                        let fault = Fault::new(error::JETSTREAM_UNAVAILABLE, "nobody answers JetStream requests");
-                        fault.hint(error::remedy(error::JETSTREAM_UNAVAILABLE, "").unwrap_or_default())
-                    }
-                    RequestErrorKind::TimedOut => silent(&subject, self.timeout),
-                    RequestErrorKind::InvalidSubject
-                    | RequestErrorKind::MaxPayloadExceeded
-                    | RequestErrorKind::Other => {
-                        Fault::new(error::DISCONNECTED, format!("could not send a request to {subject:?}")).cause(error)
-                    }
-                },
+                Ok(Err(error)) => unanswered(error, &subject, self.timeout),
                 Err(_) => silent(&subject, self.timeout),
             };
             Err(ApiError::Other(fault))
@@ -520,11 +509,6 @@ pub(crate) fn inbox_filter(inbox: &str) -> String {
         Some((prefix, _)) => format!("{prefix}.>"),
         None => inbox.to_owned(),
     }
-}
-
-/// Creates the fault for a request without an answer.
-fn silent(subject: &str, limit: Duration) -> Fault {
-    Fault::new(error::TIMEOUT, format!("no answer on {subject:?} within {limit:?}")).hint(error::SILENCE_HINT)
 }
 
 #[cfg(test)]

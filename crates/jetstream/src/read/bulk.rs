@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Action, Fault};
-use waljet_stream::{Part, Receipt, Selection};
+use waljet_stream::{Part, Receipt, Selection, places};
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
@@ -21,7 +21,6 @@ use crate::connect::link::{self, Consumed, Link, Outgoing};
 use crate::connect::stored::MessageHead;
 use crate::options::NatsOptions;
 use crate::read::failed;
-use crate::read::placed::places;
 use crate::{error, subject};
 
 /// A full stream is below `max_bytes` by up to the size of the message that it removed last.

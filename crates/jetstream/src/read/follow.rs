@@ -13,12 +13,11 @@ use tokio::time::sleep;
 use waljet_event::Timestamp;
 use waljet_event::headers::{MARKER_REASON, parse_commit_time};
 use waljet_fault::Fault;
-use waljet_stream::{Cursor, Message, Part, Refused, Selection};
+use waljet_stream::{Cursor, Message, Part, Refused, Selection, places};
 
 use crate::connect::api::Api;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 use crate::read::failed;
-use crate::read::placed::places;
 use crate::read::seek::{SeekTarget, seek};
 
 /// Messages that are asked for at once.

@@ -9,12 +9,11 @@ use std::ops::{ControlFlow, RangeInclusive};
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Duration, Instant};
 use waljet_fault::Fault;
-use waljet_stream::{Cursor, Message, Part, Selection};
+use waljet_stream::{Cursor, Message, Part, Selection, places};
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::{MessageHead, StoredHeaders};
-use crate::read::placed::places;
 
 /// The number of messages in one request. With headers of the maximum size, they take 64 MiB.
 const BATCH: u64 = 1024;

@@ -11,6 +11,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_word};
 use waljet_pipeline::IdDigest;
 use waljet_pipeline::locate::{Bound, Locator, Sample};
+use waljet_stream::places;
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
@@ -18,7 +19,6 @@ use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION, EVENT_NOT_FOUND};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
-use crate::read::placed::places;
 use crate::read::readback::{DISORDER, read_back};
 use crate::read::scan::Scan;
 use crate::read::tail::info_and_tail;
@@ -57,6 +57,10 @@ pub struct SeekResult {
     /// The earliest commit LSN of all events at or past the sequence: later messages may contain events that were
     /// committed earlier.
     pub first_commit: Option<Lsn>,
+    /// Whether events that the stream no longer has may be at or past the searched position, too.
+    pub may_lack_earlier: bool,
+    /// Whether the searched LSN is higher than that of each event.
+    pub is_beyond_stream: bool,
 }
 
 impl SeekResult {

@@ -31,11 +31,6 @@ impl Streams {
         self.times_after(name, 0).await
     }
 
-    /// Returns the last sequence of a stream.
-    pub(crate) async fn end(&self, name: &str) -> Result<u64, Fault> {
-        Ok(self.times_after(name, u64::MAX).await?.last)
-    }
-
     /// Reads a stream for a reader at a position. It may seem to begin anywhere up to there, so that watching a reader
     /// which keeps up costs the database nothing.
     pub(crate) fn times_after<'a>(&'a self, name: &'a str, position: u64) -> BoxFuture<'a, Result<StreamTimes, Fault>> {

@@ -24,6 +24,8 @@ use crate::sql::{quote_ident, quote_literal, timestamptz};
 
 const CONTEXT: &str = "read the rows of the events";
 
+const BYTEA: Oid = Oid(17);
+
 /// How long the search for ids may take. Without an index, the whole table is read.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -35,6 +37,8 @@ const NEAR_COMMIT: i64 = 600_000_000;
 
 /// A session that reads outbox rows by their ids.
 pub struct RowLookup {
+    /// If this is `false`, each row has `{}` in place of its payload, unless that is NULL.
+    pub reads_payloads: bool,
     control: Control,
     tables: Vec<Table>,
     /// How the ids were made, each from a sequence on.
@@ -62,6 +66,8 @@ struct Table {
     name: TableName,
     layout: TableLayout,
     id: IdColumn,
+    /// The column that is only the payload, as SQL, and the text of its placeholder.
+    payload: Option<(String, &'static str)>,
     /// The column of the time by which it is partitioned, as SQL.
     partitioned_by: Option<String>,
     /// Where its columns are in a row of the result.
@@ -116,7 +122,7 @@ impl RowLookup {
         let mut other_ids = vec![IdRule::of(outbox).for_tables(outbox)];
         // Among several tables, a number without its prefix could find the wrong row.
         other_ids.extend((tables.len() == 1).then(|| vec![Some(EventIds::Plain)]));
-        Ok(Self { control, tables, noted_ids: Vec::new(), other_ids, rows: None, next: None })
+        Ok(Self { reads_payloads: true, control, tables, noted_ids: Vec::new(), other_ids, rows: None, next: None })
     }
 
     /// Lets it find the rows of events whose ids were made with earlier settings.
@@ -205,7 +211,12 @@ impl RowLookup {
         for (number, table) in self.tables.iter().enumerate() {
             arrays.push(self.array((number, table), entries));
             names.push(format!("id{number}"));
-            columns.extend(table.column_names().map(|name| format!("t{number}.{name}")));
+            columns.extend(table.column_names().map(|name| match &table.payload {
+                Some((payload, empty)) if !self.reads_payloads && *payload == name => {
+                    format!("CASE WHEN t{number}.{name} IS NOT NULL THEN {} END", quote_literal(empty))
+                }
+                _ => format!("t{number}.{name}"),
+            }));
             joins.push(table.join(&format!("t{number}"), &format!("wanted.id{number}"), entries));
         }
         let [arrays, names, columns] = [arrays, names, columns].map(|list| list.join(", "));
@@ -289,9 +300,14 @@ impl Table {
             _ => IdForm::Other,
         };
         let is_indexed = flag(&rows[index], "is_indexed") && !matches!(form, IdForm::Other);
+        let others = [&names.id, &names.aggregate_type, &names.aggregate_id, &names.event_type].into_iter();
+        let is_only_payload = others.chain(&names.headers).chain(&names.further).all(|other| *other != names.payload);
+        let payload = rows.iter().find(|row| is_only_payload && text(row, "attname") == names.payload);
+        let empty = |row| if layout::column(row).type_oid == BYTEA { "\\x7b7d" } else { "{}" };
+        let payload = payload.map(|row| (quote_ident(&names.payload), empty(row)));
         let layout = layout::table(oid, name, rows.iter().map(layout::column).collect());
         let (id, columns) = (IdColumn { index, form, is_indexed }, first..first + rows.len());
-        Ok(Self { name: name.clone(), layout, id, partitioned_by, columns })
+        Ok(Self { name: name.clone(), layout, id, payload, partitioned_by, columns })
     }
 
     fn row_id<'a>(&self, ids: Option<&EventIds>, entry: &'a Entry) -> Option<&'a str> {

@@ -7,13 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use waljet_event::headers::{FIRST_STORED, MSG_ID, POSITION, commit_time, encoded};
+use waljet_event::headers::{COMMIT_TIME, DEAD_LETTER, FIRST_STORED, MSG_ID, POSITION, commit_time, encoded};
 use waljet_fault::Fault;
+use waljet_jetstream::{Client, open_stream};
 use waljet_pipeline::OutboundMessage;
 use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::{Call, Entry, Head, Journal, Reader};
 use waljet_postgres::JournalTable;
-use waljet_stream::{Absences, Archive, Excerpt, Extent, Message, PackedHeaders, StreamPosition};
+use waljet_stream::reader::Stream;
+use waljet_stream::{Absences, Archive, Excerpt, Extent, Message, PackedHeaders, Part, StreamPosition};
 
 use super::originals::Outbox;
 use crate::RelayOptions;
@@ -28,13 +30,18 @@ const IDLE: Duration = Duration::from_secs(3);
 /// How long an excerpt may take. Without an index on the id, the whole table is read for it.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-type Request = (RangeInclusive<u64>, oneshot::Sender<Result<Excerpt, Fault>>);
+type Request = (RangeInclusive<u64>, Part, oneshot::Sender<Result<Excerpt, Fault>>);
 
 /// Returns the archive, if the stream is in the built-in store of `waljet serve`.
 #[must_use]
 pub fn archive(config: &RelayOptions) -> Option<Arc<dyn Archive>> {
     let is_cache = config.has_own_broker && config.against_journal().is_none();
     is_cache.then(|| Arc::new(OutboxArchive::new(config)) as Arc<dyn Archive>)
+}
+
+/// Opens the relay's stream with its archive, [as far as it matters](Stream::observe) after a sequence.
+pub fn kept_events<'a>(config: &'a RelayOptions, client: &Client, after: u64) -> Call<'a, Stream> {
+    open_stream(client, &config.nats, (&config.stream.stream, &config.stream.subject_space), archive(config), after)
 }
 
 /// The kept events of a relay. All its readers share one connection for rows.
@@ -57,6 +64,13 @@ impl OutboxArchive {
     pub fn new(config: &RelayOptions) -> Self {
         let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None);
         Self { database: Arc::new(Database { config: config.clone(), journal }), requests: Mutex::default() }
+    }
+
+    async fn ask(&self, range: RangeInclusive<u64>, part: Part) -> Result<Excerpt, Fault> {
+        let (sender, answer) = oneshot::channel();
+        // If the task has ended, the answer fails, too.
+        let _ = self.queue().send((range, part, sender)).await;
+        answer.await.map_err(|_| Fault::new(JOURNAL, "the task that reads the outbox has ended"))?
     }
 
     fn queue(&self) -> mpsc::Sender<Request> {
@@ -86,12 +100,11 @@ impl Archive for OutboxArchive {
     }
 
     fn read(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
-        Box::pin(async move {
-            let (sender, answer) = oneshot::channel();
-            // If the task has ended, the answer fails, too.
-            let _ = self.queue().send((range, sender)).await;
-            answer.await.map_err(|_| Fault::new(JOURNAL, "the task that reads the outbox has ended"))?
-        })
+        Box::pin(self.ask(range, Part::Whole))
+    }
+
+    fn headers(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
+        Box::pin(self.ask(range, Part::Headers))
     }
 
     fn ids(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
@@ -123,7 +136,8 @@ impl Database {
     async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<Request>) {
         while let Some(first) = requests.recv().await {
             let (mut outbox, mut next) = (Outbox::new(&self.config), Some(first));
-            while let Some((range, answer)) = next {
+            while let Some((range, part, answer)) = next {
+                outbox.part = part;
                 let late = |_| Err(Fault::new(JOURNAL, format!("the outbox was not read within {TIMEOUT:?}")));
                 let read = timeout(TIMEOUT, Box::pin(self.read(range, &mut outbox))).await.unwrap_or_else(late);
                 if read.is_err() {
@@ -138,6 +152,7 @@ impl Database {
 
     async fn read<'a>(&'a self, range: RangeInclusive<u64>, outbox: &mut Outbox<'a>) -> Result<Excerpt, Fault> {
         let (head, mut range) = self.kept_part(range, MOST_ROWS).await?;
+        outbox.id_rules = Some(head.id_rules.clone());
         let (mut reader, mut messages, mut bytes) = (Reader::new(&self.journal, None, range.clone()), Vec::new(), 0);
         let is_kept = |entry: &Entry| !head.is_deleted(entry.sequence);
         while let Some((entry, original)) = reader.next_message(outbox, &is_kept).await? {
@@ -173,8 +188,10 @@ fn message(entry: &Entry, original: &OutboundMessage) -> Message {
 }
 
 fn only_id(entry: &Entry) -> Message {
-    let headers = PackedHeaders::new(&[(MSG_ID, &*encoded(&entry.id)), (POSITION, &*entry.position.to_string())]);
-    Message::new(position(entry), String::new(), headers, Bytes::new())
+    let (id, place, time) = (encoded(&entry.id), entry.position.to_string(), commit_time(entry.commit_time));
+    let mut headers = vec![(MSG_ID, &*id), (POSITION, &*place), (COMMIT_TIME, time.as_deref().unwrap_or_default())];
+    headers.extend(entry.origin.header().map(|state| (DEAD_LETTER, state)));
+    Message::new(position(entry), String::new(), PackedHeaders::new(&headers), Bytes::new())
 }
 
 fn position(entry: &Entry) -> StreamPosition {

@@ -4,9 +4,10 @@ use std::collections::{HashMap, HashSet};
 
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Place, Scope};
-use waljet_pipeline::journal::{Entry, Origin, Originals};
+use waljet_pipeline::journal::{Entry, IdRule, Origin, Originals};
 use waljet_pipeline::{OutboundMessage, Restorer};
 use waljet_postgres::RowLookup;
+use waljet_stream::Part;
 
 use crate::RelayOptions;
 use crate::dead_letters::RelayDeadLetters;
@@ -14,6 +15,10 @@ use crate::dead_letters::RelayDeadLetters;
 /// The outbox tables and the store of dead letters.
 pub(crate) struct Outbox<'a> {
     config: &'a RelayOptions,
+    /// With only the headers, no payload of a row leaves the database, and the messages get a placeholder.
+    pub(super) part: Part,
+    /// Those of the journal, if the caller has read them already.
+    pub(super) id_rules: Option<Vec<IdRule>>,
     /// Opened for the first lost event. Many refills have nothing to do, and need no access to the tables.
     tables: Option<(RowLookup, Restorer)>,
     dead_letters: RelayDeadLetters,
@@ -23,11 +28,12 @@ pub(crate) struct Outbox<'a> {
 
 impl<'a> Outbox<'a> {
     pub(crate) fn new(config: &'a RelayOptions) -> Self {
-        Self { config, tables: None, dead_letters: RelayDeadLetters::new(config), letters: HashMap::new() }
+        let dead_letters = RelayDeadLetters::new(config);
+        Self { config, part: Part::Whole, id_rules: None, tables: None, dead_letters, letters: HashMap::new() }
     }
 
-    async fn open(config: &RelayOptions) -> Result<(RowLookup, Restorer), Fault> {
-        let rules = super::id_rules(config).await?;
+    async fn open(config: &RelayOptions, rules: Option<Vec<IdRule>>) -> Result<(RowLookup, Restorer), Fault> {
+        let rules = if let Some(rules) = rules { rules } else { super::id_rules(config).await? };
         let rows = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
         let restorer = Restorer::new(config.message_options(), &rows.layouts())?;
         Ok((rows, restorer))
@@ -47,8 +53,9 @@ impl Originals for Outbox<'_> {
         }
         let (rows, _) = match &mut self.tables {
             Some(tables) => tables,
-            None => self.tables.insert(Self::open(self.config).await?),
+            None => self.tables.insert(Self::open(self.config, self.id_rules.take()).await?),
         };
+        rows.reads_payloads = self.part == Part::Whole;
         rows.begin(entries).await
     }
 

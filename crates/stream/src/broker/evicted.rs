@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::{Broker, Info};
+use crate::archive::first_id;
 use crate::gap::Seen;
 use crate::requests::micros;
+use crate::selection::Detail;
 use crate::{Archive, Excerpt, Extent, Message, Part, Refused, StreamPosition};
 
 /// The bytes that an excerpt should have.
@@ -26,27 +28,25 @@ pub(crate) struct Evicted {
 }
 
 impl Evicted {
-    /// Returns the last sequence.
-    pub(crate) fn last(&self) -> u64 {
-        self.unread.end - 1
+    /// Returns the sequence before the next one.
+    pub(crate) fn reached(&self) -> u64 {
+        self.unread.start - 1
     }
 
-    /// Reads the next sequences. Up to `only_ids_to`, it reads [only the ids](Archive::ids).
-    pub(crate) async fn next(&mut self, only_ids_to: u64) -> Result<Option<Excerpt>, Refused> {
-        if self.unread.is_empty() {
-            return Ok(None);
-        }
-        let (first, last) = (self.unread.start, self.last());
-        let reading = if first <= only_ids_to {
-            self.archive.ids(first..=last.min(only_ids_to))
-        } else {
-            self.archive.read(first..=last.min(first + self.length - 1))
+    /// Reads the next sequences, at most up to this one.
+    pub(crate) async fn next(&mut self, detail: Detail, up_to: u64) -> Result<Option<Excerpt>, Refused> {
+        let (first, last) = (self.unread.start, up_to.min(self.unread.end - 1));
+        let reading = match detail {
+            _ if last < first => return Ok(None),
+            Detail::Ids => self.archive.ids(first..=last),
+            Detail::Headers => self.archive.headers(first..=last),
+            Detail::Whole => self.archive.read(first..=last.min(first + self.length - 1)),
         };
         let excerpt = reading.await.map_err(Refused::of_archive)?;
         if excerpt.last < first {
             return Err(Refused::failed(format!("message {first} has left the store, and is not yet in the journal")));
         }
-        if first > only_ids_to {
+        if detail == Detail::Whole {
             let (length, bytes) = (excerpt.last + 1 - first, excerpt.messages.iter().map(Message::size).sum::<usize>());
             self.length = (length * EXCERPT_BYTES / (1 + bytes as u64)).clamp(1, length * GROWTH);
         }
@@ -64,18 +64,29 @@ impl Broker {
 
     /// Returns the position of the first message at or after a sequence, whatever its subject is. It reads no row.
     pub async fn position_from(&self, sequence: u64) -> Result<Option<StreamPosition>, Refused> {
-        let stored = self.first_of_all(sequence, Part::Headers).await?.map(|message| message.position);
-        if stored.is_some_and(|stored| stored.sequence == sequence) {
-            return Ok(stored);
-        }
-        Ok(self.evicted_position(sequence).await?.into_iter().chain(stored).min())
+        Ok(self.with_subjects(">").first_id(sequence).await?.map(|message| message.position))
     }
 
-    /// Returns the evicted ranges after a sequence whose rows are gone. It has to read the rows of all others.
+    /// Reads the reader's first message at or after a sequence, or the [id](Detail::Ids) of an evicted one before that.
+    pub(crate) async fn first_id(&self, sequence: u64) -> Result<Option<Message>, Refused> {
+        let stored = self.first(sequence, Part::Headers).await?;
+        if stored.as_ref().is_some_and(|stored| stored.position.sequence == sequence) {
+            return Ok(stored);
+        }
+        Ok(self.evicted_id(sequence).await?.into_iter().chain(stored).min_by_key(|message| message.position))
+    }
+
+    /// Reads the headers of the next sequences, if they are evicted.
+    pub(crate) async fn excerpt_after(&self, sequence: u64) -> Result<Option<Excerpt>, Refused> {
+        let Some(mut evicted) = self.evicted_after(sequence).await? else { return Ok(None) };
+        evicted.next(Detail::Headers, u64::MAX).await
+    }
+
+    /// Returns the evicted ranges after a sequence whose rows are gone. It has to look for the rows of all others.
     pub async fn lost_after(&self, sequence: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let Some(mut evicted) = self.evicted_after(sequence).await? else { return Ok(Vec::new()) };
         let mut lost = Vec::new();
-        while let Some(excerpt) = evicted.next(0).await? {
+        while let Some(excerpt) = evicted.next(Detail::Headers, u64::MAX).await? {
             lost.extend(excerpt.lost);
         }
         Ok(lost)
@@ -96,8 +107,11 @@ impl Broker {
     /// Returns the evicted sequences after this one, if there are any. It has nothing to read if all are below the floor.
     pub(crate) async fn evicted_after(&self, after: u64) -> Result<Option<Evicted>, Refused> {
         let Some(shared) = &self.archive else { return Ok(None) };
-        let info = Box::pin(self.info()).await?;
-        let unread = self.floor(&info, after).await?.max(after + 1)..info.first();
+        let mut unread = after + 1..self.known_evicted.end;
+        if !self.known_evicted.contains(&unread.start) {
+            let info = Box::pin(self.info()).await?;
+            unread = self.floor(&info, after).await?.max(after + 1)..info.first();
+        }
         Ok((after + 1 < unread.end).then(|| Evicted { archive: Arc::clone(&shared.archive), unread, length: GROWTH }))
     }
 
@@ -112,15 +126,19 @@ impl Broker {
         let evicted = self.evicted_after(sequence.saturating_sub(1)).await?;
         let Some(mut evicted) = evicted.filter(|evicted| evicted.unread.start == sequence) else { return Ok(None) };
         evicted.length = read_ahead.length_from(sequence);
-        Ok(evicted.next(0).await?.and_then(|excerpt| read_ahead.keep(sequence, excerpt.messages)))
+        Ok(evicted.next(Detail::Whole, u64::MAX).await?.and_then(|excerpt| read_ahead.keep(sequence, excerpt.messages)))
     }
 
     /// Finds the first evicted event at or after a sequence.
     pub(super) async fn evicted_position(&self, sequence: u64) -> Result<Option<StreamPosition>, Refused> {
+        Ok(self.evicted_id(sequence).await?.map(|message| message.position))
+    }
+
+    async fn evicted_id(&self, sequence: u64) -> Result<Option<Message>, Refused> {
         let evicted = self.evicted_after(sequence.saturating_sub(1)).await?;
         let Some(evicted) = evicted.filter(|evicted| !evicted.unread.is_empty()) else { return Ok(None) };
-        let found = evicted.archive.position_from(evicted.unread.start).await.map_err(Refused::of_archive)?;
-        Ok(found.filter(|found| evicted.unread.contains(&found.sequence)))
+        let found = first_id(&*evicted.archive, evicted.unread.start).await.map_err(Refused::of_archive)?;
+        Ok(found.filter(|found| evicted.unread.contains(&found.position.sequence)))
     }
 
     /// Adds the event at a reader's position, if the store has evicted it.
@@ -139,7 +157,7 @@ impl Broker {
     /// whose rows are gone.
     pub(super) async fn beginning(&self, info: &Info) -> Result<u64, Refused> {
         let Some(mut evicted) = self.evicted_after(0).await? else { return Ok(info.first()) };
-        while let Some(excerpt) = evicted.next(0).await? {
+        while let Some(excerpt) = evicted.next(Detail::Whole, u64::MAX).await? {
             if let Some(message) = excerpt.messages.first() {
                 return Ok(message.position.sequence);
             }

@@ -4,15 +4,19 @@ use serde_json::Value;
 use waljet_event::filter::{covers, of_destination, overlap};
 
 /// Returns filters for all subjects under which a stream stores the messages that were published below `space`.
-pub(crate) fn places(space: &str, transform: Option<&Value>) -> Vec<String> {
-    let text = |name: &str| transform.and_then(|transform| transform[name].as_str()).filter(|text| !text.is_empty());
-    let Some(to) = text("dest") else { return vec![space.to_owned()] };
-    let from = text("src").unwrap_or(">");
-    match (covers(from, space), overlap(from, space)) {
-        (true, _) => vec![of_destination(to)],
-        (false, true) => vec![space.to_owned(), of_destination(to)],
-        (false, false) => vec![space.to_owned()],
+#[must_use]
+pub fn places(space: &str, transform: Option<&Value>) -> Vec<String> {
+    match transformed(transform) {
+        Some((from, to)) if covers(from, space) => vec![to],
+        Some((from, to)) if overlap(from, space) => vec![space.to_owned(), to],
+        _ => vec![space.to_owned()],
     }
+}
+
+/// Returns filters for the subjects that a transform changes, and for its results.
+pub(crate) fn transformed(transform: Option<&Value>) -> Option<(&str, String)> {
+    let text = |name: &str| transform?[name].as_str().filter(|text| !text.is_empty());
+    Some((text("src").unwrap_or(">"), of_destination(text("dest")?)))
 }
 
 #[cfg(test)]

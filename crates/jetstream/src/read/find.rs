@@ -1,0 +1,165 @@
+//! Finds the sequence for a position in the database's history, a commit time or an event id.
+
+use std::ops::Range;
+
+use futures_util::future::BoxFuture;
+use waljet_event::{Timestamp, headers, pasted};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, hint};
+use waljet_pipeline::IdDigest;
+use waljet_pipeline::locate::{Bound, Locator, Sample};
+use waljet_stream::Message;
+use waljet_stream::reader::{Bounds, Detail, Stream};
+
+use crate::connect::stored::StoredHeaders;
+use crate::error::EVENT_NOT_FOUND;
+use crate::read::readback::DISORDER;
+use crate::read::seek::{SeekResult, SeekTarget};
+
+/// Finds the first event at or past a position. It may be cancelled.
+///
+/// # Errors
+///
+/// An LSN fits several histories, a position fits none, or any fault of a request.
+pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<SeekResult, Fault>> {
+    Box::pin(async move {
+        let (all, first) = (stream.bounds.sequences(), first_event(stream, stream.bounds.first).await?);
+        let (found, is_after_lost) = match target {
+            SeekTarget::Lsn(bound) => {
+                let is_first = first.is_some_and(|first| bound == Bound::Position(first.position));
+                (locate(stream, bound, first).await?, is_first || bound == Bound::FIRST)
+            }
+            SeekTarget::Time(time) => {
+                let events = first.map_or(all.end, |first| first.sequence)..all.end;
+                let found = search(stream, events, &|event| event.commit_time < time, &mut drop).await?;
+                (found, stream.bounds.last_at.is_some_and(|last| last < time))
+            }
+        };
+        let is_at_beginning = first.is_none_or(|first| found.sequence <= first.sequence);
+        Ok(SeekResult { may_lack_earlier: all.start > 1 && is_at_beginning && !is_after_lost, ..found })
+    })
+}
+
+/// Finds the event with this id. It reads all ids until it finds the event: a stream has no index of them.
+///
+/// # Errors
+///
+/// The stream does not have it, or any fault of a request.
+pub async fn find_event(stream: &Stream, id: &str) -> Result<SeekResult, Fault> {
+    // An id that was copied from a header may be an encoded word.
+    let wanted: Vec<_> = pasted::spellings(&headers::decoded(id)).iter().map(|one| IdDigest::of(one)).collect();
+    let mut records = stream.records(stream.bounds.sequences(), Detail::Ids);
+    while let Some(message) = records.next_message().await? {
+        let StoredHeaders { id, sequence, position, late, commit_time, .. } = described(&message);
+        if id.is_some_and(|id| wanted.contains(&id)) {
+            records.close().await;
+            return Ok(SeekResult { sequence, position: position.or(late), commit_time, ..at_end(stream) });
+        }
+    }
+    let begin = command("seek --lsn 0/0 --consumer NAME");
+    Err(Fault::new(EVENT_NOT_FOUND, format!("stream {:?} has no event {id:?}", stream.name()))
+        .hint(hint!("if it has only later events, begin with the first one: {}", begin)))
+}
+
+/// Of each history, the first event, the last one and those around the bound are enough to locate it.
+async fn locate(stream: &Stream, bound: Bound, mut next: Option<Sample>) -> Result<SeekResult, Fault> {
+    let (mut locator, mut results, mut is_beyond_stream) = (Locator::new(bound), Vec::new(), true);
+    while let Some(first) = next {
+        let (last, history) = (last_of(stream, first).await?, first.position.history);
+        let is_before = |event: Sample| event.position.history != history || bound.is_after(&event.position);
+        let mut observe = |event: Sample| {
+            if event.position.history == history {
+                locator.add(event);
+            }
+        };
+        observe(first);
+        results.push(search(stream, first.sequence..last.sequence + 1, &is_before, &mut observe).await?);
+        observe(last);
+        is_beyond_stream &= last.position.commit_lsn < bound.lsn();
+        next = first_event(stream, last.sequence + 1).await?;
+    }
+    let Some(next) = locator.locate()?.next else { return Ok(SeekResult { is_beyond_stream, ..at_end(stream) }) };
+    match results.into_iter().find(|found| found.sequence == next) {
+        Some(found) => Ok(found),
+        None => search(stream, next..stream.bounds.last + 1, &|_| false, &mut drop).await,
+    }
+}
+
+async fn first_event(stream: &Stream, from: u64) -> Result<Option<Sample>, Fault> {
+    read(stream, from..stream.bounds.last + 1, &mut |_| false).await
+}
+
+/// Finds the last event that has the history of `first`.
+async fn last_of(stream: &Stream, first: Sample) -> Result<Sample, Fault> {
+    let (is_own, end) = (|event: Sample| event.position.history == first.position.history, stream.bounds.last + 1);
+    let low = stream.last_where(first.sequence + 1..end, &|message| sample(message).is_some_and(is_own)).await?;
+    let mut last = first;
+    let mut take = |event| {
+        last = if is_own(event) { event } else { last };
+        is_own(event)
+    };
+    read(stream, low..end, &mut take).await?;
+    Ok(last)
+}
+
+/// Finds the first event of a range that is not before the searched position. `observe` gets the events around it.
+async fn search(
+    stream: &Stream,
+    range: Range<u64>,
+    is_before: &(dyn Fn(Sample) -> bool + Sync),
+    observe: &mut (dyn FnMut(Sample) + Send),
+) -> Result<SeekResult, Fault> {
+    // A message without a position counts as past the searched one, so the result can only be too early.
+    let low = stream.last_where(range.clone(), &|message| sample(message).is_some_and(is_before)).await?;
+    let mut found = at_end(stream);
+    let mut take = |event @ Sample { sequence, position, commit_time }| {
+        observe(event);
+        if !is_before(event) {
+            found.first_commit = found.first_commit.into_iter().chain([position.commit_lsn]).min();
+            if found.position.is_none() {
+                found = SeekResult { sequence, position: Some(position), commit_time: Some(commit_time), ..found };
+            }
+        }
+        sequence < found.sequence + DISORDER as u64
+    };
+    read(stream, low.saturating_sub(DISORDER as u64).max(range.start)..range.end, &mut take).await?;
+    Ok(found)
+}
+
+/// Reads the events of a range while `needs_more`. Returns the one at which it has stopped.
+async fn read(
+    stream: &Stream,
+    range: Range<u64>,
+    needs_more: &mut (dyn FnMut(Sample) -> bool + Send),
+) -> Result<Option<Sample>, Fault> {
+    let mut records = stream.records(range, Detail::Ids);
+    while let Some(message) = records.next_message().await? {
+        if let Some(event) = sample(&message).filter(|event| !needs_more(*event)) {
+            records.close().await;
+            return Ok(Some(event));
+        }
+    }
+    Ok(None)
+}
+
+/// Describes a message if it is in the order of the commits. Copies and former dead letters are not.
+fn sample(message: &Message) -> Option<Sample> {
+    let StoredHeaders { sequence, position, commit_time, .. } = described(message);
+    Some(Sample {
+        sequence,
+        position: position?,
+        commit_time: commit_time.unwrap_or(Timestamp(message.position.stored_at)),
+    })
+}
+
+fn described(message: &Message) -> StoredHeaders {
+    StoredHeaders::new(message.position.sequence, |name| message.headers.get(name))
+}
+
+/// Returns the result for a position after the last event.
+fn at_end(stream: &Stream) -> SeekResult {
+    let Bounds { first, last, removed: deleted, .. } = stream.bounds;
+    // A stream that never had a message says 0.
+    let first_sequence = if last == 0 { 0 } else { first };
+    SeekResult { sequence: last + 1, first_sequence, last_sequence: last, deleted, ..SeekResult::default() }
+}

@@ -1,0 +1,106 @@
+//! A stream as a command sees it: where it begins and ends at one moment.
+
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use waljet_event::Timestamp;
+use waljet_event::headers::parse_commit_time;
+
+use super::store::Observed;
+use super::{Broker, Info};
+use crate::{Absences, Archive, Refused, Requests, places};
+
+/// A stream at one moment.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Bounds {
+    /// When the first stream with these sequences was created. `None` for an archive that has not begun.
+    pub created: Option<Timestamp>,
+    /// The first sequence that is kept, or will be.
+    pub first: u64,
+    /// The first one that any NATS client can read.
+    pub first_in_store: u64,
+    /// The last sequence that it ever had.
+    pub last: u64,
+    /// When that message was stored, if NATS has said so.
+    pub last_at: Option<Timestamp>,
+    /// How many messages between the first and the last one were removed.
+    pub removed: u64,
+    /// The subjects that it stores.
+    pub subjects: Vec<String>,
+    /// Whether NATS is read. Only then can it have messages whose rows are gone.
+    pub has_store: bool,
+    pub(crate) average_size: u64,
+}
+
+impl Bounds {
+    /// Returns the sequences that are kept.
+    #[must_use]
+    pub fn sequences(&self) -> Range<u64> {
+        self.first..self.first.max(self.last + 1)
+    }
+}
+
+impl Broker {
+    pub(crate) async fn observe(
+        requests: &Requests,
+        name: &str,
+        space: &str,
+        after: u64,
+    ) -> Result<(Self, Bounds), Refused> {
+        let (store, info) = Observed::open(requests.clone(), name).await?;
+        // All subjects also means those that were stored before the stream got its transform.
+        let filters = places(space, info.config.subject_transform.as_ref().filter(|_| space != ">"));
+        let mut broker = Self::new(Arc::new(store), name.to_owned(), filters);
+        broker.archive = requests.archive.clone().filter(|shared| shared.archive.stream() == name);
+        broker.awaits_refill = false;
+        let bounds = broker.bounds(info, after).await?;
+        Ok((broker, bounds))
+    }
+
+    pub(crate) async fn observe_archive(
+        archive: &Arc<dyn Archive>,
+        subjects: &str,
+        space: &str,
+    ) -> Result<(Self, Bounds), Refused> {
+        let mut broker = Self { awaits_refill: false, ..Self::archived(Arc::clone(archive), vec![space.to_owned()]) };
+        let bounds = match broker.measure(0).await {
+            // No relay has begun the journal yet.
+            Err(Refused::NotFound) => {
+                broker.archive = None;
+                Bounds { first: 1, first_in_store: 1, ..Bounds::default() }
+            }
+            bounds => bounds?,
+        };
+        Ok((broker, Bounds { subjects: vec![subjects.to_owned()], ..bounds }))
+    }
+
+    /// Reads the bounds. The archive is asked only if the message after a sequence has left the store.
+    pub(crate) async fn measure(&mut self, after: u64) -> Result<Bounds, Refused> {
+        self.bounds(self.info().await?, after).await
+    }
+
+    async fn bounds(&mut self, info: Info, after: u64) -> Result<Bounds, Refused> {
+        let (mut first, mut removed) = (info.first(), info.state.num_deleted);
+        if after < first - 1
+            && let Some(extent) = self.extent(&info).await?
+        {
+            let Absences { floor, deleted, copies, .. } = extent.absences;
+            let count = |range: &RangeInclusive<u64>| range.end() + 1 - range.start();
+            removed = deleted.iter().map(count).sum::<u64>().saturating_sub(copies.values().flatten().map(count).sum());
+            first = floor.clamp(1, first);
+        }
+        self.known_evicted = first..info.first();
+        Ok(Bounds {
+            created: parse_commit_time(&info.history()),
+            first,
+            first_in_store: info.first(),
+            last: info.state.last_seq,
+            last_at: parse_commit_time(&info.state.last_ts),
+            removed,
+            has_store: self.store.is_nats(),
+            average_size: info.state.average_size(),
+            subjects: info.config.subjects.unwrap_or_default(),
+        })
+    }
+}

@@ -1,0 +1,147 @@
+//! Reads a range of a stream, or all that follows, for a command. It fails where a consumer would wait.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::sleep;
+use waljet_fault::Fault;
+
+use super::Stream;
+use crate::records::{Absence, Absent, BATCH_BYTES, Plan, Reader, Record, Step};
+use crate::selection::Detail;
+use crate::{Message, Part, Refused};
+
+/// The most messages of one request to a consumer. Few whole ones keep the server's core free for publishers.
+const BATCH_OF_HEADERS: u64 = 1024;
+const BATCH_OF_WHOLE: u64 = 256;
+/// The most requests to the leader at the same time.
+const AT_ONCE: u64 = 64;
+/// The polling interval if there is no consumer, and the pause before a lost consumer is recreated.
+const AGAIN: Duration = Duration::from_millis(200);
+/// How long a new leader may take to apply its log.
+const LATE: Duration = Duration::from_secs(2);
+
+/// Messages and absent ranges, in the order of the stream. Reading them changes nothing.
+#[derive(Debug)]
+pub struct Records {
+    stream: Stream,
+    reader: Reader,
+    /// Where the last round ended.
+    round_end: u64,
+    /// Whether the stream may have been replaced since it was last looked at.
+    is_in_doubt: bool,
+}
+
+impl Stream {
+    /// Begins to read a range.
+    #[must_use]
+    pub fn records(&self, range: Range<u64>, detail: Detail) -> Box<Records> {
+        let batch = if detail == Detail::Whole { BATCH_OF_WHOLE } else { BATCH_OF_HEADERS };
+        let at_once = (BATCH_BYTES / self.bounds.average_size.max(1)).clamp(1, AT_ONCE);
+        self.begin(range.start, Plan { last: Some(range.end.saturating_sub(1)), detail, batch, at_once })
+    }
+
+    /// Begins to read whole messages without end. It goes back if the stream is recreated, or loses its last messages.
+    #[must_use]
+    pub fn follow(&self, from: u64) -> Box<Records> {
+        self.begin(from, Plan { last: None, detail: Detail::Whole, batch: BATCH_OF_WHOLE, at_once: 1 })
+    }
+
+    /// Gives the headers of a range to `take`, and returns what could not be read. It may be cancelled.
+    pub fn read<'a>(
+        &'a self,
+        range: Range<u64>,
+        take: &'a mut (dyn FnMut(Message) + Send),
+    ) -> BoxFuture<'a, Result<Vec<Absent>, Fault>> {
+        Box::pin(async move {
+            let (mut records, mut absences) = (self.records(range, Detail::Headers), Vec::new());
+            while let Some(record) = records.next().await? {
+                match record {
+                    Record::Message(message) => take(message.without_payload()),
+                    Record::Absent(absent) => absences.push(absent),
+                }
+            }
+            Ok(absences)
+        })
+    }
+
+    fn begin(&self, from: u64, plan: Plan) -> Box<Records> {
+        let reader = Reader::new(self.broker.clone(), from.saturating_sub(1), plan);
+        Box::new(Records { stream: self.clone(), round_end: reader.after, reader, is_in_doubt: false })
+    }
+}
+
+impl Records {
+    /// Returns the next record, or `None` at the end of the range.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request. It may be called again, and continues after the last record.
+    ///
+    /// # Cancel safety
+    ///
+    /// After a cancelled call, it can only be closed.
+    pub async fn next(&mut self) -> Result<Option<Record>, Fault> {
+        let read = self.read_on().await;
+        self.is_in_doubt |= read.is_err();
+        read.map_err(|refused| self.stream.fault(refused))
+    }
+
+    /// Like [`next`](Self::next), and passes over what is absent.
+    pub async fn next_message(&mut self) -> Result<Option<Message>, Fault> {
+        while let Some(record) = self.next().await? {
+            if let Record::Message(message) = record {
+                return Ok(Some(message));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Stops before the end. Otherwise the server would remove the consumer only after a while.
+    pub async fn close(mut self: Box<Self>) {
+        self.reader.close().await;
+    }
+
+    async fn read_on(&mut self) -> Result<Option<Record>, Refused> {
+        let is_endless = self.reader.plan.last.is_none();
+        while self.reader.after < self.reader.last() {
+            if is_endless && self.is_in_doubt {
+                Box::pin(self.follow_reset()).await?;
+            }
+            let (from, first) = (self.reader.after + 1, self.stream.bounds.first);
+            // With an archive, the reader itself finds out where the kept events begin.
+            if from < first && !self.reader.broker.has_archive() {
+                self.reader.after = self.reader.last().min(first - 1);
+                return Ok(Some(Record::Absent(Absent { from, to: self.reader.after, reason: Absence::Expired })));
+            }
+            match self.reader.step().await? {
+                Step::Record(record) => return Ok(Some(record)),
+                Step::Nothing | Step::CaughtUp => continue,
+                Step::Interrupted => self.reader.close().await,
+                Step::RoundEnded if is_endless && self.round_end == self.reader.after => sleep(AGAIN).await,
+                Step::RoundEnded => self.round_end = self.reader.after,
+            }
+            self.is_in_doubt = true;
+        }
+        self.reader.close().await;
+        Ok(None)
+    }
+
+    /// Goes back if new messages get sequences that were already read.
+    async fn follow_reset(&mut self) -> Result<(), Refused> {
+        let Reader { broker, after, .. } = &mut self.reader;
+        let mut now = broker.measure(u64::MAX).await?;
+        if now.last < *after {
+            sleep(LATE).await;
+            now = broker.measure(u64::MAX).await?;
+        }
+        // If a message is older than the stream, the server has only changed the time of its creation.
+        let is_older = |first: Message| now.created.is_some_and(|created| first.position.stored_at < created.0);
+        let is_same = now.created == self.stream.bounds.created
+            || broker.first_of_all(1, Part::Headers).await?.is_some_and(is_older);
+        *after = if is_same { now.last.min(*after) } else { 0 };
+        (self.stream.bounds, self.is_in_doubt) = (now, false);
+        Ok(())
+    }
+}

@@ -1,0 +1,268 @@
+//! The one loop that reads a stream in order, for consumers, targets and commands.
+//!
+//! It reads in rounds: first what the store has evicted, then as far as one consumer gets, and then some messages from
+//! the leader. A store passes over evicted messages without a word. So with an archive it reads all subjects, and a jump
+//! in the sequences shows when it has fallen behind again.
+
+use std::collections::VecDeque;
+
+use futures_util::future::try_join_all;
+use waljet_event::filter::covers;
+
+use crate::broker::Evicted;
+use crate::selection::Detail;
+use crate::{Broker, Cursor, Message, Part, Refused};
+
+/// The most bytes that are asked for at once.
+pub(crate) const BATCH_BYTES: u64 = 2 << 20;
+/// The most messages that are requested singly before a consumer is tried again.
+const SINGLY: u64 = 500;
+/// The same after a request for a consumer has had no answer, which takes seconds.
+const SINGLY_AFTER_SILENCE: u64 = 50_000;
+
+/// What a stream has at its next sequences.
+#[derive(Clone, Debug)]
+pub enum Record {
+    /// A message with one of the wanted subjects.
+    Message(Message),
+    /// Events that cannot be read.
+    Absent(Absent),
+}
+
+/// Sequences whose events cannot be read. Their subjects are unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct Absent {
+    /// The first one.
+    pub from: u64,
+    /// The last one.
+    pub to: u64,
+    /// Why.
+    pub reason: Absence,
+}
+
+/// Why events cannot be read. A message that was deleted from the middle of a stream is passed over instead: to a reader
+/// with a filter, NATS shows no difference to one with another subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Absence {
+    /// They are before the first kept event.
+    Expired,
+    /// The store has evicted them, and the outbox no longer has their rows.
+    RowsGone,
+}
+
+/// What a step has brought.
+pub(crate) enum Step {
+    Record(Record),
+    /// Nothing for the reader, though it may have moved on.
+    Nothing,
+    /// A new consumer has nothing to send, and the leader agrees.
+    CaughtUp,
+    /// The consumer is of no more use, and has to be closed. Its server may have been restored meanwhile.
+    Interrupted,
+    /// The next step begins another round.
+    RoundEnded,
+}
+
+#[derive(Debug)]
+enum Source {
+    Undecided,
+    Archive(Evicted),
+    Consumer,
+    /// For this number of messages.
+    Leader(u64),
+}
+
+/// How a [`Reader`] reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Plan {
+    /// The last sequence; `None` to wait for new messages.
+    pub(crate) last: Option<u64>,
+    pub(crate) detail: Detail,
+    /// The most messages that are on their way from a consumer.
+    pub(crate) batch: u64,
+    /// The most requests to the leader at the same time.
+    pub(crate) at_once: u64,
+}
+
+/// Decides where the next message comes from. Its owner decides what a fault or a replaced stream means.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    pub(crate) broker: Broker,
+    /// All sequences up to this one were returned, or have nothing for the reader.
+    pub(crate) after: u64,
+    pub(crate) plan: Plan,
+    /// The filters of the reader, if the broker reads all subjects.
+    filters: Option<Vec<String>>,
+    source: Source,
+    /// What has come from the archive or the leader, and was not yet returned.
+    ready: VecDeque<Record>,
+    cursor: Option<Cursor>,
+    /// Whether the leader has a message that the consumer has not sent.
+    is_behind: bool,
+    /// How many messages are requested singly after the consumer has failed. It grows while consumers bring nothing.
+    singly: u64,
+}
+
+impl Reader {
+    pub(crate) fn new(mut broker: Broker, after: u64, plan: Plan) -> Self {
+        let filters = broker.has_archive().then(|| std::mem::replace(&mut broker.subjects, vec![">".to_owned()]));
+        // A range with at most one message needs no consumer.
+        let source = if plan.last.is_some() { Source::Leader(1) } else { Source::Undecided };
+        Self { broker, after, plan, filters, source, ready: VecDeque::new(), cursor: None, is_behind: false, singly: 1 }
+    }
+
+    /// Reads on. After a fault, it can be called again.
+    ///
+    /// # Cancel safety
+    ///
+    /// After a cancelled call, it can only be closed.
+    pub(crate) async fn step(&mut self) -> Result<Step, Refused> {
+        if let Some(record) = self.ready.pop_front() {
+            return Ok(self.pass(record));
+        }
+        match std::mem::replace(&mut self.source, Source::Undecided) {
+            Source::Undecided => Box::pin(self.begin_round()).await,
+            Source::Archive(evicted) => Box::pin(self.read_archive(evicted)).await,
+            Source::Leader(left) => Box::pin(self.ask_leader(left)).await,
+            Source::Consumer => {
+                let step = self.consume().await.unwrap_or_else(|refused| {
+                    tracing::debug!(error = refused.fault("read with a consumer").summary(), "asking the leader");
+                    Step::Interrupted
+                });
+                self.source = if let Step::Interrupted = step { Source::Leader(self.singly) } else { Source::Consumer };
+                Ok(step)
+            }
+        }
+    }
+
+    pub(crate) fn cursor(&self) -> Option<&Cursor> {
+        self.cursor.as_ref()
+    }
+
+    /// Removes the consumer, if there is one.
+    pub(crate) async fn close(&mut self) {
+        if let Some(cursor) = self.cursor.take() {
+            Box::pin(cursor.close()).await;
+        }
+    }
+
+    pub(crate) fn last(&self) -> u64 {
+        self.plan.last.unwrap_or(u64::MAX)
+    }
+
+    async fn begin_round(&mut self) -> Result<Step, Refused> {
+        let from = self.after + 1;
+        if let Some(evicted) = self.broker.evicted_after(self.after).await? {
+            let to = evicted.reached().min(self.last());
+            self.ready.extend((from <= to).then_some(Record::Absent(Absent { from, to, reason: Absence::Expired })));
+            self.source = Source::Archive(evicted);
+            return Ok(Step::Nothing);
+        }
+        match self.broker.cursor(from, self.plan.detail.part(), self.plan.batch.min(self.last() - self.after)).await {
+            Ok(mut cursor) => {
+                if self.plan.detail == Detail::Whole {
+                    cursor.limit_bytes(BATCH_BYTES);
+                }
+                let is_empty = cursor.pending() == 0;
+                (self.cursor, self.source, self.is_behind) = (Some(cursor), Source::Consumer, false);
+                if is_empty && matches!(self.broker.first(from, Part::Headers).await, Ok(None)) {
+                    return Ok(Step::CaughtUp);
+                }
+            }
+            Err(Refused::Answered(..)) => self.source = Source::Leader(SINGLY),
+            // A user who only looks for events need not have the permission for consumers.
+            Err(_) if self.plan.last.is_some() => self.source = Source::Leader(SINGLY_AFTER_SILENCE),
+            Err(refused) => return Err(refused),
+        }
+        Ok(Step::Nothing)
+    }
+
+    async fn read_archive(&mut self, mut evicted: Evicted) -> Result<Step, Refused> {
+        if self.after < evicted.reached() {
+            (self.after, self.source) = (evicted.reached(), Source::Archive(evicted));
+            return Ok(Step::Nothing);
+        }
+        let (detail, up_to) = match self.broker.only_ids_to {
+            last if self.after < last => (Detail::Ids, last),
+            _ => (self.plan.detail, self.last()),
+        };
+        if let Some(excerpt) = evicted.next(detail, up_to).await? {
+            let absent = |(from, to)| Record::Absent(Absent { from, to, reason: Absence::RowsGone });
+            self.ready.extend(excerpt.messages.into_iter().map(Record::Message));
+            self.ready.extend(excerpt.lost.into_iter().map(absent));
+            self.ready.make_contiguous().sort_by_key(Record::last);
+            self.source = Source::Archive(evicted);
+        }
+        Ok(Step::Nothing)
+    }
+
+    async fn consume(&mut self) -> Result<Step, Refused> {
+        // The consumer's replica may be behind, so only the leader says that a range has no more messages.
+        let is_of_use = |cursor: &&mut Cursor| self.plan.last.is_none() || cursor.pending() > 0;
+        let Some(cursor) = self.cursor.as_mut().filter(is_of_use) else { return Ok(Step::Interrupted) };
+        let message = cursor.next().await?;
+        let is_next = message.as_ref().is_some_and(|message| message.position.sequence == self.after + 1);
+        if !is_next && self.is_next_evicted().await? {
+            return Ok(Step::Interrupted);
+        }
+        if let Some(message) = message {
+            (self.singly, self.is_behind) = (1, false);
+            return Ok(self.pass(Record::Message(message)));
+        }
+        if self.is_behind || self.plan.last.is_some() {
+            return Err(Refused::failed("it does not send the messages that the leader has"));
+        }
+        self.is_behind = self.broker.first(self.after + 1, Part::Headers).await?.is_some();
+        Ok(Step::Nothing)
+    }
+
+    async fn ask_leader(&mut self, left: u64) -> Result<Step, Refused> {
+        let count = left.min(self.plan.at_once).min(self.last() - self.after);
+        let answers = try_join_all((1..=count).map(|n| self.broker.first(self.after + n, self.plan.detail.part())));
+        let mut found: Vec<Message> = answers.await?.into_iter().map_while(|answer| answer).collect();
+        // The requests for empty sequences have all found the next message.
+        found.dedup_by(|next, before| next.position.sequence <= before.position.sequence);
+        let are_next = found.last().is_some_and(|last| last.position.sequence == self.after + found.len() as u64);
+        if count > 0 && (are_next || !self.is_next_evicted().await?) {
+            if !found.is_empty() {
+                self.ready.extend(found.into_iter().map(Record::Message));
+                self.source = Source::Leader(left - count);
+                return Ok(Step::Nothing);
+            }
+            self.after = self.plan.last.unwrap_or(self.after);
+        }
+        self.singly = (self.singly * 2).min(SINGLY);
+        Ok(Step::RoundEnded)
+    }
+
+    async fn is_next_evicted(&self) -> Result<bool, Refused> {
+        Ok(self.broker.evicted_after(self.after).await?.is_some())
+    }
+
+    fn pass(&mut self, record: Record) -> Step {
+        self.after = record.last().min(self.last());
+        match record {
+            Record::Message(message) if message.position.sequence > self.after || !self.wants(&message) => {
+                Step::Nothing
+            }
+            record => Step::Record(record),
+        }
+    }
+
+    /// For a reader, a filler is a hole like that of any deleted message. The subject is empty if only the id was read.
+    fn wants(&self, message: &Message) -> bool {
+        let has_filter = |filters: &Vec<String>| filters.iter().any(|filter| covers(filter, &message.subject));
+        !message.is_filler() && (message.subject.is_empty() || self.filters.as_ref().is_none_or(has_filter))
+    }
+}
+
+impl Record {
+    fn last(&self) -> u64 {
+        match self {
+            Self::Message(message) => message.position.sequence,
+            Self::Absent(absent) => absent.to,
+        }
+    }
+}
