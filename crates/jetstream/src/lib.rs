@@ -31,15 +31,13 @@ pub use publish::lane::JetStreamSink;
 pub use publish::limits::{largest_message, max_payload};
 pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
-pub use read::bulk::{BulkReader, Expiry, StreamMessage};
-pub use read::durable::{DurableConsumer, DurableConsumers, StuckMessage};
+pub use read::durable::{DurableConsumer, StuckMessage, durable_consumers};
+pub use read::expiry::{Expiry, expiry};
 pub use read::find::{find_commit, find_event};
 pub use read::follow::{Arrived, Begin, FollowOptions, Follower};
 pub use read::removed::remains;
 pub use read::search::StreamSearch;
-pub use read::seek::{
-    Consumer, SeekResult, SeekTarget, commits, consumer, ids_since, place_consumer, seek, seek_event,
-};
+pub use read::seek::{Consumer, SeekResult, SeekTarget, commits, consumer, ids_since, place_consumer, seek};
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::times::StreamTimes;
 pub use read::{failed, open_stream};

@@ -1,7 +1,7 @@
 //! Reads the content of a stream: its last events, those past a position, and the sequence of a single event.
 
-pub(crate) mod bulk;
 pub(crate) mod durable;
+pub(crate) mod expiry;
 pub(crate) mod find;
 pub(crate) mod follow;
 pub(crate) mod readback;

@@ -71,7 +71,7 @@ pub(crate) fn checks(config: &Config, stream: &DurableConsumers) -> Vec<Check> {
     let has_whole_types = config.relay.tables().any(|(table, _)| table.columns.has_whole_type());
     let written: Vec<String> = if has_whole_types { vec![own.clone()] } else { config.relay.route.filters().collect() };
     // Other publishers may use the stream, too.
-    let foreign = stream.subjects.iter().filter(|subject| !covers(own, subject));
+    let foreign = stream.times.bounds.subjects.iter().filter(|subject| !covers(own, subject));
     let mut checks = Vec::new();
     for consumer in &stream.consumers {
         let warning =

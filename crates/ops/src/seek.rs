@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 use waljet_event::Timestamp;
-use waljet_jetstream::SeekTarget;
+use waljet_jetstream::{SeekTarget, find_commit, find_event};
 use waljet_relay::RelayOptions;
-use waljet_relay::seek::Seeker;
+use waljet_relay::journal::kept_events;
 
 use crate::{Effect, Operation, Outcome};
 
@@ -46,6 +46,9 @@ pub struct Place {
     /// The first sequence that a NATS client gets, if the built-in store has evicted the event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evicted_before: Option<u64>,
+    /// The first kept sequence, if events that are gone may have been at or after the LSN or the time, too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expired_before: Option<u64>,
     /// The consumer that was named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumer: Option<Placement>,
@@ -67,10 +70,10 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
     Box::pin(async move {
         let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), relay.stream.subject_space.as_str());
         let client = waljet_jetstream::connect(nats).await?;
-        let seeker = Seeker::open(relay, &client).await?;
-        let found = match request.target {
-            Landmark::Commit(target) => seeker.commit(target).await?,
-            Landmark::Event(id) => seeker.event(&id).await?,
+        let events = kept_events(relay, &client, 0).await?;
+        let found = match &request.target {
+            Landmark::Commit(target) => find_commit(&events, *target).await?,
+            Landmark::Event(id) => find_event(&events, id).await?,
         };
         let mut place = Place {
             stream: stream.to_owned(),
@@ -78,7 +81,8 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             position: found.position.map(|position| position.to_string()),
             commit_time: found.commit_time,
             messages: (found.last_sequence + 1).saturating_sub(found.sequence),
-            evicted_before: seeker.evicted_before().filter(|first| found.sequence < *first),
+            evicted_before: Some(events.bounds.first_in_store).filter(|first| found.sequence < *first),
+            expired_before: found.may_lack_earlier.then_some(found.first_sequence),
             consumer: None,
         };
         let Some(name) = request.consumer else { return Ok(Outcome::of(place)) };

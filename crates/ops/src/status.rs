@@ -251,8 +251,8 @@ async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
 /// Describes the stream with which the next built-in NATS server begins.
 async fn kept_state(config: &Config) -> Result<StreamState, Fault> {
     let name = config.relay.stream.stream.clone();
-    let stream = Streams::new(config).search(&name, ">").await?;
-    let last_sequence = stream.sequences().end - 1;
+    let stream = Streams::new(config).open(&name, ">").await?;
+    let last_sequence = stream.bounds.last;
     let last = stream.next_id(last_sequence).await?;
     let last_position = last.and_then(|last| last.headers.get(POSITION).map(str::to_owned));
     Ok(StreamState { name, last_sequence, last_position, server: "built-in".to_owned(), server_version: String::new() })

@@ -36,9 +36,8 @@ pub(crate) struct Streams {
 #[derive(Clone, Debug)]
 pub(crate) struct DurableConsumers {
     pub(crate) last_sequence: u64,
-    pub(crate) subjects: Vec<String>,
     pub(crate) consumers: Vec<DurableConsumer>,
-    pub(crate) times: Arc<StreamTimes>,
+    pub(crate) times: Arc<Stream>,
 }
 
 impl Streams {
@@ -106,14 +105,13 @@ impl Streams {
     }
 
     pub(crate) async fn durable_consumers(&self, name: &str) -> Result<DurableConsumers, Fault> {
-        let (times, subjects, consumers) = match self.client().await? {
-            Some(client) => {
-                let found = waljet_jetstream::DurableConsumers::read(client, &self.nats, name, now()).await?;
-                (self.times_of_store(name, found.times), found.subjects, found.consumers)
-            }
-            None => (self.times(name).await?, vec![self.space.clone()], Vec::new()),
+        let consumers = match self.client().await? {
+            Some(client) => waljet_jetstream::durable_consumers(client, &self.nats, name, now()).await?,
+            None => Vec::new(),
         };
-        Ok(DurableConsumers { last_sequence: times.last, subjects, consumers, times: Arc::new(times) })
+        // After the consumers, so that none seems to be ahead of it.
+        let times = Arc::new(self.open_after(name, u64::MAX).await?);
+        Ok(DurableConsumers { last_sequence: times.bounds.last, consumers, times })
     }
 
     fn requests(&self, client: &Client) -> Requests {

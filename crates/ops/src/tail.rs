@@ -9,21 +9,32 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use tokio::time::sleep;
-use waljet_event::{headers, pasted};
+use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::Remedy::StartRelay;
-use waljet_fault::{Action, hint};
-use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower};
+use waljet_fault::{Action, Fault, hint};
+use waljet_jetstream::{SeekTarget, find_commit};
 use waljet_job::{Failure, Job, Reporter, Shutdown};
 use waljet_relay::RelayOptions;
+use waljet_relay::journal::kept_events;
+use waljet_stream::Message;
+use waljet_stream::reader::{Absence, Absent, Record, Stream};
 
 pub use self::fields::Fields;
 pub(crate) use self::fields::Templates;
-use self::fields::header;
 use crate::Redaction;
 use crate::type_filter::{check_type, names_type};
 
 /// The pause before a lost connection is retried.
 const AGAIN: Duration = Duration::from_secs(1);
+
+/// Where to begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Begin {
+    /// With the last messages that the stream already has: this many.
+    Last(u64),
+    /// With the first event that was committed at this time or later.
+    Since(Timestamp),
+}
 
 /// Which events are wanted.
 #[derive(Debug)]
@@ -61,6 +72,9 @@ pub struct Event {
     /// `None` if it is not UTF-8.
     pub payload: Option<String>,
     payload_base64: Option<String>,
+    /// What could not be read since the event before this one. Wanted events may be among it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<Absent>,
     /// The size of the payload.
     #[serde(skip)]
     pub bytes: u64,
@@ -80,24 +94,25 @@ pub fn tail<'a>(
         }
         let (templates, stream) = (Templates::new(relay), relay.stream.stream.as_str());
         let client = waljet_jetstream::connect(&relay.nats).await?;
-        let (space, filter) = (&relay.stream.subject_space, request.subject.as_deref());
-        let mut follower =
-            Follower::open(&client, &relay.nats, FollowOptions { stream, space, filter, begin: request.begin }).await?;
-        if follower.was_empty {
+        let mut events = kept_events(relay, &client, u64::MAX).await?;
+        let from = request.begin.find(&mut events).await?;
+        if events.bounds.sequences().is_empty() {
             reporter.advise(&hint!(
                 "stream {stream:?} is empty: waiting for the first event; it arrives when {} is running and a \
                  transaction with an event is committed",
                 StartRelay
             ));
         }
+        let mut records = request.subject.as_deref().into_iter().fold(events, Stream::with_subjects).follow(from);
+        let mut left_out = Vec::new();
         let (mut passed, mut is_lost, mut has_warned) = (0, false, false);
         while request.count.is_none_or(|count| passed < count) {
             let next = tokio::select! {
                 biased;
                 () = shutdown.draining() => break,
-                next = follower.next() => next,
+                next = records.next() => next,
             };
-            let message = match next {
+            let record = match next {
                 Err(fault) if fault.action == Action::Retry => {
                     if !std::mem::replace(&mut is_lost, true) {
                         reporter.remark(&format!("waiting: {}", fault.summary()));
@@ -110,9 +125,18 @@ pub fn tail<'a>(
                 next => next?,
             };
             is_lost = false;
+            let message = match record {
+                Some(Record::Message(message)) if message.headers.get(headers::MARKER_REASON).is_none() => message,
+                Some(Record::Absent(absent)) => {
+                    leave_out(&mut left_out, absent, reporter);
+                    continue;
+                }
+                _ => continue,
+            };
             let fields = templates.read(&message);
             if request.matches(&fields) {
-                each(&Event::new(&message, fields, request.redaction.as_ref()))?;
+                let left_out = std::mem::take(&mut left_out);
+                each(&Event { left_out, ..Event::new(&message, fields, request.redaction.as_ref()) })?;
                 passed += 1;
             } else if request.lacks_field(&fields) && !std::mem::replace(&mut has_warned, true) {
                 reporter.remark(
@@ -121,9 +145,42 @@ pub fn tail<'a>(
                 );
             }
         }
-        follower.close().await;
+        records.close().await;
         Ok(())
     })
+}
+
+/// Notes a range for the next event. A person hears of it at once, since no such event may come.
+fn leave_out(left_out: &mut Vec<Absent>, absent @ Absent { from, to, reason }: Absent, reporter: &dyn Reporter) {
+    if let Some(earlier) = left_out.iter_mut().find(|earlier| earlier.reason == reason) {
+        earlier.to = to;
+        return;
+    }
+    left_out.push(absent);
+    reporter.remark(&match reason {
+        Absence::RowsGone => {
+            format!("events from sequence {from} on are left out: their rows are gone from the outbox")
+        }
+        _ => format!("earlier events may be left out: those up to sequence {to} are no longer kept"),
+    });
+}
+
+impl Begin {
+    /// Returns the first sequence to read. It is before the kept events if some that are gone may be wanted, too.
+    async fn find(self, events: &mut Stream) -> Result<u64, Fault> {
+        match self {
+            Self::Last(count) => {
+                let after = events.bounds.last.saturating_sub(count);
+                events.measure(after).await?;
+                Ok(events.bounds.first.max(after + 1))
+            }
+            Self::Since(time) => {
+                events.measure(0).await?;
+                let found = find_commit(events, SeekTarget::Time(time)).await?;
+                Ok(if found.may_lack_earlier { 1 } else { found.sequence })
+            }
+        }
+    }
 }
 
 impl TailRequest {
@@ -153,18 +210,18 @@ impl TailRequest {
 
 impl Event {
     /// Describes a message. Without a redaction, its headers and its payload stay as they were sent.
-    pub fn new(message: &Arrived, fields: Fields, redaction: Option<&Redaction>) -> Self {
+    pub fn new(message: &Message, fields: Fields, redaction: Option<&Redaction>) -> Self {
         let mut all = BTreeMap::<String, String>::new();
-        for (name, sent) in &message.headers {
-            let value = redaction.map_or_else(|| sent.clone(), |of| of.header(name, &headers::decoded(sent)));
-            all.entry(name.clone()).and_modify(|before| *before += &format!(", {value}")).or_insert(value);
+        for (name, sent) in message.headers.iter() {
+            let value = redaction.map_or_else(|| sent.to_owned(), |of| of.header(name, &headers::decoded(sent)));
+            all.entry(name.to_owned()).and_modify(|before| *before += &format!(", {value}")).or_insert(value);
         }
-        let own = |name| header(message, name).map(str::to_owned);
+        let own = |name| message.headers.get(name).map(str::to_owned);
         let payload = std::str::from_utf8(&message.payload).ok();
         let payload =
             payload.map(|text| redaction.map_or_else(|| text.into(), |of| of.payload_text(text)).into_owned());
         Self {
-            sequence: message.sequence,
+            sequence: message.position.sequence,
             subject: message.subject.clone(),
             fields: redaction.into_iter().fold(fields, Fields::without_hidden),
             commit_time: own(headers::COMMIT_TIME),
@@ -173,6 +230,7 @@ impl Event {
             headers: all,
             payload_base64: payload.is_none().then(|| STANDARD.encode(&message.payload)),
             payload,
+            left_out: Vec::new(),
             bytes: message.payload.len() as u64,
         }
     }

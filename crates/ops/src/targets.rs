@@ -303,14 +303,15 @@ impl<'a> Targets<'a> {
     pub fn resend(&'a self, name: &'a str, since: Timestamp) -> Operation<'a, Resend> {
         Box::pin(async move {
             let ((row, _), relay) = (self.find(name).await?, &self.config.relay);
-            let stream = Streams::new(self.config).times(&relay.stream.stream).await?;
+            let stream = Streams::new(self.config).open(&relay.stream.stream, ">").await?;
             let after = stream.last_before(since).await?;
             self.store.resend(&row, after).await?;
             let younger = (Time(since.0) < row.created_at)
                 .then(|| format!("the target was created at {}, and gets no older events", row.created_at));
-            let expired = (after > 0 && after < stream.first)
-                .then(|| format!("the stream has no messages before sequence {}", stream.first));
-            let report = Resend { name: row.name, after_sequence: after, messages: stream.last.saturating_sub(after) };
+            let expired = (after > 0 && after < stream.bounds.first)
+                .then(|| format!("the stream has no messages before sequence {}", stream.bounds.first));
+            let report =
+                Resend { name: row.name, after_sequence: after, messages: stream.bounds.last.saturating_sub(after) };
             Ok(Outcome::of(report).remarks(younger).remarks(expired).remarks(self.without_deliverer().await?))
         })
     }
@@ -344,14 +345,14 @@ impl<'a> Targets<'a> {
     async fn unread(&self, target: &TargetRow) -> Result<u64, Fault> {
         let (stream, replays) = (&self.config.relay.stream, &self.config.deliver.options.replays);
         let head = self.store.overview().await?.head.unwrap_or_default();
-        let search = Streams::new(self.config).search(&stream.stream, &stream.subject_space).await?;
+        let search = Streams::new(self.config).open(&stream.stream, &stream.subject_space).await?;
         let mut count = 0;
         let mut take = |message: Message| {
             let (stored_at, event) = (Time(message.position.stored_at), Event::new(message, &stream.stream));
             let is_delivered = event.replay().is_none_or(|run| replays.iter().any(|accepted| *accepted == *run));
             count += u64::from(is_delivered && target.mismatch(&event, stored_at).is_none());
         };
-        search.read(search.sequences().start.max(head + 1)..search.sequences().end, &mut take).await?;
+        search.read(search.bounds.first.max(head + 1)..search.bounds.last + 1, &mut take).await?;
         Ok(count)
     }
 

@@ -24,6 +24,7 @@ use waljet_config::Config;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, Silent};
+use waljet_stream::reader::Detail;
 
 pub use self::content::Content;
 pub use self::effects::{Effects, PassedOver, Step, StepState};
@@ -112,7 +113,7 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
         let (id, known) = match event {
             EventName::Id(id) => (id, None),
             EventName::Sequence(sequence) => {
-                let message = open_stream(config).await?.head(sequence).await?;
+                let message = open_stream(config).await?.message(sequence, Detail::Headers).await?;
                 let known = message.map(|message| FoundMessage::new(message, stream));
                 let id = known.as_ref().map(|known| known.event.original_id().to_owned());
                 (id.unwrap_or_else(|| format!("{stream}:{sequence}")), known)

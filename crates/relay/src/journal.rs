@@ -23,7 +23,7 @@ pub(crate) use self::cache::capacity;
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
 pub(crate) use self::originals::Outbox;
-use self::rows::Tables;
+pub(crate) use self::rows::Tables;
 pub use self::spare::{Filled, Spare};
 use crate::{Call, RelayOptions, checkpoint};
 

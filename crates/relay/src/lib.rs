@@ -34,7 +34,6 @@ pub mod process_state;
 pub mod readers;
 pub mod replay;
 pub mod retention;
-pub mod seek;
 pub mod service;
 pub mod source;
 pub mod spans;

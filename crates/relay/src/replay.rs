@@ -36,7 +36,6 @@ use crate::checkpoint::Store;
 use crate::drive::{Ended, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;
-use crate::seek::Seeker;
 use crate::source::FiniteSource;
 use crate::{Call, RelayOptions};
 
@@ -377,7 +376,7 @@ fn no_journal(relay: &RelayOptions) -> Fault {
 fn seek(relay: &RelayOptions, target: SeekTarget) -> Call<'_, Result<SeekResult, Fault>> {
     Box::pin(async move {
         let client = waljet_jetstream::connect(&relay.nats).await?;
-        Seeker::open(relay, &client).await?.commit(target).await
+        waljet_jetstream::find_commit(&crate::journal::kept_events(relay, &client, 0).await?, target).await
     })
 }
 

@@ -2,9 +2,9 @@
 
 use waljet_event::{Position, Timestamp, headers};
 use waljet_fault::Fault;
-use waljet_jetstream::StreamMessage;
 use waljet_pipeline::{OutboundMessage, Step};
 use waljet_postgres::ScannedRow;
+use waljet_stream::Message;
 
 use super::digest::{self, HeaderDigest, header_lines};
 use super::entry::{Content, Entry, Kind, WalPosition};
@@ -23,6 +23,8 @@ pub(super) struct Collector {
     /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own
     /// way.
     pub(super) other_relay: bool,
+    /// Whether the messages have the subjects to which they were published.
+    pub(super) has_subjects: bool,
     /// Whether payloads are inside CloudEvents.
     pub(super) structured: bool,
     /// The number of messages that have no event id.
@@ -92,11 +94,11 @@ impl Collector {
     }
 
     /// Adds a message.
-    pub(super) fn message(&mut self, message: &StreamMessage<'_>) -> Result<(), Fault> {
-        let block =
-            std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
+    pub(super) fn message(&mut self, message: &Message) -> Result<(), Fault> {
+        let subject = Some(message.subject.as_bytes()).filter(|_| self.has_subjects);
+        let stored_at = Some(Timestamp(message.position.stored_at)).filter(|time| time.0 != 0);
         let (mut event, mut digest) = (Described::default(), HeaderDigest::default());
-        for (name, value) in header_lines(&block) {
+        for (name, value) in message.headers.iter() {
             digest.add(name, value);
             match name {
                 headers::MSG_ID => event.id = Some(value),
@@ -113,10 +115,10 @@ impl Collector {
                 _ => {}
             }
         }
-        if let (Some(subjects), Some(subject)) = (&mut self.subjects, message.subject) {
+        if let (Some(subjects), Some(subject)) = (&mut self.subjects, subject) {
             // The database's clock may be ahead of the broker's.
-            let time = message.stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
-            subjects.message(digest::of(subject), message.sequence, time.map(|at| at.0))?;
+            let time = stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
+            subjects.message(digest::of(subject), message.position.sequence, time.map(|at| at.0))?;
         }
         let (kind, id) = match (event.copy_of, event.id) {
             (Some(id), _) => (Kind::Copy, id),
@@ -126,7 +128,7 @@ impl Collector {
                 return Ok(());
             }
         };
-        let data = if self.structured { digest.open_envelope(message.payload) } else { message.payload };
+        let data = if self.structured { digest.open_envelope(&message.payload) } else { &message.payload };
         let violation = self.schemas.as_ref().and_then(|schemas| {
             let types = (headers::decoded(event.aggregate_type?), headers::decoded(event.event_type?));
             schemas.violation((&types.0, &types.1), event.version, data)
@@ -140,11 +142,11 @@ impl Collector {
         self.push(&Entry {
             id: headers::decoded(id).into_owned(),
             kind: kind.into(),
-            sequence: i64::try_from(message.sequence).ok(),
-            time: message.stored_at.map(|at| at.0),
+            sequence: i64::try_from(message.position.sequence).ok(),
+            time: stored_at.map(|at| at.0),
             // Without a position, it comes from a replay or another publisher, which choose their own subjects and
             // headers.
-            content: Some(self.content(data, position.map(|_| (message.subject, digest)))),
+            content: Some(self.content(data, position.map(|_| (subject, digest)))),
             position,
             violation,
             ..Entry::default()

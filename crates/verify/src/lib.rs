@@ -16,7 +16,6 @@ mod digest;
 pub mod dump;
 mod entry;
 pub mod error;
-mod evicted;
 mod order;
 mod pace;
 mod pending;

@@ -50,6 +50,8 @@ pub struct Report {
     pub(super) rows: RowCounts,
     pub(super) messages_without_row: u64,
     pub(super) messages_without_id: u64,
+    /// The events of the journal that have neither a message in the built-in store nor a row.
+    pub(super) events_not_compared: u64,
     pub(super) schemas: Option<SchemaCounts>,
     /// What the comparison could not check.
     pub(super) notes: Vec<String>,

@@ -7,20 +7,22 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_event::Timestamp;
+use waljet_event::filter::covers;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint};
+use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_jetstream::{BulkReader, StreamMessage};
+use waljet_jetstream::{Client, Expiry, expiry, open_stream};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::CloudEventMode;
 use waljet_postgres::error::POLL_SEQUENCE;
 use waljet_postgres::{RowTime, ScanOptions, TableScan, end_of_wal, polling_faults, server_time};
 use waljet_relay::RelayOptions;
+use waljet_relay::journal::archive;
+use waljet_stream::reader::{Absence, Absent, Detail, Record, Stream};
 
 use super::collect::Collector;
 use super::compare::{Limits, compare};
 use super::dump::Dump;
-use super::evicted::Evicted;
 use super::pending;
 use super::report::{Report, SchemaCounts, time_text};
 use super::schemas::Schemas;
@@ -31,6 +33,9 @@ use crate::error::VERIFY;
 const CLOCK_MARGIN: Duration = Duration::from_secs(15 * 60);
 /// How far a time without a time zone may be ahead of UTC.
 const ZONE_MARGIN: Duration = Duration::from_secs(14 * 3600);
+
+/// After this many attempts without a new message, reading has failed.
+const ATTEMPTS: u64 = 5;
 
 /// What the rows are compared with.
 pub enum Against {
@@ -89,7 +94,7 @@ async fn read_and_compare(
         overdue: before(began, options.max_lag).0,
         ..Limits::default()
     };
-    let mut run = Run { config, reporter, options, collector, limits, report, has_subjects: true, evicted: None };
+    let mut run = Run { config, reporter, options, collector, limits, report };
     match against {
         Against::Own => Box::pin(run.own_stream()).await?,
         Against::Stream(name) => Box::pin(run.other_stream(&name)).await?,
@@ -110,6 +115,11 @@ async fn read_and_compare(
              name the run",
         );
     }
+    if let count @ 1.. = report.events_not_compared {
+        note(&format!(
+            "{count} events were not compared: the built-in store has evicted them, and their rows are gone"
+        ));
+    }
     if report.rows.total == 0 {
         note("there are no rows in this time span, so missing, changed and reordered events cannot be found");
     } else if config.retention.mode.is_some() {
@@ -125,23 +135,22 @@ struct Run<'a> {
     collector: Collector,
     limits: Limits,
     report: Report,
-    /// Whether the messages have the subjects to which they were published.
-    has_subjects: bool,
-    /// What the stream lacks, if it is a cache.
-    evicted: Option<Evicted>,
+}
+
+/// A stream that is being read.
+struct Reading {
+    client: Client,
+    stream: Stream,
+    /// All messages before this sequence were read, or are not needed.
+    next: u64,
 }
 
 impl Run<'_> {
     async fn own_stream(&mut self) -> Result<(), Fault> {
         let config = self.config;
         let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
-        self.collector.subjects = reader.expiry().await?.per_subject.map(Subjects::new);
-        let start = self.read_tables().await?;
-        if let Some(start) = start {
-            reader.skip_to(start).await?;
-        }
-        if config.has_own_broker {
-            self.evicted = Some(Evicted::since(config, start).await?);
+        if let Some(start) = self.read_tables().await? {
+            reader.next = reader.stream.last_before(start).await? + 1;
         }
         // All rows that were read were committed before this position. The relay can reach it while most of the stream
         // is read.
@@ -161,28 +170,24 @@ impl Run<'_> {
         }
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
         self.read_stream(&mut reader).await?;
-        if let Some(mut evicted) = self.evicted.take() {
-            evicted.found(reader.position());
-            Box::pin(evicted.collect(config, &mut self.collector, self.reporter)).await?;
-        }
-        self.find_expired(&mut reader).await
+        self.find_expired(&reader).await
     }
 
     /// The position of another relay is not known, so only time can separate a missing event from one in flight.
     async fn other_stream(&mut self, name: &str) -> Result<(), Fault> {
         let mut reader = self.open(name, ">").await?;
-        let last = reader.last_sequence().await?;
+        let last = reader.stream.bounds.last;
         // A service that calls the broker itself may do so before its commit.
         sleep(self.options.wait).await;
         if let Some(start) = self.read_tables().await? {
-            reader.skip_to(start).await?;
+            reader.next = reader.stream.last_before(start).await? + 1;
         }
         let tables_read = Instant::now();
         self.expect_rows(i64::try_from(last).unwrap_or(i64::MAX)).await?;
         self.read_stream(&mut reader).await?;
         sleep(self.options.wait.saturating_sub(tables_read.elapsed())).await;
         self.read_stream(&mut reader).await?;
-        self.find_expired(&mut reader).await
+        self.find_expired(&reader).await
     }
 
     async fn file(&mut self, dump: Dump) -> Result<(), Failure> {
@@ -192,20 +197,26 @@ impl Run<'_> {
         Ok(self.expect_rows(i64::MAX).await?)
     }
 
-    async fn open(&mut self, stream: &str, subjects: &str) -> Result<BulkReader, Fault> {
+    async fn open(&mut self, stream: &str, subjects: &str) -> Result<Reading, Fault> {
         self.report.against = format!("stream {stream}");
-        let reader = Box::pin(BulkReader::open(&self.config.nats, stream, subjects)).await.map_err(|fault| {
+        let (nats, client) = (&self.config.nats, Box::pin(waljet_jetstream::connect(&self.config.nats)).await?);
+        let found = open_stream(&client, nats, (stream, subjects), archive(self.config), 0).await.map_err(|fault| {
             if fault.code != STREAM_MISSING || !self.collector.other_relay {
                 return fault;
             }
             halt(VERIFY, format!("stream {stream:?} does not exist")).hint("check the name after --against stream:")
         })?;
-        if reader.removes_consumed() {
+        let Expiry { is_queue, changes_subjects, per_subject, .. } = expiry(&client, nats, stream).await?;
+        if is_queue {
             let what =
                 format!("stream {stream:?} removes consumed messages, so it cannot show which events it received");
             return Err(halt(VERIFY, what).hint("use a stream with the retention policy \"limits\""));
         }
-        Ok(reader)
+        self.collector.has_subjects = !changes_subjects;
+        self.collector.subjects = per_subject.filter(|_| !self.collector.other_relay).map(Subjects::new);
+        // The server is faster without a filter.
+        let is_all = found.bounds.subjects.iter().all(|stored| covers(subjects, stored));
+        Ok(Reading { client, next: found.bounds.first, stream: if is_all { found.with_subjects(">") } else { found } })
     }
 
     /// Reads the rows. Returns a time before which none of their messages was stored, if one is known.
@@ -250,19 +261,33 @@ impl Run<'_> {
     }
 
     /// Reads the stream up to its present end.
-    async fn read_stream(&mut self, reader: &mut BulkReader) -> Result<(), Fault> {
-        let (first, last) = (reader.position(), reader.last_sequence().await?);
-        let (mut progress, mut count) = (self.reporter.begin("reading the stream"), 0_u64);
-        let mut take = |message: &StreamMessage<'_>| {
-            count += 1;
-            self.evicted.iter_mut().for_each(|evicted| evicted.found(message.sequence));
-            self.has_subjects &= message.subject.is_some();
-            if count.is_multiple_of(256) {
-                progress.show(message.sequence + 1 - first, last + 1 - first);
+    async fn read_stream(&mut self, Reading { stream, next, .. }: &mut Reading) -> Result<(), Fault> {
+        stream.measure(*next - 1).await?;
+        let range = *next..stream.bounds.last + 1;
+        let (mut records, mut failures) = (stream.records(range.clone(), Detail::Whole), 0);
+        let mut progress = self.reporter.begin("reading the stream");
+        for count in 1_u64.. {
+            match records.next().await {
+                Ok(Some(Record::Message(message))) => {
+                    failures = 0;
+                    if count.is_multiple_of(256) {
+                        progress.show(message.position.sequence + 1 - range.start, range.end - range.start);
+                    }
+                    self.collector.message(&message)?;
+                }
+                Ok(Some(Record::Absent(Absent { from, to, reason }))) => {
+                    self.report.events_not_compared += if reason == Absence::RowsGone { to + 1 - from } else { 0 };
+                }
+                Ok(None) => break,
+                Err(fault) if fault.action != Action::Retry || failures + 1 >= ATTEMPTS => return Err(fault),
+                Err(_) => {
+                    failures += 1;
+                    sleep(Duration::from_secs(failures)).await;
+                }
             }
-            self.collector.message(message)
-        };
-        reader.read_to(last, &mut take).await
+        }
+        *next = range.end.max(*next);
+        Ok(())
     }
 
     /// Requires a row for the messages of another relay up to a sequence.
@@ -279,12 +304,12 @@ impl Run<'_> {
     }
 
     /// Call this last, because messages also expire while the stream is read.
-    async fn find_expired(&mut self, reader: &mut BulkReader) -> Result<(), Fault> {
-        let expiry = reader.expiry().await?;
+    async fn find_expired(&mut self, reader: &Reading) -> Result<(), Fault> {
+        let expiry = expiry(&reader.client, &self.config.nats, reader.stream.name()).await?;
         // A row is at least as old as its message, so the database's clock is sufficient.
         let now = server_time(&self.config.source.connect).await?;
         if let Some(most) = expiry.per_subject {
-            let then = if self.collector.subjects.is_some() && self.has_subjects {
+            let then = if self.collector.subjects.is_some() && self.collector.has_subjects {
                 "older events of a subject that has so many count as expired"
             } else {
                 "the subjects of the rows in it are not known, so events that this limit removed count as missing"

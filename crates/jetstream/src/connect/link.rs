@@ -4,7 +4,6 @@
 //! so that it is known exactly what was written and what was lost with a connection. All other requests use a
 //! connection of the client library; see `docs/contributing/decisions/0013`.
 
-mod consumed;
 mod dial;
 mod output;
 mod protocol;
@@ -22,7 +21,6 @@ use tokio::time::{Instant, timeout};
 use waljet_fault::Fault;
 use waljet_pipeline::OutboundMessage;
 
-pub(crate) use self::consumed::Consumed;
 pub(crate) use self::dial::{open, open_named};
 use self::output::Output;
 pub(crate) use self::protocol::Delivery;

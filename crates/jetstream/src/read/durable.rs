@@ -1,32 +1,17 @@
 //! The durable consumers of a stream: how far each is, and on which message it is stuck.
 
-use std::sync::Arc;
-
 use async_nats::Client;
 use serde::{Deserialize, Serialize};
 use waljet_event::Timestamp;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
 
-use super::times::StreamTimes;
+use super::open_stream;
 use crate::connect::api::Api;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
 /// For how many consumers the oldest waiting message is looked up. Each takes a request.
 const MOST_LOOKUPS: usize = 100;
-
-/// A stream with its durable consumers.
-#[derive(Clone, Debug)]
-pub struct DurableConsumers {
-    /// The last sequence of the stream.
-    pub last_sequence: u64,
-    /// The subjects of the stream.
-    pub subjects: Vec<String>,
-    /// The consumers, in the order of their names.
-    pub consumers: Vec<DurableConsumer>,
-    /// Finds out when messages were stored, over the same connection.
-    pub times: Arc<StreamTimes>,
-}
 
 /// A consumer that NATS keeps. Scripts rely on the member names.
 #[derive(Clone, Debug, Serialize)]
@@ -99,43 +84,46 @@ struct Place {
     last_active: Option<String>,
 }
 
-impl DurableConsumers {
-    /// Reads them.
-    pub async fn read(client: &Client, nats: &NatsOptions, stream: &str, now: Timestamp) -> Result<Self, Fault> {
-        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-        let listed =
-            api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
-        // After the consumers, so that none seems to be ahead of it.
-        let times = StreamTimes::read(client, nats, stream).await?;
-        let age = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
-        let (mut consumers, mut lookups) = (Vec::new(), 0);
-        for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
-            let (subjects, waiting) = (info.config.subjects(), info.waiting());
-            let position = info.position();
-            let mut next = Vec::new();
-            lookups += usize::from(waiting > 0);
-            if waiting > 0 && lookups <= MOST_LOOKUPS {
-                for subject in &subjects {
-                    next.extend(times.next(subject, position + 1).await?);
-                }
+/// Reads the durable consumers of a stream, in the order of their names.
+pub async fn durable_consumers(
+    client: &Client,
+    nats: &NatsOptions,
+    stream: &str,
+    now: Timestamp,
+) -> Result<Vec<DurableConsumer>, Fault> {
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let listed =
+        api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
+    // They get nothing from an archive.
+    let times = open_stream(client, nats, (stream, ">"), None, 0).await?;
+    let age = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
+    let (mut consumers, mut lookups) = (Vec::new(), 0);
+    for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
+        let (subjects, waiting) = (info.config.subjects(), info.waiting());
+        let position = info.position();
+        let mut next = Vec::new();
+        lookups += usize::from(waiting > 0);
+        if waiting > 0 && lookups <= MOST_LOOKUPS {
+            for subject in &subjects {
+                next.extend(times.next(subject, position + 1).await?);
             }
-            let oldest = next.into_iter().min();
-            let active = info.delivered.last_active.as_ref().unwrap_or(&info.created);
-            let is_asked = info.num_waiting > 0 || info.push_bound;
-            consumers.push(DurableConsumer {
-                subjects,
-                position,
-                delivered: info.delivered.stream_seq,
-                waiting,
-                lag_seconds: oldest.map_or(0.0, |(_, stored)| age(stored)),
-                idle_seconds: parse_commit_time(active).filter(|_| !is_asked).map(age),
-                stuck_on: oldest.and_then(|(sequence, _)| info.stuck_on(sequence)),
-                name: info.config.durable_name,
-            });
         }
-        consumers.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Self { last_sequence: times.last, subjects: times.subjects.clone(), consumers, times: Arc::new(times) })
+        let oldest = next.into_iter().min();
+        let active = info.delivered.last_active.as_ref().unwrap_or(&info.created);
+        let is_asked = info.num_waiting > 0 || info.push_bound;
+        consumers.push(DurableConsumer {
+            subjects,
+            position,
+            delivered: info.delivered.stream_seq,
+            waiting,
+            lag_seconds: oldest.map_or(0.0, |(_, stored)| age(stored)),
+            idle_seconds: parse_commit_time(active).filter(|_| !is_asked).map(age),
+            stuck_on: oldest.and_then(|(sequence, _)| info.stuck_on(sequence)),
+            name: info.config.durable_name,
+        });
     }
+    consumers.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(consumers)
 }
 
 impl ConsumerConfig {

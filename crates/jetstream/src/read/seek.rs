@@ -6,7 +6,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use waljet_event::{History, Lsn, Position, Timestamp, headers};
+use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_word};
 use waljet_pipeline::IdDigest;
@@ -17,7 +17,7 @@ use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{Version, version};
-use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION, EVENT_NOT_FOUND};
+use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
 use crate::read::readback::{DISORDER, read_back};
 use crate::read::scan::Scan;
@@ -190,45 +190,6 @@ async fn search(
     })
     .await?;
     Ok(found)
-}
-
-/// Finds the event with this id. It reads all headers until it finds the event: a stream has no index of ids.
-///
-/// # Errors
-///
-/// The stream does not have it, or any fault of a request.
-pub async fn seek_event(
-    client: &Client,
-    nats: &NatsOptions,
-    (stream, space): (&str, &str),
-    id: &str,
-) -> Result<SeekResult, Fault> {
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-    let info = api.state(stream).await?;
-    // An id that was copied from a header may be an encoded word.
-    let spellings = waljet_event::pasted::spellings(&headers::decoded(id));
-    let (wanted, mut found): (Vec<_>, _) = (spellings.iter().map(|spelling| IdDigest::of(spelling)).collect(), None);
-    let mut take = |message: &StoredHeaders| {
-        if !message.id.is_some_and(|own| wanted.contains(&own)) {
-            return ControlFlow::Continue(());
-        }
-        found = Some(message.clone());
-        ControlFlow::Break(())
-    };
-    Scan::new(&api, stream, space, &info).read_from(1, &mut take).await?;
-    let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else {
-        let hint = hint!(
-            "if it has only later events, begin with the first one: {}",
-            command("seek --lsn 0/0 --consumer NAME")
-        );
-        return Err(Fault::new(EVENT_NOT_FOUND, format!("stream {stream:?} has no event {id:?}")).hint(hint));
-    };
-    Ok(SeekResult {
-        sequence,
-        position: position.or(late),
-        commit_time,
-        ..SeekResult::at_end(&api.state(stream).await?)
-    })
 }
 
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.

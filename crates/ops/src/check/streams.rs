@@ -7,7 +7,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, hint};
 use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
-use waljet_jetstream::{Client, NatsOptions, StreamTimes, check_for_readers};
+use waljet_jetstream::{Client, NatsOptions, check_for_readers, open_stream};
 use waljet_postgres::installation::original_streams;
 use waljet_postgres::{ConnectOptions, Duty};
 use waljet_stream::{Broker, Cursor, Part, Refused, Requests, STREAM, Selection};
@@ -87,15 +87,15 @@ pub(super) async fn of_own_readers(config: &Config, delivers: bool) -> Vec<Check
 
 /// Makes the requests with which a dispatcher reads a stream, and returns when the stream was created.
 async fn try_reading(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Option<Timestamp>, Fault> {
-    let times = StreamTimes::read(client, nats, stream).await?;
-    times.next(">", times.last + 1).await?;
+    let times = open_stream(client, nats, (stream, ">"), None, 0).await?;
+    times.next(">", times.bounds.last + 1).await?;
     let requests = Requests::new(client.clone(), &nats.js_prefix());
     let broker = Broker::find(requests.clone(), Some(stream.to_owned()), vec![">".to_owned()]).await?;
-    let selection = Selection { stream, filters: &broker.subjects, from: times.last, part: Part::Headers };
+    let selection = Selection { stream, filters: &broker.subjects, from: times.bounds.last, part: Part::Headers };
     let read = match Cursor::open(&requests, selection, 1).await {
         Ok(mut cursor) => {
             // In an empty stream, the request would wait for seconds.
-            let read = if times.first <= times.last { cursor.next().await.map(drop) } else { Ok(()) };
+            let read = if times.bounds.first <= times.bounds.last { cursor.next().await.map(drop) } else { Ok(()) };
             cursor.close().await;
             read
         }
@@ -104,7 +104,7 @@ async fn try_reading(client: &Client, nats: &NatsOptions, stream: &str) -> Resul
         Err(refused) => Err(refused),
     };
     read.map_err(|refused| refused.fault(&format!("read stream {stream:?}")))?;
-    Ok(times.created)
+    Ok(times.bounds.created)
 }
 
 /// A dispatcher in another process may have other settings and another user, so its faults are only warnings here.

@@ -3,12 +3,13 @@
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, shell_operand};
 use waljet_jetstream::error::{STREAM_MISSING, STREAM_OVERLAP};
-use waljet_jetstream::{NatsOptions, StreamTimes};
+use waljet_jetstream::{NatsOptions, open_stream};
 use waljet_job::halt;
 use waljet_postgres::SharedControl;
 use waljet_relay::RelayOptions;
 use waljet_relay::checkpoint::Store;
 use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_stream::reader::Bounds;
 
 use crate::error::COPY_STREAM;
 
@@ -43,10 +44,10 @@ pub(super) async fn check_others(nats: &NatsOptions, names: &[String], used: &[T
     Ok(())
 }
 
-async fn read(nats: &NatsOptions, name: &str) -> Result<Option<StreamTimes>, Fault> {
-    match StreamTimes::read(&waljet_jetstream::connect(nats).await?, nats, name).await {
+async fn read(nats: &NatsOptions, name: &str) -> Result<Option<Bounds>, Fault> {
+    match open_stream(&waljet_jetstream::connect(nats).await?, nats, (name, ">"), None, 0).await {
         Err(fault) if fault.code == STREAM_MISSING => Ok(None),
-        stream => stream.map(Some),
+        stream => Ok(Some(stream?.bounds)),
     }
 }
 

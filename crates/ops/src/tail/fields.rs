@@ -2,8 +2,8 @@
 
 use percent_encoding::percent_decode_str;
 use waljet_event::headers;
-use waljet_jetstream::Arrived;
 use waljet_relay::RelayOptions;
+use waljet_stream::Message;
 
 use crate::Redaction;
 
@@ -44,15 +44,17 @@ impl Templates {
     }
 
     /// Reads what a message says about its event.
-    pub(super) fn read(&self, message: &Arrived) -> Fields {
+    pub(super) fn read(&self, message: &Message) -> Fields {
         let of = |name: &str, field: &str| {
-            header(message, name)
+            message
+                .headers
+                .get(name)
                 .map(|value| headers::decoded(value).into_owned())
                 .or_else(|| self.field(&message.subject, field))
         };
         // A copy has an id of its own.
         let id = of(headers::REPLAY_ID, "").or_else(|| of(headers::MSG_ID, "id"));
-        if let Some(whole) = header(message, headers::WHOLE_TYPE) {
+        if let Some(whole) = message.headers.get(headers::WHOLE_TYPE) {
             // The tokens of its subject do not line up with those of the template.
             let (aggregate_id, event_type) =
                 (of(headers::AGGREGATE_ID, ""), Some(headers::decoded(whole).into_owned()));
@@ -88,11 +90,6 @@ impl Fields {
     }
 }
 
-/// Returns the value of a header.
-pub(super) fn header<'a>(message: &'a Arrived, name: &str) -> Option<&'a str> {
-    message.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
-}
-
 /// Splits a template at its dots; those in braces belong to a name.
 fn tokens(template: &str) -> Vec<String> {
     let mut in_braces = false;
@@ -107,9 +104,9 @@ fn tokens(template: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn message(subject: &str, headers: &[(&str, &str)]) -> Arrived {
-        let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Arrived { subject: subject.to_owned(), headers, ..Arrived::default() }
+    fn message(subject: &str, headers: &[(&str, &str)]) -> Message {
+        let headers = waljet_stream::PackedHeaders::new(headers);
+        Message { subject: subject.to_owned(), headers, ..Message::default() }
     }
 
     #[test]

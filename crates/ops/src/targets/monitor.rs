@@ -11,11 +11,11 @@ use waljet_deliver::{Overview, TargetRow, TargetStatus, Targets, Totals};
 use waljet_dispatch::Problem;
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Hint};
+use waljet_stream::reader::Stream;
 
 use super::Target;
 use crate::cache::{Cache, Reader, Schedule};
 use crate::problem::why_unread;
-use crate::streams::StreamTimes;
 
 /// The most targets in a status, and in the overview. `waljet targets` lists all.
 const IN_STATUS: usize = 200;
@@ -130,8 +130,9 @@ fn start(config: &Arc<Config>, schedule: Schedule) -> Cache<Snapshot> {
 
 impl Webhooks {
     /// Returns when the first event was stored that the deliverer has not read. No target counts such events yet.
-    pub(crate) async fn unread_since(&self, stream: &StreamTimes, subjects: &str) -> Option<Timestamp> {
-        let head = self.head.filter(|head| *head < stream.last && self.owner.is_some() && self.target_count > 0)?;
+    pub(crate) async fn unread_since(&self, stream: &Stream, subjects: &str) -> Option<Timestamp> {
+        let head =
+            self.head.filter(|head| *head < stream.bounds.last && self.owner.is_some() && self.target_count > 0)?;
         // The next reading of the stream reports a fault of NATS.
         let (_, stored_at) = timeout(LOOKUP_TIMEOUT, stream.next(subjects, head + 1)).await.ok()?.ok()??;
         Some(stored_at)

@@ -8,6 +8,7 @@ use waljet_event::headers;
 use waljet_fault::Fault;
 use waljet_job::units::human_bytes;
 use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_stream::reader::Detail;
 
 use super::search::{Results, open_other_stream, open_stream};
 use crate::{ExactJson, Redaction};
@@ -32,7 +33,7 @@ pub(super) async fn read(config: &Config, results: &Results) -> Result<Option<Co
             Some(name) => open_other_stream(config, name).await?,
             None => open_stream(config).await?,
         };
-        stream.whole(stored.position.sequence).await?.map(|message| message.payload)
+        stream.message(stored.position.sequence, Detail::Whole).await?.map(|message| message.payload)
     } else if let Some(letter) = finding.letter().filter(|letter| letter.is_open()) {
         RelayDeadLetters::new(&config.relay).payload(letter.letter).await?
     } else if let Some((outbox, row)) = results.outbox.as_ref().zip(finding.row.as_ref()) {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use waljet_config::Config;
 use waljet_fault::Fault;
+use waljet_stream::reader::Detail;
 
 use super::effects::{Effects, Thoroughness, follow};
 use super::finding::Findings;
@@ -28,7 +29,7 @@ pub async fn stored(config: &Config, sequences: &[u64]) -> Result<StoredEvents, 
     }
     let (stream, mut findings) = (Box::pin(open_stream(config)).await?, Findings::default());
     for sequence in sequences {
-        if let Some(message) = stream.head(*sequence).await? {
+        if let Some(message) = stream.message(*sequence, Detail::Headers).await? {
             findings.add_message(FoundMessage::new(message, &config.relay.stream.stream));
         }
     }

@@ -6,19 +6,19 @@ use waljet_postgres::RowLookup;
 use crate::RelayOptions;
 
 /// The outbox tables of a relay.
-pub(super) struct Tables<'a> {
+pub(crate) struct Tables<'a> {
     config: &'a RelayOptions,
     /// Opened for the first question, since there is often none.
     lookup: Option<RowLookup>,
 }
 
 impl<'a> Tables<'a> {
-    pub(super) fn new(config: &'a RelayOptions) -> Self {
+    pub(crate) fn new(config: &'a RelayOptions) -> Self {
         Self { config, lookup: None }
     }
 
     /// Returns whether a question has read a whole table.
-    pub(super) fn were_scanned(&self) -> bool {
+    pub(crate) fn were_scanned(&self) -> bool {
         self.lookup.as_ref().is_some_and(|lookup| lookup.without_index().next().is_some())
     }
 }

@@ -9,11 +9,11 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
-use waljet_jetstream::Begin;
 use waljet_job::{Exit, Failure, Job, Shutdown, Silent, Trigger};
 use waljet_ops::Redaction;
 use waljet_ops::admission::Standing;
 use waljet_ops::dev_locks::{LOOK, Lock, Locks};
+use waljet_ops::tail::Begin;
 use waljet_ops::tail::{Event, TailRequest, tail};
 use waljet_relay::service::{OnGap, Service};
 

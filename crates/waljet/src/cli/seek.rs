@@ -79,7 +79,10 @@ fn text(place: &Place) -> String {
         let replay = command("replay --since TIME");
         ("attention", format!("the built-in store begins at sequence {first}; for earlier events: {replay}"))
     });
-    lines(rows.into_iter().chain(consumer).chain(evicted))
+    let expired = place.expired_before.map(|first| {
+        ("attention", format!("the events before sequence {first} are no longer kept, and the place may be among them"))
+    });
+    lines(rows.into_iter().chain(consumer).chain(expired).chain(evicted))
 }
 
 #[cfg(test)]

@@ -5,11 +5,10 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 use serde_json::json;
 use waljet_event::Timestamp;
-use waljet_jetstream::Begin;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
 use waljet_ops::Redaction;
-use waljet_ops::tail::{Event, TailRequest, tail};
+use waljet_ops::tail::{Begin, Event, TailRequest, tail};
 
 use super::{Global, time, until_stopped};
 use crate::render::{data, note, plain_text};
@@ -79,6 +78,7 @@ pub(super) fn line(event: &Event) -> String {
     parts.extend(event.fields.aggregate().map(|aggregate| format!("aggregate={aggregate}")));
     parts.extend(event.fields.id.as_ref().map(|id| format!("id={id}")));
     parts.extend(event.replay.as_ref().map(|run| format!("replay={run}")));
+    parts.extend(event.left_out.iter().map(|absent| format!("left-out={}..{}", absent.from, absent.to)));
     parts.push(match event.payload.as_deref() {
         Some("") => "(no payload)".to_owned(),
         Some(text) => match text.char_indices().nth(SHOWN) {
@@ -95,16 +95,16 @@ pub(super) fn line(event: &Event) -> String {
 mod tests {
     use clap::Parser;
     use serde_json::Value;
-    use waljet_jetstream::Arrived;
     use waljet_ops::tail::Fields;
+    use waljet_stream::{Message, PackedHeaders};
 
     use super::*;
     use crate::cli::Cli;
 
-    fn message(payload: &[u8]) -> Arrived {
-        let headers = [("Waljet-Commit-Time", "t"), ("A", "1"), ("A", "2")];
-        let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        Arrived { sequence: 7, subject: "outbox.a.b".to_owned(), headers, payload: payload.to_vec().into() }
+    fn message(payload: &[u8]) -> Message {
+        let headers = [("Waljet-Commit-Time", "t"), ("A", "1"), ("A", "2"), ("Tenant-Id", "=?UTF-8?Q?Zo=C3=AB?=")];
+        let headers = PackedHeaders::new(&headers);
+        Message { subject: "outbox.a.b".to_owned(), headers, payload: payload.to_vec().into(), ..Message::default() }
     }
 
     fn fields(event_type: Option<&str>) -> Fields {
@@ -140,8 +140,7 @@ mod tests {
     #[test]
     fn headers_are_decoded_and_values_are_hidden_unless_the_message_is_wanted_as_it_was_sent() {
         let file = "[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"a\", \"aggregate_id\"]";
-        let mut sent = message(b"{ \"a\":1, \"b\":1.10 }");
-        sent.headers.push(("Tenant-Id".to_owned(), "=?UTF-8?Q?Zo=C3=AB?=".to_owned()));
+        let sent = message(b"{ \"a\":1, \"b\":1.10 }");
         let shown = |redaction| {
             let event = json!(Event::new(&sent, fields(None), redaction));
             json!([event["payload"], event["headers"]["A"], event["headers"]["Tenant-Id"], event["aggregate_id"]])

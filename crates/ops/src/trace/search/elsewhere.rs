@@ -126,7 +126,7 @@ async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) ->
 /// Reads until it has the event's own message, or the request allows no further step.
 async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) -> Result<OfStream, Fault> {
     let (stream, began) = (open_other_stream(config, name).await?, Instant::now());
-    let all = stream.sequences();
+    let all = stream.bounds.sequences();
     let (mut oldest, mut messages, mut is_too_old) = (all.end, Vec::new(), false);
     while oldest > all.start && messages.iter().all(FoundMessage::is_copy) {
         let from = oldest.saturating_sub(STEP).max(all.start);

@@ -2,20 +2,21 @@
 //!
 //! It keeps only the wanted messages, and these without their payloads. So its memory does not grow with the stream.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use waljet_config::Config;
 use waljet_event::{Timestamp, headers};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, hint};
+use waljet_jetstream::{SeekTarget, find_commit};
 use waljet_job::Reporter;
 use waljet_relay::RelayOptions;
-use waljet_stream::Event;
+use waljet_stream::reader::{Absence, Absent, Detail, Stream};
 
 use super::{Results, SearchRequest, Searched};
-use crate::streams::{StreamSearch, Streams};
+use crate::streams::Streams;
 use crate::tail::Templates;
 use crate::trace::finding::State;
 use crate::trace::found_message::FoundMessage;
@@ -39,17 +40,19 @@ struct Search<'a> {
     relay: &'a RelayOptions,
     request: &'a SearchRequest,
     templates: &'a Templates,
-    stream: StreamSearch,
+    stream: Stream,
     results: &'a mut Results,
+    /// The first and the last of the searched sequences whose events only the journal still knows.
+    without_rows: Option<(u64, u64)>,
 }
 
-pub(in crate::trace) async fn open_stream(config: &Config) -> Result<StreamSearch, Fault> {
-    Streams::new(config).search(&config.relay.stream.stream, &config.relay.stream.subject_space).await
+pub(in crate::trace) async fn open_stream(config: &Config) -> Result<Stream, Fault> {
+    Streams::new(config).open(&config.relay.stream.stream, &config.relay.stream.subject_space).await
 }
 
 /// Opens the stream of another service, with all of its subjects.
-pub(in crate::trace) async fn open_other_stream(config: &Config, name: &str) -> Result<StreamSearch, Fault> {
-    Streams::new(config).search(name, ">").await
+pub(in crate::trace) async fn open_other_stream(config: &Config, name: &str) -> Result<Stream, Fault> {
+    Streams::new(config).open(name, ">").await
 }
 
 /// Adds the wanted messages to the results, and how far back it has looked.
@@ -60,15 +63,17 @@ pub(super) async fn search(
     results: &mut Results,
     reporter: &dyn Reporter,
 ) -> Result<(), Fault> {
-    let (relay, streams) = (&config.relay, Streams::new(config));
-    let stream = streams.search(&relay.stream.stream, &relay.stream.subject_space).await?;
-    let all = stream.sequences();
+    let (relay, stream) = (&config.relay, open_stream(config).await?);
+    let all = stream.bounds.sequences();
     let start = match request.since {
-        Some(time) => streams.first_since(&relay.stream.stream, time).await?,
+        // The search by the commit reads thousands of ids, which may have to come over a slow connection.
+        Some(time) if relay.has_own_broker => stream.last_before(time).await? + 1,
+        Some(time) => find_commit(&stream, SeekTarget::Time(time)).await?.sequence,
         None => all.start,
     };
     let [start, end] = [start, request.before.unwrap_or(all.end)].map(|sequence| sequence.clamp(all.start, all.end));
-    let (outbox, mut search) = (results.outbox.take(), Search { relay, request, templates, stream, results });
+    let (outbox, mut search) =
+        (results.outbox.take(), Search { relay, request, templates, stream, results, without_rows: None });
     let mut covers_stream = false;
     if let Some(outbox) = &outbox {
         Box::pin(search.near_rows(outbox)).await?;
@@ -78,6 +83,12 @@ pub(super) async fn search(
     let oldest = Box::pin(search.backwards(start..end, covers_stream, reporter)).await?;
     if !search.has_the_message() {
         search.results.searched = Some(search.how_far(oldest, covers_stream).await?);
+        if let Some((from, to)) = search.without_rows {
+            search.results.warnings.push(hint!(
+                "the result may be incomplete: events from sequence {from} to {to} cannot be read, since their rows \
+                 are gone from the outbox"
+            ));
+        }
     }
     Ok(())
 }
@@ -85,7 +96,7 @@ pub(super) async fn search(
 impl Search<'_> {
     /// Looks for the message of each row where the order of the rows says that it is, for the newest row first.
     async fn near_rows(&mut self, outbox: &Outbox) -> Result<(), Fault> {
-        let (all, began) = (self.stream.sequences(), Instant::now());
+        let (all, began) = (self.stream.bounds.sequences(), Instant::now());
         for radius in RADII {
             let mut last_place = None;
             for index in (0..self.results.findings.all.len()).rev() {
@@ -108,7 +119,7 @@ impl Search<'_> {
 
     /// Finds the sequence at which the message of a row is expected, by halving the stream.
     async fn place_of(&self, row: &OutboxRow, outbox: &Outbox) -> Result<u64, Fault> {
-        let Range { start: mut low, end: mut high } = self.stream.sequences();
+        let Range { start: mut low, end: mut high } = self.stream.bounds.sequences();
         while high - low > RADII[0] / 2 {
             let middle = low.midpoint(high);
             match self.next(middle).await?.filter(|message| message.position.sequence < high) {
@@ -121,7 +132,7 @@ impl Search<'_> {
 
     /// Returns whether all events have rows, and the clean-up has not removed that of the stream's oldest message.
     async fn is_covered_by(&self, outbox: &Outbox) -> Result<bool, Fault> {
-        let oldest = self.next(self.stream.sequences().start).await?;
+        let oldest = self.next(self.stream.bounds.first).await?;
         match oldest.filter(|_| self.relay.outbox.message_prefix.is_none()) {
             Some(oldest) => Ok(outbox.with_id(oldest.event.id()).await?.is_some()),
             None => Ok(false),
@@ -137,7 +148,7 @@ impl Search<'_> {
     ) -> Result<u64, Fault> {
         let (mut progress, began) = (reporter.begin("searching the stream"), Instant::now());
         let (mut oldest, mut step, mut room) = (range.end, FIRST_STEP, self.request.limit);
-        let glance = if self.stream.has_store() { GLANCE } else { Duration::ZERO };
+        let glance = if self.stream.bounds.has_store { GLANCE } else { Duration::ZERO };
         while oldest > range.start && room > 0 && !self.has_the_message() {
             let (from, step_began) = (oldest.saturating_sub(step).max(range.start), Instant::now());
             let (count, cut_at) = self.read(from..oldest, room).await?;
@@ -154,16 +165,16 @@ impl Search<'_> {
 
     /// Adds the messages of a range that have the wanted id or a row, and the newest `most` of the other wanted ones.
     /// Returns the number of those, and the sequence of the first one if there are more.
-    async fn read(&mut self, range: Range<u64>, most: usize) -> Result<(usize, Option<u64>), Fault> {
-        let Self { relay, request: SearchRequest { wanted, .. }, templates, stream, results } = self;
+    async fn read(&mut self, mut range: Range<u64>, most: usize) -> Result<(usize, Option<u64>), Fault> {
+        let mut evicted = 0..0;
+        if most == 0 || matches!(self.request.wanted, Wanted::Id(_)) {
+            // Ids need no rows, so the archive reads far fewer of those.
+            let first_in_store = self.stream.bounds.first_in_store.clamp(range.start, range.end);
+            evicted = Box::pin(self.around_known_ids(range.start..first_in_store)).await?;
+            range.start = first_in_store;
+        }
+        let Self { relay, request: SearchRequest { wanted, .. }, templates, stream, results, without_rows } = self;
         let (mut newest, mut has_more) = (VecDeque::new(), false);
-        let known: HashSet<String> =
-            results.findings.all.iter().map(|found| found.event.original_id().to_owned()).collect();
-        let has_known_id = |message| {
-            let event = Event::new(message, &relay.stream.stream);
-            known.contains(event.id()) || wanted.has_id_of(&event)
-        };
-        let are_ids_enough = most == 0 || matches!(wanted, Wanted::Id(_));
         let mut take = |message| {
             let stored = FoundMessage::new(message, &relay.stream.stream);
             let has_row = results.findings.get(stored.event.original_id()).is_some_and(|known| known.row.is_some());
@@ -174,10 +185,25 @@ impl Search<'_> {
                 has_more |= newest.len() > most && newest.pop_front().is_some();
             }
         };
-        stream.read_needed(range, are_ids_enough.then_some(&has_known_id), &mut take).await?;
+        let absences = [stream.read(evicted, &mut take).await?, stream.read(range, &mut take).await?].concat();
+        for Absent { from, to, .. } in absences.into_iter().filter(|absent| absent.reason == Absence::RowsGone) {
+            *without_rows = Some(without_rows.map_or((from, to), |(first, last)| (first.min(from), last.max(to))));
+        }
         let found = (newest.len(), newest.front().filter(|_| has_more).map(|first| first.position.sequence));
         newest.into_iter().for_each(|stored| results.add_message(stored, wanted));
         Ok(found)
+    }
+
+    /// Returns the part of a range that has all its messages with the wanted id, or with that of a finding.
+    async fn around_known_ids(&self, range: Range<u64>) -> Result<Range<u64>, Fault> {
+        let (mut around, mut records) = (range.end..range.end, self.stream.records(range, Detail::Ids));
+        while let Some(message) = records.next_message().await? {
+            let FoundMessage { position, event } = FoundMessage::new(message, self.stream.name());
+            if self.results.findings.get(event.id()).is_some() || self.request.wanted.has_id_of(&event) {
+                around = around.start.min(position.sequence)..position.sequence + 1;
+            }
+        }
+        Ok(around)
     }
 
     async fn next(&self, sequence: u64) -> Result<Option<FoundMessage>, Fault> {
@@ -200,7 +226,7 @@ impl Search<'_> {
     }
 
     async fn how_far(&self, mut oldest: u64, covers_stream: bool) -> Result<Searched, Fault> {
-        let (all, findings) = (self.stream.sequences(), &self.results.findings.all);
+        let (all, findings) = (self.stream.bounds.sequences(), &self.results.findings.all);
         let has_more_rows = findings.iter().filter(|finding| finding.row.is_some()).count() >= self.request.limit;
         let has_answered = covers_stream && self.outbox_has_answered(covers_stream);
         if has_answered && has_more_rows {

@@ -14,7 +14,8 @@ use crate::render::{command, lines, printed, word};
 type Rows = Vec<(&'static str, String)>;
 
 /// Writes the way of one event.
-pub(super) fn of_event(Trace { event, timer, table, stream, copies, relay, searched, .. }: &Trace) -> String {
+pub(super) fn of_event(trace: &Trace) -> String {
+    let Trace { event, timer, table, stream, copies, relay, searched, unread, warnings, .. } = trace;
     let row = match (table.committed, table.written_at) {
         (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
         (Some(true), None) => format!("{}, there", table.name),
@@ -41,13 +42,15 @@ pub(super) fn of_event(Trace { event, timer, table, stream, copies, relay, searc
     rows.extend(event.dead_letter.iter().flat_map(of_letter));
     rows.extend(relay.iter().flat_map(of_relay));
     rows.extend(of_effects(&event.effects));
+    rows.extend(unread.iter().chain(warnings).map(|why| ("attention", printed(why))));
     rows.extend(searched.as_ref().map(how_far));
     rows.extend((event.state == State::Unknown).then(how_to_ask));
     lines(rows)
 }
 
 /// Writes a paragraph for each event and timer, and one about the search.
-pub(super) fn of_aggregate(aggregate: &str, Listing { events, timers, relay, searched, .. }: &Listing) -> String {
+pub(super) fn of_aggregate(aggregate: &str, listing: &Listing) -> String {
+    let Listing { events, timers, relay, searched, unread, warnings } = listing;
     // Without a slash, the events may be of several aggregates.
     let title = |names: &Names| {
         let other = names.aggregate.as_ref().filter(|own| *own != aggregate).map(|own| format!(" of {own}"));
@@ -72,6 +75,7 @@ pub(super) fn of_aggregate(aggregate: &str, Listing { events, timers, relay, sea
         rows.push(how_to_ask());
     }
     rows.extend(relay.iter().flat_map(of_relay));
+    rows.extend(unread.iter().chain(warnings).map(|why| ("attention", printed(why))));
     rows.extend(searched.as_ref().map(how_far));
     if let Some(before) = searched.as_ref().and_then(|searched| searched.before) {
         rows.push(("further", command(format!("trace {} --before {before}", shell_option("--aggregate", aggregate)))));

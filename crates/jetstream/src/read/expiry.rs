@@ -1,0 +1,58 @@
+//! What the settings of a stream do to its messages, for a comparison with the outbox.
+
+use std::time::Duration;
+
+use async_nats::Client;
+use waljet_event::{Timestamp, headers};
+use waljet_fault::Fault;
+
+use crate::connect::api::{Api, StreamInfo};
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
+
+/// A full stream is below `max_bytes` by up to the size of the message that it removed last.
+const LARGE_MESSAGE: u64 = 8 << 20;
+
+/// Which messages a stream may have removed or changed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Expiry {
+    /// Messages that are older than this.
+    pub max_age: Option<Duration>,
+    /// Events that were committed up to this time, because of the stream's size.
+    pub up_to: Option<Timestamp>,
+    /// The messages of a subject before this number of newer ones.
+    pub per_subject: Option<u64>,
+    /// Whether it removes consumed messages.
+    pub is_queue: bool,
+    /// Whether it has a subject transform.
+    pub changes_subjects: bool,
+}
+
+/// Finds out which messages a stream may have removed or changed until now.
+pub async fn expiry(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Expiry, Fault> {
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let info @ StreamInfo { config, state, .. } = &api.state(stream).await?;
+    let lost_front = state.first_seq > config.first_seq.max(1);
+    let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| lost_front && *limit > 0);
+    // A stream that is below its limits lost its first messages for another reason.
+    let sequences = (state.last_seq + 1).saturating_sub(state.first_seq);
+    let is_full = limit(config.max_msgs).is_some_and(|most| sequences >= most)
+        || limit(config.max_bytes).is_some_and(|most| state.bytes + LARGE_MESSAGE.min(most / 2) >= most);
+    let mut up_to = None;
+    if is_full && config.discard != "new" {
+        let first = api.next_head(stream, ">", state.first_seq).await;
+        if let Some(first) = first.map_err(|error| error.fault("read the stream", stream))? {
+            // The database's clock may be ahead of the broker's.
+            up_to = headers::parse_commit_time(&first.time).max(first.stored_headers().commit_time);
+        }
+    }
+    let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;
+    let per_subject = u64::try_from(config.max_msgs_per_subject).ok().filter(|_| replaces);
+    let (is_queue, changes_subjects) = (info.removes_consumed(), config.subject_transform.is_some());
+    Ok(Expiry {
+        max_age: limit(config.max_age).map(Duration::from_nanos),
+        up_to,
+        per_subject,
+        is_queue,
+        changes_subjects,
+    })
+}
