@@ -1,30 +1,13 @@
-//! The durable consumers of the stream, for `waljet consumers`, `waljet check` and the metrics.
+//! The durable consumers of the stream, for `waljet consumers` and `waljet check`.
 
 use waljet_config::Config;
 use waljet_event::filter::{covers, overlap};
 use waljet_fault::{Check, Hint, hint, shell_word};
-use waljet_jetstream::DurableConsumer;
 
 use crate::consumers::ConsumerState;
-use crate::metrics::{Families, Metric};
 use crate::overview::{Condition, durable_consumers, of_durable};
 use crate::streams::DurableConsumers;
 use crate::{Operation, Outcome};
-
-const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
-    ("waljet_durable_consumer_waiting_events", "Messages that a durable consumer has not acknowledged.", |(of, _)| {
-        Some(of.waiting as f64)
-    }),
-    ("waljet_durable_consumer_lag_seconds", "The age of the oldest of them.", |(of, _)| Some(of.lag_seconds)),
-    ("waljet_durable_consumer_deliveries", "How often the message came on which it is stuck.", |(of, _)| {
-        Some(of.stuck_on?.deliveries? as f64)
-    }),
-    (
-        "waljet_durable_consumer_stuck",
-        "1 if a message comes again, nobody reads, or it is ahead of the stream.",
-        |(_, is)| Some((*is).into()),
-    ),
-];
 
 /// Adds them to a list of the other consumers, and says what is wrong with each.
 pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Operation<'_, Vec<ConsumerState>> {
@@ -49,19 +32,6 @@ pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Opera
         }
         Ok(listed)
     })
-}
-
-pub(crate) fn write_metrics(stream: DurableConsumers, text: &mut String) {
-    if stream.consumers.is_empty() {
-        return;
-    }
-    let mut gauges = Families::new(&GAUGES);
-    for consumer in stream.consumers {
-        let is_stuck =
-            of_durable(&consumer, stream.last_sequence).is_some_and(|problem| problem.condition == Condition::Stuck);
-        gauges.add(&[("consumer", &consumer.name.clone())], &(consumer, is_stuck));
-    }
-    gauges.write(text);
 }
 
 /// Warns of consumers that will miss events, or are stuck.

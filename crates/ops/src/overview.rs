@@ -3,6 +3,7 @@
 //! It reads the servers, not the processes. So a part that has stopped is seen, too, and every process shows the same.
 
 mod judge;
+mod metrics;
 mod readings;
 
 use std::sync::Arc;

@@ -1,9 +1,7 @@
 //! Reads the parts from their servers, with one cache for each.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Fault, Hint};
@@ -11,19 +9,16 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::journal::Holes;
 use waljet_postgres::ConnectOptions;
-use waljet_relay::assemble::{RelayStatus, Views};
+use waljet_relay::assemble::RelayStatus;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
 
 use crate::cache::{Cache, Reader, Schedule};
 use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
+use crate::running_relay;
 use crate::streams::{DurableConsumers, Streams};
 use crate::targets::monitor::{TargetMonitor, WebhooksStatus};
 use crate::timers::TimerMonitor;
-use crate::{durable, running_relay};
-
-/// How long a scrape waits for consumers. The reading goes on, for the next one.
-const SCRAPE_WAIT: Duration = Duration::from_millis(500);
 
 /// The last readings of all parts. The overview, the status and the metrics of a process share them.
 pub struct Readings {
@@ -55,19 +50,6 @@ impl Readings {
     /// Returns the watched targets, from memory.
     pub fn webhooks_status(&self) -> Option<WebhooksStatus> {
         self.targets.status()
-    }
-
-    /// Writes the metrics that a relay has about consumers and timers.
-    pub async fn write_metrics(&self, relay: &Views, text: &mut String) {
-        let Self { durable, consumers, timers, .. } = self;
-        consumers.want_counts();
-        let (stream, _) =
-            tokio::join!(timeout(SCRAPE_WAIT, durable.read()), timeout(SCRAPE_WAIT, consumers.read_own()));
-        consumers.write_metrics(text);
-        timers.write_metrics(relay.has_timers(), text).await;
-        if let Ok(Ok(stream)) = stream {
-            durable::write_metrics(stream, text);
-        }
     }
 
     fn start(config: &Arc<Config>, consumers: ConsumerMonitor, targets: TargetMonitor) -> Self {
