@@ -5,6 +5,8 @@
 //!  gone       read from the archive   read from the store
 //! ```
 
+#![allow(clippy::disallowed_methods, reason = "this is the reader of the archive")]
+
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::sync::Arc;

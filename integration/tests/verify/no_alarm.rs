@@ -1,8 +1,12 @@
 //! Correct streams that do not look like their tables.
 
+use std::future::ready;
+
 use anyhow::Result;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::Config;
+use futures_util::StreamExt;
+use serde_json::{Value, json};
 use waljet_integration::{LIMIT, broker, load, newest, oldest, sql_on, stream_config};
 use waljet_testbed::{Direction, Mode, Proxy, STREAM, connect, large_transaction, wait_for};
 
@@ -127,5 +131,28 @@ async fn a_shared_stream_that_allows_no_further_consumer_is_read() -> Result<()>
     assert_eq!(finds(&rig, &["--wait", "1m"], &[("missing", 5)]).await?["messages_without_id"], 0);
     stream.delete_consumer("only").await?;
     assert_eq!(finds(&rig, &[], &[("missing", 5)]).await?["messages_without_id"], 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_allows_only_short_lived_consumers_is_read_in_batches() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    commit(&rig, 1, 1000).await?;
+    rig.settle(LIMIT).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    let context = broker(&rig).await?;
+    let mut info: Value = context.request(format!("STREAM.INFO.{STREAM}"), &json!({})).await?;
+    info["config"]["consumer_limits"] = json!({ "inactive_threshold": 30_000_000_000_u64 });
+    let updated: Value = context.request(format!("STREAM.UPDATE.{STREAM}"), &info["config"]).await?;
+    assert_eq!(updated["config"]["consumer_limits"], info["config"]["consumer_limits"]);
+
+    let client = async_nats::connect(rig.nats.url()).await?;
+    let requests = client.subscribe("$JS.API.>").await?;
+    client.flush().await?;
+    assert_eq!(finds(&rig, &[], &[]).await?["rows"]["stored"], 1000);
+    client.publish("$JS.API.END", "".into()).await?;
+    let count = requests.take_while(|request| ready(request.subject.as_str() != "$JS.API.END")).count().await;
+    assert!((1..50).contains(&count), "{count} requests");
     Ok(())
 }

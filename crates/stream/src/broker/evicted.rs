@@ -3,6 +3,8 @@
 //! The store can evict between any two requests. So it is asked for a message first, and for its beginning afterwards.
 //! If a missing message is not before that beginning, eviction cannot be the reason.
 
+#![allow(clippy::disallowed_methods, reason = "this is the reader of the archive")]
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,5 +1,7 @@
 //! What a reader asks of the stream's store in NATS.
 
+#![allow(clippy::disallowed_methods, reason = "this is the reader of the archive")]
+
 use std::fmt::Debug;
 use std::future::ready;
 use std::sync::Arc;
