@@ -208,19 +208,24 @@ COMMENT ON COLUMN waljet.journal_page.oldest_row_at IS 'When the oldest of their
 COMMENT ON COLUMN waljet.journal_page.stored_at IS 'When the last of them was first stored in the stream.';
 
 CREATE TABLE waljet.installation (
-    slot       text        NOT NULL PRIMARY KEY,
-    place      text,
-    object_ids text        NOT NULL,
-    timeline   integer,
-    created_at timestamptz,
+    slot          text        NOT NULL PRIMARY KEY,
+    place         text,
+    object_ids    text        NOT NULL,
+    timeline      integer,
+    created_at    timestamptz,
 
-    settings   text
+    settings      text,
+
+    unsent_to     bigint,
+
+    unsent_before timestamptz
 );
 COMMENT ON TABLE waljet.installation IS 'Where waljet serve runs, so that it notices a copy, and what it has created.';
 COMMENT ON COLUMN waljet.installation.place IS 'The setting serve.name, or else the address of the database. NULL after waljet copy.';
 COMMENT ON COLUMN waljet.installation.object_ids IS 'The OIDs of the database and of this table. A restored dump has others.';
 COMMENT ON COLUMN waljet.installation.created_at IS 'When waljet serve created the installation. NULL: waljet init did.';
 COMMENT ON COLUMN waljet.installation.settings IS 'The settings of the last leader without its secrets, as JSON in ASCII. NULL with a shared NATS server.';
+COMMENT ON COLUMN waljet.installation.unsent_to IS 'Rows up to this seq are not published if they were created before unsent_before. 0: there are none. NULL: not known.';
 
 CREATE TABLE waljet.store_lease (
     process    text        NOT NULL PRIMARY KEY,
@@ -407,7 +412,7 @@ $$;
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
 
 -- ==== Privileges ====
 

@@ -2,6 +2,7 @@
 
 mod backfill;
 mod changes;
+pub mod first_start;
 mod outbox;
 mod parts;
 pub(crate) mod relay_alone;
@@ -18,7 +19,7 @@ use waljet_fault::{Action, Fault, Hint, hint, shell_option};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::error::PUBLICATION_MISSING;
-use waljet_postgres::installation::copied_at;
+use waljet_postgres::installation::{copied_at, remove_mark};
 use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::{
@@ -29,8 +30,8 @@ use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
 
 pub use self::backfill::backfill;
-pub use self::changes::Changes;
-pub use self::outbox::create_stream;
+pub use self::changes::{Changes, Warnings};
+pub use self::outbox::{create_stream, is_stream_built_in};
 pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
 pub use self::roles::Roles;
 pub use self::warnings::warn_of_subscribers;
@@ -51,6 +52,8 @@ pub struct InitRequest {
     pub keeps_position: bool,
     /// A polled table gets no index, which a migration tool would want to drop.
     pub without_index: bool,
+    /// A running `waljet serve` has the stream in its built-in server, so only the database is set up.
+    pub without_stream: bool,
     /// The parts that are set up besides the relay.
     pub with: Parts,
     /// Who gets privileges.
@@ -155,7 +158,7 @@ async fn check_and_create(
         ));
     }
     let (verdict, checked) =
-        tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, roles, &flags)));
+        tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, request, &flags)));
     let checked = match (verdict, checked) {
         // The other faults would be about the wrong publication.
         (Err(fault), _) if fault.code == PUBLICATION_MISSING => Err(fault.into()),
@@ -171,7 +174,10 @@ async fn check_and_create(
     })?;
     warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
     let create = async {
-        let is_new_slot = outbox::create(relay, options, roles, reporter).await?;
+        let is_new_slot = outbox::create(relay, options, request, reporter).await?;
+        if !request.backfill {
+            remove_mark(&options.connect).await?;
+        }
         slot::finish(relay, &verdict, reporter).await;
         timers::create(relay, roles, reporter).await?;
         if request.with.dispatch {
@@ -181,7 +187,9 @@ async fn check_and_create(
             webhooks(config, roles, reporter).await?;
         }
         note_choice(config).await?;
-        if let Some(bytes) = waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await {
+        if !request.without_stream
+            && let Some(bytes) = waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await
+        {
             waljet_postgres::note_message_limit(&relay.source, bytes).await?;
         }
         Ok(is_new_slot)

@@ -15,7 +15,7 @@ use std::fmt::Write as _;
 
 use waljet_config::error::CONFIG_VALUE;
 use waljet_job::{Failure, halt};
-use waljet_schema::{LOCK, OWN_RELATIONS, Part, private_block, relations_of};
+use waljet_schema::{LOCK, MARK_OUTBOX, OWN_RELATIONS, Part, private_block, relations_of};
 
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
 
@@ -119,10 +119,8 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
     let this = env!("CARGO_PKG_VERSION");
     let after = since.map(|since| format!(", after {since}")).unwrap_or_default();
     let mut text = format!("-- waljet {this}{after}. This can run in a transaction, and more than once.\n");
-    if purposes.outbox && since.is_none() {
-        let outbox = "to_regclass('public.outbox')";
-        let create = private_block(&relations_of(outbox), &only_if(&format!("{outbox} IS NULL"), OUTBOX));
-        let _ = write!(text, "\nDO $outbox$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{create}END $outbox$;\n");
+    if since.is_none() {
+        text.push_str(&outbox_block(purposes));
     }
     let Purposes { consumer, webhooks, timers, .. } = purposes;
     for (wanted, files) in [(consumer, INBOX), (consumer, CONSUMERS), (webhooks, WEBHOOKS), (timers, TIMERS)] {
@@ -134,6 +132,19 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
         }
     }
     Ok(text)
+}
+
+/// Writes one statement that creates the outbox if that is wanted, and marks it unless the script is an upgrade.
+fn outbox_block(purposes: Purposes) -> String {
+    let outbox = "to_regclass('public.outbox')";
+    let create = private_block(&relations_of(outbox), &only_if(&format!("{outbox} IS NULL"), OUTBOX));
+    // An ORM may have created the table just before, in a migration of its own.
+    format!(
+        "\nDO $outbox$ DECLARE is_new boolean; BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n\
+         is_new := {outbox} IS NULL OR to_regnamespace('waljet') IS NULL;\n{}{}END $outbox$;\n",
+        if purposes.outbox { &*create } else { "" },
+        only_if("is_new", MARK_OUTBOX)
+    )
 }
 
 /// Writes the statements for a service that processes events.

@@ -8,6 +8,7 @@
 
 mod catalog;
 mod contents;
+mod first_start;
 mod leader;
 mod places;
 mod processes;
@@ -21,6 +22,7 @@ use waljet_fault::Fault;
 
 pub use self::catalog::catalog_version;
 pub use self::contents::{Contents, Unfinished};
+pub use self::first_start::{UnsentRows, remove_mark};
 pub use self::leader::{BuiltIn, Leader};
 pub use self::places::Place;
 pub use self::processes::Counted;

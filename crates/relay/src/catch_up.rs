@@ -17,7 +17,7 @@ use waljet_job::{Job, Progress, Shutdown, halt};
 pub use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::recovery::{Recovered, Recovery, Terms};
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::installation::copied_at;
+use waljet_postgres::installation::{Installation, copied_at};
 use waljet_postgres::{AgeColumns, Failover};
 
 use self::owner::Owner;
@@ -66,12 +66,15 @@ pub fn prepare<'a>(
         }
         let config = config.fitted().await?;
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
+        let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
+        let unsent = unsent.and_then(|unsent| unsent.condition);
         let ages = AgeColumns::of(&config.source.connect, &Vec::from_iter(config.tables())).await?;
         // Everything is checked again: another relay may have published what was missing.
         let owner = Arc::new(Box::pin(Owner::take(&config)).await?);
         let terms = Terms { compare: owner.compare(terms.compare).await?, ..terms };
         let polls = config.polls();
-        let mut servers = Servers::new((config, ages), failover, Arc::clone(&owner), copied_at.as_deref());
+        let mut servers =
+            Servers::new((config, ages), failover, Arc::clone(&owner), (copied_at.as_deref(), unsent.as_deref()));
         let recovery = tokio::select! {
             biased;
             fault = owner.lost(), if polls => return Err(fault),

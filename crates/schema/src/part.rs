@@ -25,6 +25,7 @@ pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix"
     "0030_journal",
     "0040_journal_evidence",
     "0042_served_state",
+    "0050_unsent_rows",
 ]};
 
 /// The table and the functions with which an event takes effect once.
@@ -187,8 +188,8 @@ mod tests {
     fn each_file_belongs_to_one_part() {
         for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations")).unwrap() {
             let (path, name) = file.map(|file| (file.path(), file.file_name().into_string().unwrap())).unwrap();
-            // The earlier files include the outbox table and version 1 of the relay.
-            if name.ends_with(".up.sql") && name.as_str() > "0010" {
+            // The earlier files include version 1 of the relay. The outbox belongs to no part.
+            if name.ends_with(".up.sql") && name.as_str() > "0010" && !name.contains("_outbox_") {
                 let sql = std::fs::read_to_string(path).unwrap();
                 assert_eq!(PARTS.iter().filter(|part| part.migrations.contains(&&*sql)).count(), 1, "{name}");
             }

@@ -1,10 +1,11 @@
 //! Publishes the rows that a table has before its slot exists.
 
-use waljet_fault::hint;
 use waljet_fault::hint::command;
-use waljet_job::{Exit, Job, Shutdown, halt};
+use waljet_fault::{Fault, hint};
+use waljet_job::{Exit, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::recovery::{Compare, Terms};
 use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::installation::remove_mark;
 use waljet_postgres::{owner_below_superuser, slot};
 use waljet_relay::catch_up::{self, Policy};
 use waljet_relay::drive::Ended;
@@ -22,13 +23,7 @@ pub fn backfill<'a>(
     reporter: &'a dyn StepReporter,
 ) -> Job<'a, Exit> {
     Box::pin(async move {
-        // The other steps of `init` run as that owner. A backfill cannot: its transactions take several requests.
-        if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
-            reporter.warn(&hint!(
-                "role {owner} owns schema waljet, or its tables, so it can run code as the superuser who runs \
-                 a backfill or a relay; put the relay's role into postgres.url"
-            ));
-        }
+        warn_of_superuser(relay, reporter).await?;
         let name = &relay.source.slot;
         let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
         if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
@@ -55,7 +50,19 @@ pub fn backfill<'a>(
             reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", command("init --backfill")));
             return Ok(Exit::Failed);
         }
+        remove_mark(&relay.source.connect).await?;
         reporter.step(Step::Created(&format!("{} {name}", if relay.polls() { "checkpoint" } else { "slot" })));
         Ok(Exit::Done)
     })
+}
+
+/// The other steps of `init` run as the schema's owner. A backfill cannot: its transactions take several requests.
+pub(super) async fn warn_of_superuser(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
+    if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
+        reporter.warn(&hint!(
+            "role {owner} owns schema waljet, or its tables, so it can run code as the superuser who runs a backfill \
+             or a relay; put the relay's role into postgres.url"
+        ));
+    }
+    Ok(())
 }

@@ -28,3 +28,23 @@ impl StepReporter for Changes<'_> {
         }
     }
 }
+
+/// Passes on no steps, for a command that sums them up in one line.
+#[derive(Debug)]
+pub struct Warnings<'a>(pub &'a dyn StepReporter);
+
+impl Reporter for Warnings<'_> {
+    fn begin(&self, step: &'static str) -> Box<dyn Progress> {
+        Silent.begin(step)
+    }
+
+    fn advise(&self, _: &Hint) {}
+
+    fn warn(&self, text: &Hint) {
+        self.0.warn(text);
+    }
+}
+
+impl StepReporter for Warnings<'_> {
+    fn step(&self, _: Step<'_>) {}
+}

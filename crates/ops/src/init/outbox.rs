@@ -1,8 +1,10 @@
 //! Creates what the relay needs on both servers.
 
+use futures_util::future::OptionFuture;
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, Runner, hint};
 use waljet_job::{Exit, Failure};
+use waljet_postgres::installation::Installation;
 use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl};
 use waljet_relay::checkpoint::Store;
 use waljet_relay::dead_letters::RelayDeadLetters;
@@ -10,26 +12,25 @@ use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, gap, journal};
 
 use super::warnings::warn_of;
-use super::{Roles, Step, StepReporter};
+use super::{InitRequest, Step, StepReporter};
 
 /// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not
 /// send.
 pub(super) async fn check(
     relay: &RelayOptions,
     options: &ProvisionOptions,
-    roles: &Roles,
+    request: &InitRequest,
     flags: &str,
 ) -> Result<Vec<ExistingRows>, Failure> {
-    let grantees = roles.grantees(relay, options);
-    let (postgres, nats) = tokio::join!(
-        Box::pin(waljet_postgres::check_init(options, &grantees, flags)),
-        Box::pin(waljet_jetstream::check_init(&relay.nats, &relay.stream))
-    );
+    let grantees = request.roles.grantees(relay, options);
+    let nats = (!request.without_stream).then(|| Box::pin(waljet_jetstream::check_init(&relay.nats, &relay.stream)));
+    let (postgres, nats) =
+        tokio::join!(Box::pin(waljet_postgres::check_init(options, &grantees, flags)), OptionFuture::from(nats));
     let (rows, mut faults) = match postgres {
         Ok(rows) => (rows, Vec::new()),
         Err(faults) => (Vec::new(), faults),
     };
-    faults.extend(nats.err());
+    faults.extend(nats.and_then(Result::err));
     if faults.is_empty() {
         return Ok(rows);
     }
@@ -43,13 +44,20 @@ pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream:
     waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await
 }
 
+/// Returns whether a running `waljet serve` has the stream in its built-in server. `init` itself reports a database that
+/// does not answer.
+pub async fn is_stream_built_in(relay: &RelayOptions) -> bool {
+    let all = Box::pin(async { Installation::inspect(&relay.source).await?.built_in().await }).await;
+    all.is_ok_and(|all| all.iter().any(|found| found.slot == relay.source.slot && found.runs()))
+}
+
 /// Creates everything, and returns whether the slot is new.
 ///
 /// The stream comes first: only the broker knows whether it can be created, and an empty stream harms nobody.
 pub(super) async fn create(
     relay: &RelayOptions,
     options: &ProvisionOptions,
-    roles: &Roles,
+    InitRequest { roles, without_stream, .. }: &InitRequest,
     reporter: &dyn StepReporter,
 ) -> Result<bool, Failure> {
     let report = |done: &waljet_jetstream::Done| {
@@ -59,7 +67,12 @@ pub(super) async fn create(
         is_new
     };
     let inherited = journal::for_new_stream(relay).await?;
-    for done in waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await? {
+    let streams = if *without_stream {
+        Vec::new()
+    } else {
+        waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await?
+    };
+    for done in streams {
         if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
             if !relay.catches_up && !matches!(relay.invocation.runner, Runner::Dev) {
                 reporter.warn(&hint!("{} replaces a lost one; to refill it: {}", done.what, CatchUp));
@@ -76,7 +89,7 @@ pub(super) async fn create(
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(relay) {
         report(&bucket.store().init(&relay.stream).await?);
     }
-    let last_stored = if relay.polls() { gap::last_stored(relay).await? } else { None };
+    let last_stored = if relay.polls() && !without_stream { gap::last_stored(relay).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
     let mut each = |done: &Done| {

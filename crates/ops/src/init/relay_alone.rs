@@ -10,7 +10,7 @@ use super::{InitRequest, Step, StepReporter, outbox};
 pub(crate) async fn check(relay: &RelayOptions) -> Result<(), Failure> {
     let request = InitRequest::default();
     let (options, flags) = (request.options(relay)?, request.superuser_flags(relay.source.connect.user()));
-    let Err(mut failure) = outbox::check(relay, &options, &request.roles, &flags).await else { return Ok(()) };
+    let Err(mut failure) = outbox::check(relay, &options, &request, &flags).await else { return Ok(()) };
     failure.faults.retain(|fault| fault.code != SLOT_INVALIDATED);
     if failure.faults.is_empty() { Ok(()) } else { Err(failure) }
 }
@@ -18,7 +18,7 @@ pub(crate) async fn check(relay: &RelayOptions) -> Result<(), Failure> {
 /// Creates what is missing, so that the relay begins with the next event.
 pub(crate) async fn create(relay: &RelayOptions) -> Result<(), Failure> {
     let request = InitRequest::default();
-    outbox::create(relay, &request.options(relay)?, &request.roles, &Silent).await.map(drop)
+    outbox::create(relay, &request.options(relay)?, &request, &Silent).await.map(drop)
 }
 
 impl StepReporter for Silent {

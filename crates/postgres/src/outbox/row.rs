@@ -21,7 +21,7 @@ use crate::sql::{quote_ident, quote_literal};
 /// How often to check whether transactions have ended.
 const WRITERS_AGAIN: Duration = Duration::from_millis(100);
 /// How long a statement that reads a whole table may take until its next row.
-pub(super) const NEXT_ROW: Duration = Duration::from_secs(3600);
+pub(crate) const NEXT_ROW: Duration = Duration::from_secs(3600);
 
 /// The table to read, and its columns.
 #[derive(Clone, Debug)]
@@ -129,7 +129,7 @@ pub fn wait_for_writers<'a>(
 }
 
 /// Like [`wait_for_writers`], in a session that exists.
-pub(super) async fn until_writers_end(control: &Control, table: &TableName, limit: Duration) -> Result<(), Fault> {
+pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limit: Duration) -> Result<(), Fault> {
     let name = quote_literal(&table.quoted());
     // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
     let writers = format!(

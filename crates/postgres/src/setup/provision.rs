@@ -8,7 +8,7 @@ use waljet_event::Position;
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
-use waljet_schema::{OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
+use waljet_schema::{MARK_OUTBOX, OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
 
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
@@ -176,7 +176,9 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
             let sql = format!("CREATE SCHEMA IF NOT EXISTS {};", quote_ident(&name.schema));
             add(Kind::Schema(index), format!("schema {}", name.schema), sql);
         }
-        add(Kind::Table(index), format!("table {name}"), table_sql(name, *form));
+        // Services may publish before a later step creates the slot.
+        let mark = if options.create_slot { "" } else { MARK_OUTBOX };
+        add(Kind::Table(index), format!("table {name}"), table_sql(name, *form) + mark);
     }
     if options.checkpoint {
         let sql = own_tables_sql(&format!("{CHECKPOINT}\n{CHECKPOINT_EVENT}"));

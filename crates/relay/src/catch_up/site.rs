@@ -14,8 +14,10 @@ use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::sql::quote_ident;
+use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
-    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
+    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions, TableRows, TableSource,
+    are_same_tables,
 };
 
 use super::owner::Owner;
@@ -41,18 +43,26 @@ pub(super) struct Servers {
 
 impl Servers {
     /// In a copy of a database, the rows from before `copied_at` are the original's, and must not be published.
+    /// Neither must the rows of `public.outbox` that meet the condition `unsent`.
     pub(super) fn new(
         (config, ages): (RelayOptions, Vec<AgeColumns>),
         failover: Failover,
         owner: Arc<Owner>,
-        copied_at: Option<&str>,
+        (copied_at, unsent): (Option<&str>, Option<&str>),
     ) -> Self {
-        let filter = |(table, published): (&OutboxTable, &Option<String>)| {
+        let filter = |((table, name), published): ((&OutboxTable, &TableName), &Option<String>)| {
             let written = table.columns.created_at.as_deref().zip(copied_at);
             let is_new = written.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
-            published.clone().into_iter().chain(is_new).reduce(|one, other| format!("({one}) AND {other}"))
+            let is_own =
+                unsent.filter(|_| *name == TimerOptions::default_outbox()).map(|is| format!("({is}) IS NOT TRUE"));
+            published
+                .clone()
+                .into_iter()
+                .chain(is_new)
+                .chain(is_own)
+                .reduce(|one, other| format!("({one}) AND {other}"))
         };
-        let filters = config.outbox.tables.iter().zip(owner.filters()).map(filter).collect();
+        let filters = config.tables().zip(owner.filters()).map(filter).collect();
         Self { config, failover, owner, filters, ages, slot: None, source: None }
     }
 

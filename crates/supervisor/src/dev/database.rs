@@ -9,7 +9,7 @@ use waljet_job::{Failure, Reporter, Shutdown, Silent};
 use waljet_ops::admission::Standing;
 use waljet_ops::copy::forget_earlier_copy;
 use waljet_ops::dev_locks::{Held, Lock};
-use waljet_ops::init::{self, Changes, InitRequest, Roles, StepReporter};
+use waljet_ops::init::{self, Changes, InitRequest, Roles, Step, StepReporter, Warnings};
 use waljet_postgres::SqlSession;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::sql::quote_literal;
@@ -22,9 +22,6 @@ const LOOK: Duration = Duration::from_millis(200);
 const QUIET: Duration = Duration::from_secs(1);
 /// The pause between two looks for a reset. Each test that begins with one waits for half of this time.
 const LOOK_FOR_RESET: Duration = Duration::from_millis(50);
-/// The columns of the outbox that waljet creates, in the order of the alphabet.
-const OWN_COLUMNS: &str =
-    "aggregate_id aggregate_type created_at event_type headers id payload schema_version seq tenant_id xid";
 
 pub(super) struct Database<'a> {
     config: &'a Config,
@@ -107,8 +104,13 @@ impl<'a> Database<'a> {
         }
 
         // Tests reset all the time, and nobody wants to read each time that stream and checkpoint were created.
-        let reporter = &Changes(if is_reset { &Silent } else { reporter });
-        let has_sent_rows = !is_reset && self.has_other_columns().await?;
+        let host: &dyn StepReporter = if is_reset { &Silent } else { reporter };
+        let warnings = Warnings(host);
+        let reporter = &Changes(if is_new { &warnings } else { host });
+        let mut has_sent_rows = false;
+        for (_, table) in config.relay.tables().filter(|_| !is_reset) {
+            has_sent_rows |= installation.has_other_columns(table).await?;
+        }
         let backfill = is_new && !standing.is_declared_copy() && !has_sent_rows;
         let request = InitRequest { backfill, has_sent_rows, without_index: true, ..InitRequest::default() };
         init::init(config, &request, reporter).await?;
@@ -124,19 +126,10 @@ impl<'a> Database<'a> {
         if backfill {
             init::backfill(&config.relay, &request, shutdown, reporter).await?;
         }
+        if is_new {
+            host.step(Step::Created("the tables of waljet"));
+        }
         Ok(Prepared { identity, standing, is_stream_new, is_stream_own })
-    }
-
-    /// Returns whether an outbox has other columns than the table that waljet creates. It then had another reader before.
-    async fn has_other_columns(&self) -> Result<bool, Fault> {
-        let names: Vec<_> = self.config.relay.tables().map(|(_, name)| quote_literal(&name.quoted())).collect();
-        let query = format!(
-            "SELECT name FROM unnest(ARRAY[{}]::text[]) name JOIN pg_attribute ON attrelid = to_regclass(name)
-            WHERE attnum > 0 AND NOT attisdropped
-            GROUP BY name HAVING string_agg(attname, ' ' ORDER BY attname) <> '{OWN_COLUMNS}'",
-            names.join(", ")
-        );
-        Ok(!self.session.first_column("read the columns of the outbox", &query).await?.is_empty())
     }
 
     /// Returns whether `waljet reset` wants the parts to stop.

@@ -11,10 +11,9 @@ use waljet_job::{Failure, halt};
 use waljet_ops::admission::{Applicant, admit};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
-use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles};
-use waljet_pipeline::Columns;
+use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles, first_start};
+use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::served::{Served, Source};
-use waljet_postgres::timers::TimerOptions;
 use waljet_relay::{RelayOptions, journal};
 
 use super::settings::{Base, Installed};
@@ -57,8 +56,15 @@ impl SetUp<'_> {
         }
 
         let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
-        let request =
-            InitRequest { keeps_position: !is_new && polls == config.relay.polls(), with, ..InitRequest::default() };
+        let backfill = is_new && Box::pin(first_start::is_due(&config.relay)).await?;
+        let request = InitRequest {
+            backfill,
+            // No other process can publish them to the built-in store.
+            has_sent_rows: base.own_nats.is_some(),
+            keeps_position: !is_new && polls == config.relay.polls(),
+            with,
+            ..InitRequest::default()
+        };
         init::init(&config, &request, &Changes(*host)).await?;
         if base.is_creating.get() && base.own_nats.is_some() && !config.relay.polls() {
             // A role that may not do this leaves it to the relay.
@@ -76,15 +82,22 @@ impl SetUp<'_> {
             _ => fault.hint(hint!("let the owner of the tables upgrade them: {}", Init)),
         })?;
         base.is_creating.set(false);
+        if backfill {
+            Installation::inspect(&config.relay.source).await?.note_unsent_rows().await?;
+        }
         if (is_new || gives_up_slot) && !base.is_given("postgres.source") {
             report(&source);
         }
         let created_at = database.record().await?.and_then(|record| record.created_at);
-        let has_own_outbox = has_own_outbox(&config.relay.fitted().await?);
+        let has_own_outbox = first_start::has_own_outbox(&config.relay.fitted().await?);
         let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
         // The relay can rely on a direct connection if the dispatcher needs one at the same address.
         let is_direct = config.relay.polls() && with.dispatch && Box::pin(database.is_direct()).await;
-        base.complete(Installed { polls, is_direct, created_at, has_own_outbox, fence })
+        let prepared = base.complete(Installed { polls, is_direct, created_at, has_own_outbox, fence })?;
+        if backfill {
+            Box::pin(first_start::begin(&prepared.config.relay, &Changes(*host))).await?;
+        }
+        Ok(prepared)
     }
 }
 
@@ -116,11 +129,6 @@ async fn check_journal(relay: &RelayOptions) -> Result<(), Fault> {
         "set NATS_URL to the server that has the stream, and let waljet serve run until it logs that the journal is \
          complete; then remove NATS_URL",
     ))
-}
-
-/// Returns whether the only outbox is the table that `waljet init` and `waljet schema` create.
-fn has_own_outbox(relay: &RelayOptions) -> bool {
-    relay.tables().all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
 }
 
 fn report(source: &Source) {

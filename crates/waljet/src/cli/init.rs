@@ -5,7 +5,7 @@ use waljet_config::{Inputs, typed_database};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure};
 use waljet_ops::admission;
-use waljet_ops::init::{self, InitRequest, Roles};
+use waljet_ops::init::{self, InitRequest, Roles, first_start};
 
 use super::run::Part;
 use super::{Global, read_quietly, until_stopped, wait};
@@ -71,13 +71,27 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }
     let choice = read_quietly(inputs(global, args))?;
+    let needs_nats = args.print || args.backfill || choice.names_nats();
     let config = if args.print { choice.config } else { global.settle(choice)?.config };
     if !args.print {
         wait(async { admission::objection(&config).await.map_or(Ok(()), |refusal| Err(refusal.into())) })?;
     }
     let Init { partitioned, failover, backfill, .. } = *args;
+    if backfill && wait(first_start::publish_unsent(&config.relay, &global.terminal()))? {
+        return Ok(Exit::Done);
+    }
     let with = Part::all(&args.with);
-    let request = InitRequest { partitioned, failover, backfill, with, roles, ..InitRequest::default() };
+    let without_stream = !needs_nats && wait(async { Ok(init::is_stream_built_in(&config.relay).await) })?;
+    let request = InitRequest {
+        partitioned,
+        failover,
+        backfill,
+        without_stream,
+        keeps_position: without_stream,
+        with,
+        roles,
+        ..InitRequest::default()
+    };
     match (args.deliver, args.print) {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,

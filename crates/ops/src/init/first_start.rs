@@ -1,0 +1,80 @@
+//! What becomes of the rows that the outbox has before the first start of `waljet serve`.
+
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, Hint, hint};
+use waljet_job::{Failure, Job, Reporter, Trigger};
+use waljet_pipeline::Columns;
+use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::installation::Installation;
+use waljet_postgres::timers::TimerOptions;
+use waljet_relay::{RelayOptions, gap};
+
+use super::backfill::{backfill, warn_of_superuser};
+use super::{InitRequest, StepReporter};
+use crate::problem::counted;
+
+/// Returns whether the only outbox is the table that `waljet init` and `waljet schema` create.
+pub fn has_own_outbox(relay: &RelayOptions) -> bool {
+    relay.tables().all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
+}
+
+/// Returns whether a relay without a position is the first one of its outbox, and can [begin] with a backfill.
+pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
+    if relay.outbox.tables.is_empty() || !has_own_outbox(relay) || relay.against_journal().is_some() {
+        return Ok(false);
+    }
+    let client = waljet_jetstream::connect(&relay.nats).await?;
+    // A missing stream has no events, and `init` reports any other fault.
+    Ok(waljet_jetstream::is_whole(&client, &relay.nats, &relay.stream.stream).await?
+        && !matches!(gap::last_stored(relay).await, Ok(Some(_)))
+        && Installation::inspect(&relay.source).await?.awaits_first_start().await?)
+}
+
+/// Publishes the rows from the migration on, and creates the slot or the checkpoint that continues after them.
+///
+/// If it is interrupted, it leaves either no checkpoint, or that of an unfinished catch-up, which the relay completes.
+pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<(), Failure> {
+    // The supervisor ends the set-up by dropping it.
+    if let Err(mut failure) = backfill(relay, &InitRequest::default(), Trigger::new().1, reporter).await {
+        for interruption in failure.faults.iter_mut().filter(|fault| fault.code == CATCH_UP) {
+            interruption.action = Action::Retry;
+            interruption.set_advice(None);
+        }
+        return Err(failure);
+    }
+    remark(relay).await.iter().for_each(|remark| reporter.warn(remark));
+    Ok(())
+}
+
+/// Says how many rows the first start has left out, and how to publish them.
+pub async fn remark(relay: &RelayOptions) -> Option<Hint> {
+    let count = async { Installation::inspect(&relay.source).await?.count_unsent_rows().await };
+    match Box::pin(count).await {
+        Ok(0) => None,
+        Ok(rows) => Some(hint!(
+            "{} of public.outbox from before this installation will not be published; if their events have had no \
+             effect anywhere yet, publish them: {}",
+            counted(rows, "row"),
+            command("init --backfill")
+        )),
+        Err(fault) => Some(hint!("the outbox may have unpublished rows: {}", fault.summary())),
+    }
+}
+
+/// Lets the relay publish those rows after all. Returns `false` if an ordinary [`backfill()`] is needed instead.
+pub fn publish_unsent<'a>(relay: &'a RelayOptions, reporter: &'a dyn Reporter) -> Job<'a, bool> {
+    Box::pin(async move {
+        // `init` reports a database that does not answer, together with all other faults.
+        let Ok(installation) = Installation::inspect(&relay.source).await else { return Ok(false) };
+        let Some(unsent) = installation.unsent_rows().await? else { return Ok(false) };
+        if unsent.condition.is_some() {
+            warn_of_superuser(relay, reporter).await?;
+        }
+        let rows = installation.insert_again(&unsent).await?;
+        let is_done = (rows > 0 || unsent.is_built_in) && installation.has_checkpoint().await?;
+        if is_done {
+            reporter.remark(&format!("{} from before this installation will now be published", counted(rows, "row")));
+        }
+        Ok(is_done)
+    })
+}

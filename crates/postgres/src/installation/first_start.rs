@@ -1,0 +1,133 @@
+//! The rows that `public.outbox` has before the first start of `waljet serve`.
+//!
+//! The migration that creates the table marks it. Rows from after that mark are this installation's, and a backfill
+//! publishes them. All others are [unsent](UnsentRows): another installation may have published them.
+
+use waljet_fault::Fault;
+
+use super::Installation;
+use crate::connect::control::{flag, optional, parsed, text};
+use crate::connect::options::ConnectOptions;
+use crate::options::TableName;
+use crate::outbox::row::{NEXT_ROW, until_writers_end};
+use crate::sql::quote_literal;
+
+/// The columns of the outbox that waljet creates, in the order of the alphabet.
+const OWN_COLUMNS: &str =
+    "aggregate_id aggregate_type created_at event_type headers id payload schema_version seq tenant_id xid";
+
+/// The time of the mark, if it was made for this very table. A dump or a template copies it to another one.
+const MARKED_AT: &str = "(SELECT substring(obj_description(c.oid, 'pg_class')
+        FROM format('waljet.created: ([0-9T:.+-]+) %s/%s/%s]', system_identifier, d.oid, c.oid))::timestamptz
+    FROM pg_control_system(), pg_database d, pg_class c
+    WHERE datname = current_database() AND c.oid = 'public.outbox'::regclass)";
+
+/// The table `waljet.installation`, unless it is too old to know of unsent rows. No privilege is needed to find it.
+const RECORD: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+    WHERE relnamespace = to_regnamespace('waljet') AND relname = 'installation' AND attname = 'unsent_to')";
+
+/// The rows that the first start has left out. No catch-up publishes them.
+#[derive(Debug)]
+pub struct UnsentRows {
+    /// The condition that they meet, or `None` if there are none.
+    pub condition: Option<String>,
+    /// Whether the installation has the built-in NATS server.
+    pub is_built_in: bool,
+}
+
+impl Installation {
+    /// Returns whether a table has other columns than the one that waljet creates. It then had another reader before.
+    pub async fn has_other_columns(&self, table: &TableName) -> Result<bool, Fault> {
+        let query = format!(
+            "SELECT 1 FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped
+            HAVING string_agg(attname, ' ' ORDER BY attname) <> '{OWN_COLUMNS}'",
+            table.oid()
+        );
+        Ok(!self.texts(&[], &query).await?.is_empty())
+    }
+
+    /// Returns whether no relay has ever used the database, and this role can tell its rows apart.
+    pub async fn awaits_first_start(&self) -> Result<bool, Fault> {
+        let obstacles = format!(
+            "SELECT 1 FROM pg_class WHERE oid = {} AND NOT pg_has_role(relowner, 'USAGE') AND {RECORD} IS NULL
+            UNION ALL SELECT 1 FROM pg_attribute WHERE attrelid = {}
+            HAVING NOT (array_agg(attname::text) @> '{{seq,created_at}}' AND bool_and(has_table_privilege(attrelid, 'SELECT')))",
+            TableName::new("waljet", "installation").oid(),
+            outbox().oid()
+        );
+        Ok(!self.is_copy
+            && self.texts(&[], &obstacles).await?.is_empty()
+            && self.texts(&["journal"], "SELECT slot FROM waljet.journal").await?.is_empty()
+            && self.trace_of_another().await?.is_none())
+    }
+
+    /// Stores which rows stay unsent. It comes before the first checkpoint, so an interrupted start repeats it.
+    pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
+        let mark = if self.has_other_columns(&outbox()).await? { "NULL" } else { MARKED_AT };
+        // The clean-up removes the rows from `created_at` on.
+        let sql = format!(
+            "SET LOCAL statement_timeout = 0;
+            UPDATE waljet.installation SET created_at = since, unsent_before = since,
+                unsent_to = (SELECT coalesce(max(seq), 0) FROM public.outbox o WHERE o.created_at < since)
+            FROM coalesce({mark}, now()) since WHERE slot = {} RETURNING unsent_to > 0 AS has_some",
+            quote_literal(&self.slot)
+        );
+        let stored = self.control.rows_within("look for earlier rows of the outbox", &sql, NEXT_ROW).await?;
+        if stored.iter().any(|row| flag(row, "has_some")) {
+            // An open transaction may have drawn a lower number. Its row must not be both unsent and published.
+            until_writers_end(&self.control, &outbox(), NEXT_ROW).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the installation has begun in another way, or if the role is not that of its relay or a reader.
+    pub async fn unsent_rows(&self) -> Result<Option<UnsentRows>, Fault> {
+        let is_known = format!("SELECT 1 WHERE has_table_privilege({RECORD}, 'SELECT')");
+        if self.is_copy || self.texts(&["installation"], &is_known).await?.is_empty() {
+            return Ok(None);
+        }
+        // No column is compared in SQL: through a cast, the table's owner could run code as a superuser who asks.
+        let sql =
+            "SELECT slot, unsent_to, unsent_before, settings IS NOT NULL AS is_built_in FROM ONLY waljet.installation";
+        let rows = self.control.rows("read which rows are unsent", sql).await?;
+        Ok(rows.iter().find(|row| text(row, "slot") == self.slot).and_then(|row| {
+            let (last, before) = (parsed::<i64>(row, "unsent_to").ok()?, optional(row, "unsent_before")?);
+            let condition = (last > 0).then(|| format!("seq <= {last} AND created_at < {}", quote_literal(&before)));
+            Some(UnsentRows { condition, is_built_in: flag(row, "is_built_in") })
+        }))
+    }
+
+    /// Counts the unsent rows that are still there.
+    pub async fn count_unsent_rows(&self) -> Result<u64, Fault> {
+        let Some(UnsentRows { condition: Some(is_unsent), .. }) = self.unsent_rows().await? else { return Ok(0) };
+        let sql = format!("SELECT count(*) FROM public.outbox WHERE {is_unsent}");
+        parsed(&self.control.row("count the unpublished rows of the outbox", &sql).await?, "count")
+    }
+
+    /// Replaces them with new rows of the same events, which any relay publishes while it runs. Returns their number.
+    pub async fn insert_again(&self, unsent: &UnsentRows) -> Result<u64, Fault> {
+        let Some(is_unsent) = &unsent.condition else { return Ok(0) };
+        let columns = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = 'public.outbox'::regclass
+            AND attnum > 0 AND NOT attisdropped AND attgenerated = '' AND attname NOT IN ('seq', 'xid', 'created_at')";
+        let columns = self.texts(&[], columns).await?.join(", ");
+        let sql = format!(
+            "SET LOCAL statement_timeout = 0; UPDATE waljet.installation SET unsent_to = 0 WHERE slot = {};
+            WITH unsent AS (DELETE FROM public.outbox WHERE {is_unsent} RETURNING *),
+            again AS (INSERT INTO public.outbox ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM unsent ORDER BY seq)
+            SELECT count(*) FROM unsent",
+            quote_literal(&self.slot)
+        );
+        let rows = self.control.rows_within("insert the unpublished rows of the outbox again", &sql, NEXT_ROW).await?;
+        rows.first().map_or(Ok(0), |row| parsed(row, "count"))
+    }
+}
+
+/// Removes the mark from the outbox, if the role may do that.
+pub async fn remove_mark(database: &ConnectOptions) -> Result<(), Fault> {
+    let control = database.turn().await?;
+    control.rows("remove the mark of the new outbox", waljet_schema::UNMARK_OUTBOX).await.map(|_| control.keep())
+}
+
+fn outbox() -> TableName {
+    TableName::new("public", "outbox")
+}
