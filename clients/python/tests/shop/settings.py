@@ -1,7 +1,12 @@
 """A Django project for the tests. DATABASE_URL names its database."""
 
 import os
+import sys
 from urllib.parse import urlsplit
+
+if "PSYCOPG2" in os.environ:
+    # Django prefers psycopg 3 if it can import it.
+    sys.modules["psycopg"] = None
 
 url = urlsplit(os.environ["DATABASE_URL"])
 

@@ -5,17 +5,14 @@ import uuid
 from django.db import migrations, models
 from django.db.models.functions import Now
 
-import waljet
+from waljet.django._operations import RunSchema
 
 
 class Migration(migrations.Migration):
     initial = True
 
     operations = [
-        migrations.RunSQL(
-            # In a list, so that Django does not split it.
-            sql=[waljet.schema()],
-            reverse_sql=migrations.RunSQL.noop,
+        RunSchema(
             state_operations=[
                 migrations.CreateModel(
                     name="OutboxEvent",

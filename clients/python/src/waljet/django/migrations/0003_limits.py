@@ -2,11 +2,10 @@
 
 from django.db import migrations
 
-import waljet
+from waljet.django._operations import RunSchema
 
 
 class Migration(migrations.Migration):
     dependencies = [("waljet", "0002_claim_names")]
 
-    # In a list, so that Django does not split it.
-    operations = [migrations.RunSQL(sql=[waljet.schema()], reverse_sql=migrations.RunSQL.noop)]
+    operations = [RunSchema()]
