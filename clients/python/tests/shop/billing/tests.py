@@ -1,7 +1,6 @@
 import asyncio
 import warnings
 
-import psycopg
 from django.db import connection, connections, transaction
 from django.test import TestCase, TransactionTestCase
 
@@ -142,6 +141,6 @@ class Claims(TransactionTestCase):
         with database.transaction() as tx:
             pass
         asyncio.run(database.close())
-        with self.assertRaises(psycopg.OperationalError):
-            tx.connection.execute(BACKEND)
+        with self.assertRaises(tx.Database.OperationalError):
+            tx.connection.cursor().execute(BACKEND)
         tx.close()
