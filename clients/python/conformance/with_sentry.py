@@ -17,6 +17,6 @@ class Printer(sentry_sdk.Transport):
 
 
 sentry_sdk.init(
-    transport=Printer, integrations=[LoggingIntegration(event_level=logging.ERROR)], auto_enabling_integrations=False
+    transport=Printer(), integrations=[LoggingIntegration(event_level=logging.ERROR)], auto_enabling_integrations=False
 )
 runpy.run_path("worker.py")
