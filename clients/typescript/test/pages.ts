@@ -58,6 +58,47 @@ test("docs/build/node.md leads to an invoice and a timer with pg", async () => {
   assert.match(await node(program, await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS)), /pass 2\n/);
 });
 
+const [WITH_PRISMA_8, ...WITH_PRISMA_7] = blocks("../../docs/build/prisma.md");
+
+test("docs/build/prisma.md leads to an invoice with Prisma 8", async () => {
+  const code = `
+    import postgres from "@prisma/orm-postgres/runtime";
+    import { handle, published } from "waljet/testing";
+    import { contract } from "../../test/prisma8-contract.js";
+    const db = postgres({ contract, url: String(process.env.DATABASE_URL) });
+    ${WITH_PRISMA_8}
+    await handle(worker, await published(db, () => placeOrder(42, 99)));
+    await db.close();`;
+  const options = { skipLibCheck: true, rootDir: PACKAGE, outDir: "out" };
+  await compile(join(PACKAGE, "build/prisma8"), code, options);
+  const url = await newDatabase(OUTBOX, INVOICE, ORDERS);
+  await node(join(PACKAGE, "build/prisma8/out/build/prisma8/program.js"), url);
+  assert.deepEqual(await sql(url, "SELECT order_id FROM invoice"), [{ order_id: "42" }]);
+});
+
+test("with the external model of docs/build/prisma.md, an update by Prisma 8 leaves the outbox alone", async (t) => {
+  const { createPostgresControlClient } = await import("@prisma/orm-postgres/control");
+  const { defineContract, postgres18, postgresDriver } = await import("@prisma/orm-postgres/contract-builder");
+  const contract = defineContract(
+    { requiredCapabilities: [...postgres18, ...postgresDriver] },
+    ({ field, model, type }) => {
+      const fields = { id: field.column(type.Uuid()).id() };
+      const Outbox = model("Outbox", { fields }).sql({ table: "outbox", control: "external" });
+      return { models: { Outbox, Sale: model("Sale", { fields }).sql({ table: "sale" }) } };
+    },
+  );
+  const prisma = createPostgresControlClient({ connection: await newDatabase(OUTBOX, TIMERS) });
+  t.after(() => prisma.close());
+  const emitted = { ...JSON.parse(JSON.stringify(contract)), formatVersion: 1 };
+  const options = { contract: emitted, mode: "apply", migrationsDir: join(scratch, "prisma8"), invocation: {} };
+  const result = await prisma.dbUpdate({ ...options, answerQuestions: async () => [] } as never);
+  assert.ok(result.ok, JSON.stringify(result));
+  assert.deepEqual(
+    result.value.plan.operations.map(({ label }) => label),
+    ['Create table "sale"'],
+  );
+});
+
 /** Runs blocks of docs/build/prisma.md with the client that the page takes for granted. */
 async function runWithPrisma(code: string[], url: string): Promise<string> {
   const client = `
@@ -71,7 +112,7 @@ async function runWithPrisma(code: string[], url: string): Promise<string> {
 }
 
 test("docs/build/prisma.md leads to an invoice", async () => {
-  const page = blocks("../../docs/build/prisma.md").filter((code) => !code.includes("worker.around"));
+  const page = WITH_PRISMA_7.filter((code) => !code.includes("worker.around"));
   assert.match(await runWithPrisma(page, await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS)), /pass 1\n/);
 });
 
@@ -82,7 +123,7 @@ const ROW_SECURITY = `
 
 test("the wrapper of docs/build/prisma.md lets a handler write to a table with row security", async () => {
   const url = await newDatabase(OUTBOX, INVOICE, ROW_SECURITY);
-  const page = blocks("../../docs/build/prisma.md").filter((code) => !code.includes("node:test"));
+  const page = WITH_PRISMA_7.filter((code) => !code.includes("node:test"));
   const end = `
     import { handle, published } from "waljet/testing";
     const order = () => publish(prisma, "order.created", 42, {}, { tenantId: "acme", alone: true });
