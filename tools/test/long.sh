@@ -17,7 +17,7 @@ long() {
 # Each form runs in a subshell, so that its variables do not reach the next one. It fails only if it cannot begin.
 forms_with_servers() {
     (heavy "$fault_schedules | $all_recipes") && (soak 10) && (matrix) && (poll) && (recipes) && (workers) &&
-        (webhooks) && (year) && (real)
+        (newest) && (webhooks) && (year) && (real)
 }
 
 # They need only the CPU, while the other forms often wait.

@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -174,6 +175,11 @@ def answers(url: str) -> bool:
 def body_of(url: str, timeout: float) -> bytes | None:
     """Returns None unless the request succeeds."""
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with contextlib.suppress(OSError), without_proxy.open(url, timeout=timeout) as response:
-        return bytes(response.read())
+    with contextlib.suppress(OSError):
+        try:
+            with without_proxy.open(url, timeout=timeout) as response:
+                return bytes(response.read())
+        except urllib.error.HTTPError as refusal:
+            # It holds the response, and newer versions of Python warn if that stays open.
+            refusal.close()
     return None
