@@ -6,17 +6,21 @@
 drivers_of_node='@nats-io/transport-node @types/pg drizzle-orm knex kysely pg'
 frameworks_of_node='@nestjs/cli @nestjs/common @nestjs/core @nestjs/platform-express next react react-dom'
 
+# newest [PART...]
 newest() {
+    [ $# != 0 ] || set -- python typescript go projects
+    for part; do
+        command -v "newest_$part" >/dev/null || die "--newest wants python, typescript, go or projects"
+    done
     use_servers
     use_program release
     copy=$work/newest
     mkdir "$copy"
     git ls-files -z --cached --others --exclude-standard | tar -c --null -T - --ignore-failed-read | tar -x -C "$copy"
     [ -e "$copy/test" ] || die "--newest needs a clone of git, and GNU tar"
-    stage "Python with the newest packages" newest_python
-    stage "TypeScript with the newest packages" newest_typescript
-    stage "Go with the newest modules" newest_go
-    stage "projects with the newest frameworks of Node" newest_projects
+    for part; do
+        stage "the newest packages: $part" "newest_$part"
+    done
 }
 
 newest_python() {
@@ -79,12 +83,15 @@ upgrade_in() {
     folder=$1
     shift
     for package; do
-        case $package in ?*@*) name=${package%@*} range=${package##*@} ;; *) name=$package range=latest ;; esac
+        case $package in
+        ?*@*) name=${package%@*} range=${package##*@} ;;
+        *) name=$package && range=$(npm view --loglevel=error "$name" version) || return ;;
+        esac
+        echo "test: $name@$range" >&2
         sed -i "s|\"$name\": \"^\{0,1\}[0-9][^\"]*\"|\"$name\": \"$range\"|" "$folder/package.json"
     done
     rm "$folder/package-lock.json"
-    (cd "$folder" && npm install --package-lock-only --ignore-scripts --no-audit --no-fund --loglevel=error &&
-        npm ls --package-lock-only)
+    (cd "$folder" && npm install --package-lock-only --ignore-scripts --no-audit --no-fund --loglevel=error)
 }
 
 # adapters EXPRESSION: runs the conformance suite's tests of each adapter whose name matches.

@@ -87,6 +87,11 @@ def test_the_page_for_django(empty_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, empty_url)
     project.write("django.md", DJANGO)
     assert "Ran 1 test" in project.run("django test shop --settings=settings")
+    for _ in range(2):
+        project.run("django release --settings=settings")
+    with psycopg.connect(empty_url) as connection:
+        for table in "timer", "consumer_type":
+            assert connection.execute(f"SELECT count(*) FROM waljet.{table}").fetchone() == (1,)
 
 
 @pytest.mark.long
