@@ -2,7 +2,8 @@
 
 DO $outbox$ DECLARE is_new boolean; BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
-is_new := to_regclass('public.outbox') IS NULL OR to_regnamespace('waljet') IS NULL;
+is_new := to_regnamespace('waljet') IS NULL;
+is_new := is_new OR to_regclass('public.outbox') IS NULL;
 DECLARE existing constant oid[] := ARRAY(SELECT to_regclass('public.outbox')::oid UNION SELECT objid FROM pg_catalog.pg_depend WHERE (classid, refclassid, refobjid) = ('pg_class'::regclass, 'pg_class'::regclass, to_regclass('public.outbox')));
     revocation text;
 BEGIN
@@ -58,25 +59,23 @@ LOOP
 END LOOP;
 END;
 IF is_new THEN EXECUTE $sql$
--- Marks a new outbox with the time, the cluster, the database and the table. The first waljet serve publishes the rows from
--- that time on, unless the mark has come with a copy. The mark is in the table's comment, so it needs no schema waljet.
-DO $$
+-- Marks a new outbox with the time, the cluster and the database. The first waljet serve publishes the rows from that time
+-- on, unless the mark has come with a copy. It is the comment of the table's sequence, which needs no schema waljet, and
+-- which ORMs do not compare with their models.
+DO $mark$
 DECLARE
-    outbox constant regclass := to_regclass('public.outbox');
-    described constant text := coalesce(obj_description(outbox, 'pg_class'), '');
+    numbers regclass;
 BEGIN
-    IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = outbox AND conname = 'event_has_at_most_64_mib')
-        AND 0 = ALL (SELECT pg_relation_size(relid) FROM pg_partition_tree(outbox) UNION SELECT pg_relation_size(outbox))
-        AND strpos(described, '[waljet.created: ') = 0
-    THEN
-        EXECUTE format('COMMENT ON TABLE %s IS %L', outbox, ltrim(format('%s [waljet.created: %s %s/%s/%s]',
-            described, to_json(now()) #>> '{}', (pg_control_system()).system_identifier,
-            (SELECT oid FROM pg_database WHERE datname = current_database()), outbox::oid)));
+    SELECT pg_get_serial_sequence('public.outbox', attname) INTO numbers
+    FROM pg_attribute WHERE attrelid = to_regclass('public.outbox') AND attname = 'seq';
+    IF numbers IS NOT NULL AND obj_description(numbers, 'pg_class') IS NULL AND pg_sequence_last_value(numbers) IS NULL THEN
+        EXECUTE format('COMMENT ON SEQUENCE %s IS ''[waljet.created: %s %s/%s/%s]''', numbers, to_json(now()) #>> '{}',
+            (pg_control_system()).system_identifier, (SELECT oid FROM pg_database WHERE datname = current_database()), numbers::oid);
     END IF;
 EXCEPTION WHEN insufficient_privilege THEN
-    RAISE WARNING 'the first waljet serve will not publish earlier events, because the outbox was not marked: %', SQLERRM;
+    RAISE NOTICE 'the outbox was not marked as new: %', SQLERRM;
 END
-$$;
+$mark$;
 $sql$; END IF;
 END $outbox$;
 

@@ -138,10 +138,11 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
 fn outbox_block(purposes: Purposes) -> String {
     let outbox = "to_regclass('public.outbox')";
     let create = private_block(&relations_of(outbox), &only_if(&format!("{outbox} IS NULL"), OUTBOX));
+    let create = format!("is_new := is_new OR {outbox} IS NULL;\n{create}");
     // An ORM may have created the table just before, in a migration of its own.
     format!(
         "\nDO $outbox$ DECLARE is_new boolean; BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n\
-         is_new := {outbox} IS NULL OR to_regnamespace('waljet') IS NULL;\n{}{}END $outbox$;\n",
+         is_new := to_regnamespace('waljet') IS NULL;\n{}{}END $outbox$;\n",
         if purposes.outbox { &*create } else { "" },
         only_if("is_new", MARK_OUTBOX)
     )

@@ -20,7 +20,7 @@ const OWN_COLUMNS: &str =
 const MARKED_AT: &str = "(SELECT substring(obj_description(c.oid, 'pg_class')
         FROM format('waljet.created: ([0-9T:.+-]+) %s/%s/%s]', system_identifier, d.oid, c.oid))::timestamptz
     FROM pg_control_system(), pg_database d, pg_class c
-    WHERE datname = current_database() AND c.oid = 'public.outbox'::regclass)";
+    WHERE datname = current_database() AND c.oid = pg_get_serial_sequence('public.outbox', 'seq')::regclass)";
 
 /// The table `waljet.installation`, unless it is too old to know of unsent rows. No privilege is needed to find it.
 const RECORD: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
