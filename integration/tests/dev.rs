@@ -124,6 +124,7 @@ async fn dev_needs_only_a_database_and_follows_it_when_it_is_dropped_and_migrate
     std::fs::write(project.folder.join(".env"), "DATABASE_URL=mysql://other\nNATS_URL=${MISSING}\n")?;
     let mut dev = project.dev(&path)?;
     prints(&dev, &format!("NATS_URL={}\n", project.nats)).await?;
+    ensure!(dev.log().lines().filter(|line| line.starts_with("created  ")).count() == 1, "{}", dev.log());
     let for_workers = std::fs::read_to_string(project.folder.join(".waljet/settings.json"))?;
     ensure!(serde_json::from_str::<serde_json::Value>(&for_workers)?["nats_url"] == *project.nats, "{for_workers}");
     let mut second = project.dev(&path)?;
