@@ -99,6 +99,35 @@ async fn the_first_event_past_a_position_is_found_on_the_oldest_servers() -> Res
     first_past_a_position(oldest().await?).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_place_beyond_the_wal_moves_no_consumer_and_one_before_the_kept_events_is_named() -> Result<()> {
+    let (rig, client) = relayed(newest().await?, 5).await?;
+    let ids = stored_ids(&rig.nats.url(), STREAM).await?;
+    let whole = asked(&rig, &["seek", "--time", "1h", "--consumer", "orders"]).await?;
+    ensure!(whole["sequence"] == 1 && whole["expired_before"].is_null(), "{whole}");
+    let history: Vec<_> = whole["position"].as_str().context("no position")?.split(':').take(2).collect();
+    for beyond in ["FF/0".to_owned(), format!("{}:FF/0:0", history.join(":"))] {
+        fails(&rig, &["seek", "--lsn", &beyond, "--consumer", "orders", "--yes"], 1, "position-unclear").await?;
+    }
+    assert_eq!(take(&rig, "orders").await?, ids[0]);
+    let now: String = client.query_one("SELECT pg_current_wal_insert_lsn()::text", &[]).await?.try_get(0)?;
+    for place in [["--lsn", &now], ["--time", "0s"]] {
+        let moved = asked(&rig, &["seek", place[0], place[1], "--consumer", "orders", "--yes"]).await?;
+        ensure!(moved["sequence"] == 6 && moved["consumer"]["placed"] == true, "{moved}");
+    }
+
+    broker(&rig).await?.get_stream(STREAM).await?.purge().sequence(3).await?;
+    for place in [["--lsn", "0/1"], ["--time", "1h"]] {
+        assert_eq!(asked(&rig, &["seek", place[0], place[1]]).await?["expired_before"], 3);
+    }
+    let text = rig.waljet(&["seek", "--time", "1h"]).await?.stdout;
+    ensure!(String::from_utf8_lossy(&text).contains("before sequence 3 are no longer kept"));
+    let first = asked(&rig, &["tail", "--since", "1h", "--count", "1"]).await?;
+    assert_eq!(first["left_out"], serde_json::json!([{ "from": 1, "to": 2, "reason": "expired" }]));
+    ensure!(asked(&rig, &["tail", "--count", "1"]).await?["left_out"].is_null());
+    Ok(())
+}
+
 async fn last_id(client: &Client) -> Result<String> {
     Ok(client.query_one("SELECT id::text FROM outbox ORDER BY seq DESC LIMIT 1", &[]).await?.try_get(0)?)
 }

@@ -1,8 +1,11 @@
 //! Finds the stream sequence for an LSN, a time or an event, and lets a durable consumer start there.
 
 use serde::Serialize;
-use waljet_event::Timestamp;
+use waljet_event::{Lsn, Timestamp};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::{SeekTarget, find_commit, find_event};
+use waljet_pipeline::error::POSITION_UNCLEAR;
 use waljet_relay::RelayOptions;
 use waljet_relay::journal::kept_events;
 
@@ -86,6 +89,10 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             consumer: None,
         };
         let Some(name) = request.consumer else { return Ok(Outcome::of(place)) };
+        let warning = match request.target {
+            Landmark::Commit(SeekTarget::Lsn(bound)) if found.is_beyond_stream => check_wal(relay, bound.lsn()).await?,
+            _ => None,
+        };
         let before = waljet_jetstream::consumer(&client, nats, stream, &name).await?;
         let (stood_at, to) = (before.as_ref().map(|before| before.acknowledged), found.sequence);
         let confirmed = stood_at.map_or(Ok(()), |at| {
@@ -101,6 +108,23 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             waljet_jetstream::place_consumer(&client, nats, (stream, filter), &name, before.as_ref(), to).await?;
         }
         place.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
-        Ok(Outcome::of(place).and(confirmed))
+        Ok(Outcome::of(place).remarks(warning).and(confirmed))
     })
+}
+
+/// Refuses an LSN that the database has not reached. It is mistyped, or that of another database, and a consumer would
+/// skip all its events. The command needs no database otherwise, so one that cannot be asked only causes a warning.
+async fn check_wal(relay: &RelayOptions, lsn: Lsn) -> Result<Option<Hint>, Fault> {
+    match waljet_postgres::last_position(&relay.source.connect).await {
+        Ok((_, end)) if lsn > end => {
+            let what = format!("no consumer was changed: LSN {lsn} is beyond the stream, and the WAL ends at {end}");
+            let to_end = command("seek --time 0s --consumer NAME");
+            Err(Fault::new(POSITION_UNCLEAR, what)
+                .hint(hint!("check the LSN; to begin after the last event: {}", to_end)))
+        }
+        Ok(_) => Ok(None),
+        Err(fault) => {
+            Ok(Some(hint!("warning: it is not known whether the WAL has reached {lsn}: {}", fault.summary())))
+        }
+    }
 }

@@ -30,11 +30,21 @@ pub fn identify(connect: &ConnectOptions) -> BoxFuture<'_, Result<History, Fault
 
 /// Reads the position at which a timeline of the server began.
 pub fn timeline_start(connect: &ConnectOptions, timeline: u32) -> BoxFuture<'_, Result<Lsn, Fault>> {
+    Box::pin(async move { Ok(switch_points(connect, timeline).await?.last().map_or(Lsn::ZERO, |(_, lsn)| *lsn)) })
+}
+
+/// Reads the ancestors of a timeline, each with the position at which the server left it.
+pub fn switch_points(connect: &ConnectOptions, timeline: u32) -> BoxFuture<'_, Result<Vec<(u32, Lsn)>, Fault>> {
     Box::pin(async move {
         let control = Control::connect(connect).await?;
         let mut wire = Wire::connect(connect, &control.endpoint).await?;
-        Ok(commands::switch_points(&mut wire, timeline).await?.last().map_or(Lsn::ZERO, |(_, lsn)| *lsn))
+        commands::switch_points(&mut wire, timeline).await
     })
+}
+
+/// Reads the server's history, and the highest position that it has given out. It needs no replication connection.
+pub fn last_position(connect: &ConnectOptions) -> BoxFuture<'_, Result<(History, Lsn), Fault>> {
+    Box::pin(async move { identify_by_sql(&Control::connect(connect).await?, "pg_current_wal_insert_lsn()").await })
 }
 
 /// Like [`identify`], for the server of this control connection.
@@ -48,10 +58,15 @@ pub(crate) async fn identify_with_end(connect: &ConnectOptions, control: &Contro
         let mut wire = Wire::connect(connect, &control.endpoint).await?;
         return commands::identify_system(&mut wire).await.map(|system| (system.history, system.wal_end));
     }
+    identify_by_sql(control, "pg_current_wal_lsn()").await
+}
+
+/// `end` is the function for the end of the WAL, where the server allows one.
+async fn identify_by_sql(control: &Control, end: &str) -> Result<(History, Lsn), Fault> {
     let (timeline, end) = if control.standby {
         ("(pg_control_checkpoint()).timeline_id", "pg_last_wal_replay_lsn()")
     } else if control.wal == WalFunctions::Allowed {
-        (control.wal.timeline(), "pg_current_wal_lsn()")
+        (control.wal.timeline(), end)
     } else {
         (TIMELINE, control.wal.position())
     };
