@@ -1,6 +1,6 @@
 //! Turns rows and messages into entries.
 
-use waljet_event::{Position, Timestamp, headers};
+use waljet_event::{History, Position, Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_pipeline::{OutboundMessage, Step};
 use waljet_postgres::ScannedRow;
@@ -27,6 +27,8 @@ pub(super) struct Collector {
     pub(super) has_subjects: bool,
     /// Whether payloads are inside CloudEvents.
     pub(super) structured: bool,
+    /// The histories of the database from which the messages come.
+    pub(super) histories: Vec<History>,
     /// The number of messages that have no event id.
     pub(super) without_id: u64,
 }
@@ -133,6 +135,8 @@ impl Collector {
             let types = (headers::decoded(event.aggregate_type?), headers::decoded(event.event_type?));
             schemas.violation((&types.0, &types.1), event.version, data)
         });
+        let history = event.position.map(|position| position.history);
+        self.histories.extend(history.filter(|history| !self.histories.contains(history)));
         let position = event.position.map(|position| WalPosition {
             history: digest::of(position.history) as u32,
             commit_lsn: position.commit_lsn.0,

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use waljet_event::Timestamp;
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_job::Reporter;
 
@@ -31,6 +31,8 @@ pub(super) struct Limits {
     pub(super) cleaned: Option<i64>,
     /// How far the times in the rows may be ahead of UTC.
     pub(super) zone_margin: i64,
+    /// The digest of each earlier history, with the LSN from which the database lacks its commits.
+    pub(super) lost_from: Vec<(u32, Lsn)>,
 }
 
 /// Compares all entries, and writes the result to the report.
@@ -189,6 +191,13 @@ impl Comparison<'_> {
             return;
         }
         self.report.messages_without_row += self.messages.len() as u64;
+        let is_lost = |(history, from): &(u32, Lsn)| {
+            message.position.is_some_and(|position| position.history == *history && position.commit_lsn >= from.0)
+        };
+        if self.limits.lost_from.iter().any(is_lost) {
+            let detail = || "has no row: a failover or a restore has lost its commit".to_owned();
+            self.report.add(Difference::LostCommit, &message.id, message.sequence, detail);
+        }
         // Other publishers have their own rules for ids and payloads.
         if self.messages.iter().any(|message| message.position.is_some()) {
             self.duplicated();
@@ -202,8 +211,15 @@ mod tests {
     use super::*;
     use crate::entry::Content;
 
-    const LIMITS: Limits =
-        Limits { span: 0..100, expired: None, overdue: 0, rows_up_to: None, cleaned: None, zone_margin: 0 };
+    const LIMITS: Limits = Limits {
+        span: 0..100,
+        expired: None,
+        overdue: 0,
+        rows_up_to: None,
+        cleaned: None,
+        zone_margin: 0,
+        lost_from: Vec::new(),
+    };
 
     /// Compares entries of one id, each with its kind and payload, at the time 50.
     fn found(limits: &Limits, entries: &[(Kind, u64)]) -> Vec<Difference> {
@@ -233,7 +249,7 @@ mod tests {
         assert_eq!(found(&limits, &message), [Difference::Unexpected]);
         assert_eq!(found(&limits, &[message[0], (Kind::OtherRow, 0)]), []);
         assert_eq!(found(&Limits { rows_up_to: Some(6), ..LIMITS }, &message), []);
-        assert_eq!(found(&Limits { span: 51..100, ..limits }, &message), []);
+        assert_eq!(found(&Limits { span: 51..100, ..limits.clone() }, &message), []);
         assert_eq!(found(&Limits { cleaned: Some(51), ..limits }, &message), []);
     }
 

@@ -18,11 +18,19 @@ pub(super) enum Difference {
     Reordered,
     Unexpected,
     Invalid,
+    LostCommit,
 }
 
 impl Difference {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Missing, Self::Duplicated, Self::Changed, Self::Reordered, Self::Unexpected, Self::Invalid];
+    pub(super) const ALL: [Self; 7] = [
+        Self::Missing,
+        Self::Duplicated,
+        Self::Changed,
+        Self::Reordered,
+        Self::Unexpected,
+        Self::Invalid,
+        Self::LostCommit,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -32,6 +40,7 @@ impl Difference {
             Self::Reordered => "reordered",
             Self::Unexpected => "unexpected",
             Self::Invalid => "invalid",
+            Self::LostCommit => "lost_commit",
         }
     }
 }
@@ -123,9 +132,10 @@ pub struct Finding {
 }
 
 impl Report {
-    /// Returns whether everything could be compared, and nothing differs.
+    /// Returns whether everything could be compared, and nothing differs that can be repaired. The events of lost
+    /// commits stay in the stream, and would fail each comparison until they expire.
     pub fn is_ok(&self) -> bool {
-        self.differences() == 0 && self.doubts.is_empty()
+        self.differences() == self.count(Difference::LostCommit) && self.doubts.is_empty()
     }
 
     /// Returns the number of differences.
@@ -202,7 +212,7 @@ impl Report {
         let schemas = self.schemas.iter().flat_map(|of| {
             [(of.valid, "valid"), (of.without_schema, "without a schema"), (of.beyond_limits, "beyond the limits")]
         });
-        let is_expected = self.count(Difference::Unexpected) == 0;
+        let is_expected = self.count(Difference::Unexpected) + self.count(Difference::LostCommit) == 0;
         let rowless = if is_expected { "without a row (expected, as after a clean-up)" } else { "without a row" };
         let mut lines = vec![
             ("compared", format!("{tables} with {}", self.against)),
@@ -239,6 +249,10 @@ impl Report {
                 self.count(Difference::Changed) > 0 && own,
                 "if you changed subjects or headers in the configuration, set --since to the time of that change"
                     .into(),
+            ),
+            (
+                self.count(Difference::LostCommit) > 0,
+                "consumers and targets may have acted on the events of lost commits: check their effects".into(),
             ),
         ];
         hints.into_iter().filter_map(|(applies, hint)| applies.then_some(hint))

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use waljet_event::Timestamp;
 use waljet_event::filter::covers;
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -15,7 +15,9 @@ use waljet_jetstream::{Client, Expiry, expiry, open_stream};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::CloudEventMode;
 use waljet_postgres::error::POLL_SEQUENCE;
-use waljet_postgres::{RowTime, ScanOptions, TableScan, end_of_wal, polling_faults, server_time};
+use waljet_postgres::{
+    RowTime, ScanOptions, TableScan, end_of_wal, last_position, polling_faults, server_time, switch_points,
+};
 use waljet_relay::RelayOptions;
 use waljet_relay::journal::archive;
 use waljet_stream::reader::{Absence, Absent, Detail, Record, Stream};
@@ -23,10 +25,10 @@ use waljet_stream::reader::{Absence, Absent, Detail, Record, Stream};
 use super::collect::Collector;
 use super::compare::{Limits, compare};
 use super::dump::Dump;
-use super::pending;
 use super::report::{Report, SchemaCounts, time_text};
 use super::schemas::Schemas;
 use super::subjects::Subjects;
+use super::{digest, pending};
 use crate::error::VERIFY;
 
 /// How far the broker's clock may be behind the time in a row.
@@ -170,7 +172,24 @@ impl Run<'_> {
         }
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
         self.read_stream(&mut reader).await?;
+        if let Err(fault) = self.find_lost_commits().await {
+            self.report.notes.push(format!("the events of lost commits cannot be found: {}", fault.summary()));
+        }
         self.find_expired(&reader).await
+    }
+
+    /// Finds out where the database has left the earlier timelines from which the stream has events.
+    async fn find_lost_commits(&mut self) -> Result<(), Fault> {
+        let (connect, earlier) = (&self.config.source.connect, &mut self.collector.histories);
+        let (now, _) = last_position(connect).await?;
+        earlier.retain(|history| history.system_id == now.system_id && history.timeline < now.timeline);
+        let ancestors = if earlier.is_empty() { Vec::new() } else { switch_points(connect, now.timeline).await? };
+        for history in earlier {
+            // A restore can also abandon a whole timeline.
+            let left = ancestors.iter().find(|(timeline, _)| *timeline == history.timeline);
+            self.limits.lost_from.push((digest::of(*history) as u32, left.map_or(Lsn::ZERO, |(_, at)| *at)));
+        }
+        Ok(())
     }
 
     /// The position of another relay is not known, so only time can separate a missing event from one in flight.

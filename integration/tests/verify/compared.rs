@@ -2,7 +2,8 @@
 
 use anyhow::{Result, ensure};
 use async_nats::HeaderMap;
-use waljet_integration::{LIMIT, broker, edit_stream, messages, newest, sql_on};
+use serde_json::{Value, json};
+use waljet_integration::{LIMIT, broker, copy, edit_stream, messages, newest, sql_on};
 use waljet_testbed::STREAM;
 
 use super::{commit, finds, holds, id, succeeds};
@@ -88,5 +89,34 @@ async fn rows_with_a_time_in_the_future_are_verified_traced_and_replayed() -> Re
     assert_eq!(finds(&rig, &[], &[]).await?["rows"]["stored"], 5);
     succeeds(&rig, "replay --aggregate order/1 --yes").await?;
     assert_eq!(rig.stored().await?, 10);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_events_of_commits_that_a_restore_has_lost_are_listed() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    commit(&rig, 1, 3).await?;
+    rig.settle(LIMIT).await?;
+    let (data, backup) = (rig.postgres.data_dir().to_owned(), rig.postgres.data_dir().with_file_name("backup"));
+    rig.postgres.stop_fast().await?;
+    copy(&data, &backup)?;
+    rig.postgres.start_again().await?;
+    commit(&rig, 4, 5).await?;
+    holds(&rig, 5).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.postgres.stop_fast().await?;
+    copy(&backup, &data)?;
+    copy(&data.join("PG_VERSION"), &data.join("standby.signal"))?;
+    rig.postgres.start_again().await?;
+    sql_on(&rig, "SELECT pg_promote()").await?;
+    // A row that was cleaned up is no lost commit.
+    sql_on(&rig, &format!("DELETE FROM outbox WHERE id = '{}'", id(3))).await?;
+
+    let report: Value = serde_json::from_str(&succeeds(&rig, "verify --wait 0s --json").await?)?;
+    let listed = [0, 1].map(|index| &report["differences"][index]["id"]);
+    assert_eq!(json!([report["lost_commit"], listed]), json!([2, [id(4), id(5)]]), "{report}");
+    let text = succeeds(&rig, "verify --wait 0s").await?;
+    ensure!(text.contains(&id(5)) && !text.contains("no differences") && !text.contains("expected"), "{text}");
     Ok(())
 }
