@@ -38,7 +38,12 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "limit": {"limits": {"paced": {"limit": "mailer"}}},
     "fair": {"fair": True},
     "retry_for": {"retry_for": 60},
+    "backoff": {"backoff": 60},
+    "on_dead": {"limits": {"paced": {"on_dead": "pass"}}},
 }
+
+# The options that came after waljet 0.3.0.
+RELEASES = {"limit": "0.4.0", "backoff": "0.5.0", "on_dead": "0.5.0"}
 
 
 @pytest.fixture(scope="module")
@@ -144,6 +149,8 @@ def test_a_shared_quota_outlasts_the_worker_that_states_it(consumer: Consumer, a
     [
         ("rate", 2),
         ("limit", 4),
+        ("on_dead", 5),
+        pytest.param("backoff", 5, marks=pytest.mark.long),
         *(pytest.param(option, {"rate": 1, "group": 3}.get(option, 2), marks=pytest.mark.long) for option in OPTIONS),
     ],
 )
@@ -156,7 +163,7 @@ def test_a_worker_with_such_an_option_refuses_an_older_dispatcher(
         def names_the_option(member: Member) -> bool:
             # TypeScript has the same names in camel case.
             log = member.log().lower().replace("_", "")
-            release = "waljet 0.4.0" if option == "limit" else "waljet 0.3.0"
+            release = "waljet " + RELEASES.get(option, "0.3.0")
             return all(words in log for words in (option.replace("_", ""), release, "waljet init"))
 
         assert fleet.failing(lambda member: member.worker.exit_code != 0 and names_the_option(member)) == []

@@ -281,7 +281,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has {{ $value }} dead letters
           description: >-
-            Later events of their aggregates are waiting. See waljet dead-letters list --consumer NAME.
+            Later events of their aggregates may be waiting. See waljet dead-letters list --consumer NAME.
           runbook: docs/reference/alerts.md#waljetconsumerdeadletters
 
       - alert: WaljetConsumerGap
@@ -419,7 +419,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has new dead letters
           description: >-
-            Later events of their aggregates are waiting. See waljet dead-letters list --consumer NAME.
+            Later events of their aggregates may be waiting. See waljet dead-letters list --consumer NAME.
           runbook: docs/reference/alerts.md#waljetnewdeadletters
 
       - alert: WaljetTasksReturned

@@ -55,6 +55,7 @@ class Service:
         self.waljet("init", "--consumer", "--grant-to", ROLE)
         self.relay, port = self.start("relay", "run")
         self.relay.wait_until("to be ready", lambda: answers(f"http://127.0.0.1:{port}/readyz"))
+        self.relay_address = f"127.0.0.1:{port}"
         self.dispatchers = [self.start(f"dispatcher-{n}", "dispatch")[0] for n in (0, 1)]
 
     def url_for_workers(self, *, pooler: bool = False) -> str:
