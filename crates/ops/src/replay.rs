@@ -40,11 +40,13 @@ pub struct Plan {
     again: String,
     /// Rows that can never be published.
     pub refused: u64,
-    /// The number of events in the range whose rows were removed. For the table, it is an estimate.
+    /// The number of events in the range whose rows were removed.
     pub removed: Option<u64>,
     /// Whether there are such events, also if their number is not known.
     pub rows_removed: bool,
-    /// What else a replay from the journal does not include.
+    /// Whether it lacks events of the range, or may lack some.
+    pub partial: bool,
+    /// What else it does not include.
     omitted: Omitted,
     /// Why the running relay prevents the replay.
     #[serde(rename = "hindrance")]
@@ -84,28 +86,31 @@ pub struct Replay {
     prepared: Prepared,
     /// Whether ids or aggregates select its events.
     names_events: bool,
+    is_strict: bool,
 }
 
 /// Finds the range, and counts what is in it.
 pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'a dyn Reporter) -> Job<'a, Replay> {
     Box::pin(async move {
         let names_events = !request.ids.is_empty() || !request.aggregates.is_empty();
+        let is_strict = request.is_strict;
         let prepared = replay::prepare(relay, request, reporter).await?;
         let mut plan = Plan::of(&prepared);
+        plan.partial = plan.lacks_events() || plan.omitted.relay_at.is_some();
         // The built-in server loses all other streams at each start, and may be on another machine.
         if plan.events > 0 && !relay.has_own_broker {
             // Some dry runs also work without NATS.
             let found = waljet_jetstream::copiers(&relay.nats, &plan.stream, &plan.subjects, None).await;
             plan.copied_to = found.unwrap_or_else(|_| vec![Copier::Unknown]);
         }
-        Ok(Replay { plan, prepared, names_events })
+        Ok(Replay { plan, prepared, names_events, is_strict })
     })
 }
 
 impl Replay {
     /// Reports the plan, and why nothing was published.
     pub fn dry_run(self) -> Outcome<Plan> {
-        let Plan { events, stream, .. } = &self.plan;
+        let (Plan { events, stream, .. }, fails) = (&self.plan, self.plan.fails(self.is_strict));
         if *events == 0 {
             if self.plan.omitted.expired > 0 {
                 let fault = halt(REPLAY_WINDOW, "the journal no longer has any event of the range");
@@ -115,19 +120,20 @@ impl Replay {
             let why =
                 if self.plan.from == From::Table { ": the table has no such rows, or they were removed" } else { "" };
             let how_to_ask = self.names_events.then_some(HOW_TO_ASK);
-            return Outcome::of(self.plan).remark(format!("there is nothing to publish{why}")).remarks(how_to_ask);
+            let outcome = Outcome::of(self.plan).remark(format!("there is nothing to publish{why}"));
+            return outcome.remarks(how_to_ask).shows_fault(fails);
         }
         let conflict = self.prepared.conflict.map(|fault| {
             hint!("not possible while the relay runs: {}; {}", fault.message, fault.advice.unwrap_or_default())
         });
         let what = format!("{} would be published to stream {stream:?} once more", counted(*events, "event"));
-        Outcome::of(self.plan).remarks(conflict).and(Effect::DryRun.confirm(&what))
+        Outcome::of(self.plan).remarks(conflict).and(Effect::DryRun.confirm(&what)).shows_fault(fails)
     }
 
     /// Publishes the copies.
     pub fn publish<'a>(self, shutdown: &'a mut Shutdown, reporter: &'a dyn Reporter) -> Job<'a, Outcome<Plan>> {
         Box::pin(async move {
-            let Self { mut plan, prepared, .. } = self;
+            let Self { mut plan, prepared, is_strict, .. } = self;
             let to_continue =
                 hint!("to continue without duplicates: {}", command(format!("replay {} --yes", plan.again)));
             let (events, began, mut progress) = (plan.events, Instant::now(), reporter.begin("replay"));
@@ -162,17 +168,44 @@ impl Replay {
                 (Ended::Done, left) => Some(hint!("{left} events could not be published; the log says why")),
                 (Ended::Stopped, _) => Some(to_continue),
             };
-            let exit = if unfinished.is_some() { Exit::Failed } else { Exit::Done };
+            plan.partial |= plan.rows_removed || unfinished.is_some();
+            let exit = match unfinished {
+                Some(_) => Exit::Failed,
+                None if plan.fails(is_strict) => Exit::CheckFault,
+                None => Exit::Done,
+            };
             Ok(Outcome { exit, ..Outcome::of(plan).remark(done).remarks(omissions).remarks(unfinished) })
         })
     }
 }
 
 impl Plan {
+    /// Says how much of its range a partial replay has published.
+    pub fn shortfall(&self) -> Option<String> {
+        let counts = self.result.as_ref().filter(|_| self.partial)?;
+        let removed = self.removed.map(|gone| format!("; not included: {} without a row", counted(gone, "event")));
+        let rest = removed.unwrap_or_else(|| "; the range may have more".to_owned());
+        Some(format!("published only {}{rest}", counted(counts.published + counts.already_published, "event")))
+    }
+
+    /// The events that a stopped relay has not read do not count: there may be none, and it will publish them.
+    fn lacks_events(&self) -> bool {
+        self.rows_removed || self.refused > 0 || Omitted { relay_at: None, ..self.omitted } != Omitted::default()
+    }
+
+    fn fails(&self, is_strict: bool) -> bool {
+        if is_strict { self.partial } else { self.events == 0 && self.lacks_events() }
+    }
+
     /// Says which events of the range are not included, and how to get them.
     pub fn omissions(&self) -> Vec<Hint> {
-        let Omitted { expired, unknown, gaps, gaps_since, dead_letters, relay_at, .. } = self.omitted;
+        let Omitted { ids, unchecked, expired, unknown, gaps, gaps_since, dead_letters, relay_at, .. } = self.omitted;
         let mut all = Vec::from_iter(self.rows_removed.then(|| self.without_rows()));
+        let source = self.from.name();
+        all.extend((ids > 0).then(|| hint!("{ids} of the ids, which the {source} lacks: {}", command("trace ID"))));
+        all.extend(unchecked.then(|| {
+            "any events without a row in the part of the range that the stream lacks, or that could not be read".into()
+        }));
         all.extend((expired > 0).then(|| {
             let (messages, hint) = (counted(expired, "message"), self.for_expired());
             hint!("any events among the first {messages}, which have expired from the stream and the journal; {}", hint)
@@ -208,21 +241,11 @@ impl Plan {
     }
 
     fn without_rows(&self) -> Hint {
-        match (self.from, self.removed) {
-            (From::Journal, Some(gone)) => {
-                let events = if gone == 1 { "event whose row is" } else { "events whose rows are" };
-                hint!(
-                    "{gone} {events} gone; a consumer can read what the stream still has: {}",
-                    command("seek --lsn LSN --consumer NAME")
-                )
-            }
-            (_, removed) => hint!(
-                "{} events of that time: their rows were removed, and only the stream has them; a consumer can read \
-                 them again: {}",
-                removed.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}")),
-                command("seek --time TIME --consumer NAME")
-            ),
-        }
+        let events = self.removed.map_or_else(|| "an unknown number of events".into(), |gone| counted(gone, "event"));
+        let rows = if self.removed == Some(1) { "row is" } else { "rows are" };
+        let place = if self.from == From::Journal { "--lsn LSN" } else { "--time TIME" };
+        let seek = command(format!("seek {place} --consumer NAME"));
+        hint!("{events} whose {rows} gone; a consumer can read what the stream still has: {}", seek)
     }
 
     fn for_expired(&self) -> Hint {
@@ -248,6 +271,7 @@ impl Plan {
             refused,
             removed: found.removed.and_then(|removed| removed.events),
             rows_removed: found.removed.is_some(),
+            partial: false,
             omitted: found.omitted,
             conflict: prepared.conflict.as_ref().map(|fault| fault.message.clone()),
             stream: stream.to_owned(),

@@ -5,9 +5,11 @@ pub(crate) mod patterns;
 mod settings_page;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 use tokio::sync::OnceCell;
+use tokio::time::timeout;
 use waljet_config::Config;
 pub use waljet_deliver::error::{CREDENTIALS, EVENT, MASTER_KEY, TABLES, TARGET};
 use waljet_deliver::{Attempt, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
@@ -17,6 +19,7 @@ use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_operand, shell_option};
 use waljet_job::{Failure, halt};
+use waljet_stream::reader::Bounds;
 use waljet_stream::{Event, Message};
 
 pub use self::monitor::WebhooksStatus;
@@ -28,6 +31,9 @@ use crate::loss::Loss;
 use crate::streams::Streams;
 use crate::webhooks::{attempts, prepared};
 use crate::{Effect, Operation, Outcome, Redaction};
+
+/// How long a resend counts the messages that are left.
+const COUNT_LIMIT: Duration = Duration::from_secs(10);
 
 /// The targets of the outbox's database.
 #[derive(Debug)]
@@ -108,6 +114,10 @@ pub struct Resend {
     after_sequence: u64,
     /// Its events are among this many messages.
     pub messages: u64,
+    /// How many of these are gone, if they were counted.
+    missing: Option<u64>,
+    /// Whether some of these are gone, or earlier ones of that time may have expired.
+    pub partial: bool,
 }
 
 /// What is removed with a target.
@@ -308,11 +318,21 @@ impl<'a> Targets<'a> {
             self.store.resend(&row, after).await?;
             let younger = (Time(since.0) < row.created_at)
                 .then(|| format!("the target was created at {}, and gets no older events", row.created_at));
-            let expired = (after > 0 && after < stream.bounds.first)
-                .then(|| format!("the stream has no messages before sequence {}", stream.bounds.first));
-            let report =
-                Resend { name: row.name, after_sequence: after, messages: stream.bounds.last.saturating_sub(after) };
-            Ok(Outcome::of(report).remarks(younger).remarks(expired).remarks(self.without_deliverer().await?))
+            let Bounds { first, last, last_at, .. } = stream.bounds;
+            let has_expired = after > 0 && after < first && last_at.is_none_or(|at| since <= at);
+            let expired = has_expired.then(|| format!("the stream has no messages before sequence {first}"));
+            let (messages, mut found) = (last.saturating_sub(after), 0);
+            // A customer's request must not read the whole stream.
+            let is_counted = matches!(self.viewer, Viewer::Operator)
+                && matches!(
+                    timeout(COUNT_LIMIT, stream.read(after + 1..last + 1, &mut |_| found += 1)).await,
+                    Ok(Ok(_))
+                );
+            let missing = is_counted.then(|| messages.saturating_sub(found));
+            let partial = has_expired || missing > Some(0);
+            let outcome = Outcome::of(Resend { name: row.name, after_sequence: after, messages, missing, partial });
+            let outcome = outcome.shows_fault(partial && missing == Some(messages));
+            Ok(outcome.remarks(younger).remarks(expired).remarks(self.without_deliverer().await?))
         })
     }
 

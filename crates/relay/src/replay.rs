@@ -13,6 +13,7 @@ mod relay;
 mod removed;
 mod wal;
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -97,11 +98,20 @@ pub struct ReplayRequest {
     pub run: Option<String>,
     /// Whether the events are published, or only counted.
     pub publish: bool,
+    /// Whether it fails if it lacks an event of its range.
+    pub is_strict: bool,
 }
 
 impl ReplayRequest {
     fn has_lsns(&self) -> bool {
         self.from_lsn.is_some() || self.to_lsn.is_some()
+    }
+
+    /// Returns how many events it names, if it selects by ids alone.
+    fn named_events(&self) -> Option<u64> {
+        let has_more = self.has_lsns() || self.since.or(self.until).is_some() || !self.aggregates.is_empty();
+        let ids: BTreeSet<_> = self.ids.iter().map(|id| id.to_ascii_lowercase()).collect();
+        (!has_more).then_some(ids.len() as u64)
     }
 
     /// Returns what it selects beside its LSNs.
@@ -148,6 +158,7 @@ impl ReplayRequest {
         add("--subject", self.subject.clone());
         add("--stream", self.stream.clone());
         add("--rate", self.rate.map(|rate| rate.to_string()));
+        all.extend(self.is_strict.then(|| "--strict".to_owned()));
         all.join(" ")
     }
 }
@@ -178,7 +189,7 @@ pub struct Found {
     pub has_size: bool,
     /// The events of the range whose rows were removed from the table.
     pub removed: Option<Removed>,
-    /// What else a replay from the journal does not include.
+    /// What else it does not include.
     pub omitted: Omitted,
     /// Whether the request begins before the first event that the stream has ever had.
     pub precedes_stream: bool,
@@ -235,7 +246,14 @@ pub fn prepare<'a>(
         request.check()?;
         let relay = &Box::pin(relay::find(given, request.has_lsns())).await?;
         let mut config = destination(relay, &request).await?;
-        let found = Box::pin(Search { relay, config: &config, request: &request, reporter }.run()).await?;
+        let mut found = Box::pin(Search { relay, config: &config, request: &request, reporter }.run()).await?;
+        if let Some(named) = request.named_events() {
+            let known = found.survey.events + found.removed.and_then(|removed| removed.events).unwrap_or(0);
+            found.omitted.ids = named.saturating_sub(known);
+        } else if found.source() == From::Table {
+            let (removed, has_compared_all) = removed::count(relay, &found.request, found.survey.events).await;
+            (found.removed, found.omitted.unchecked) = (removed, !has_compared_all);
+        }
         // Without batches, copies would keep only the order of each aggregate. The table knows no more than that.
         if found.source() != From::Table && relay.lane.mode != ModeChoice::Lanes && relay::chains(&config).await? {
             config.lane.mode = ModeChoice::Serial;
@@ -353,9 +371,7 @@ impl Search<'_> {
                 request.until = Some(now);
             }
         }
-        let removed = removed::count(self.relay, &request, events).await;
-        let survey = Survey { events, ..Survey::default() };
-        Ok(Found { removed, ..Found::new(request, Events::Table(Box::new(source)), survey) })
+        Ok(Found::new(request, Events::Table(Box::new(source)), Survey { events, ..Survey::default() }))
     }
 }
 
@@ -534,6 +550,7 @@ mod tests {
             rate: None,
             run: None,
             publish: false,
+            is_strict: false,
         }
     }
 

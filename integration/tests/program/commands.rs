@@ -54,7 +54,7 @@ async fn a_replay_says_how_many_events_have_lost_their_rows() -> Result<()> {
     ensure!(report["events"] == 0 && report["removed"] == 300, "{report}");
     let shown = run_cli(&rig, &["replay", "--since", &since, "--from", "table"]).await?;
     ensure!(
-        shown.out.contains("about 300 events of that time") && shown.out.contains("waljet seek --time"),
+        shown.out.contains("300 events whose rows are gone") && shown.out.contains("waljet seek --time"),
         "{}",
         shown.out
     );

@@ -79,6 +79,8 @@ async fn a_replay_finds_the_slot_and_the_publication_of_the_relay() -> Result<()
     let mut rig = from_a_noted_lsn(oldest().await?, &["init"], &settings).await?;
     // What a stopped relay has not read is in no journal, but still in the WAL.
     rig.relay()?.terminate(LIMIT)?;
+    let log = rig.log();
+    ensure!(log.contains("changing to mode serial") && !log.contains("publishing failed"), "{log}");
     let noted = wal_end(&rig).await?;
     insert(&rig, 7..=8).await?;
     let (report, of) = replay(&rig, &format!("--from-lsn {noted}")).await?;
@@ -194,6 +196,43 @@ async fn a_replay_counts_rows_that_are_gone_and_dead_letters_and_takes_rows_as_t
     let ((report, of), mut expected) = (replay(&rig, "--from-lsn 0/0").await?, rows(&rig).await?);
     expected.rotate_left(1);
     ensure!(of == expected && report["events"] == 4 && report["removed"] == 2, "{report}: {of:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partial_replay_says_so_and_fails_if_it_is_strict_or_has_nothing() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=3).await?;
+    rig.settle(LIMIT).await?;
+    let by_id = format!("--id {}", rows(&rig).await?.join(" --id "));
+    let ranges = ["--from-lsn 0/0", "--since 1h", "--aggregate order/1", &by_id];
+    let all_end_with = async |flags: &str, exit: i32, events: u64| {
+        for range in ranges {
+            let report = json(&rig, exit, &format!("replay {range}{flags}")).await?;
+            ensure!(report["events"] == events && report["partial"] == (events < 3), "{range}{flags}: {report}");
+        }
+        Ok(())
+    };
+    all_end_with(" --strict --yes", 0, 3).await?;
+
+    // No clean-up would begin in the middle.
+    sql_on(&rig, "DELETE FROM outbox WHERE seq = 2").await?;
+    all_end_with(" --strict", 3, 2).await?;
+    all_end_with(" --strict --yes", 3, 2).await?;
+    for range in ranges {
+        let done = run_cli(&rig, &["replay", "--yes"].into_iter().chain(range.split(' ')).collect::<Vec<_>>()).await?;
+        ensure!(done.code == 0 && done.out.contains("partial  published only 2 events"), "{}{}", done.out, done.err);
+    }
+
+    sql_on(&rig, "DELETE FROM outbox").await?;
+    all_end_with("", 3, 0).await?;
+    all_end_with(" --yes", 3, 0).await?;
+    ensure!(json(&rig, 0, "replay --until 1h --strict --yes").await?["partial"] == false);
+
+    broker(&rig).await?.get_stream(STREAM).await?.purge().await?;
+    ensure!(json(&rig, 3, "replay --since 1h --yes").await?["omitted"]["unchecked"] == true);
+    ensure!(json(&rig, 0, "replay --since 0s --from table --yes").await?["partial"] == false);
     Ok(())
 }
 

@@ -28,9 +28,13 @@ use crate::{RelayOptions, checkpoint};
 /// How many sequences before a range are read from the stream, to find an event that shows that none is missing.
 const LOOK_BACK: u64 = 4096;
 
-/// What a replay from the journal does not include, beside the events whose rows are gone.
+/// What a replay does not include, beside the events whose rows are gone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Omitted {
+    /// How many of the named ids its source does not have.
+    pub ids: u64,
+    /// Whether the stream could not show that the table has the rows of the whole range.
+    pub unchecked: bool,
     /// The range may begin among so many messages that have left both the stream and the journal.
     pub expired: u64,
     /// When the oldest event after those was committed.

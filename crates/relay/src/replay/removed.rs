@@ -1,127 +1,122 @@
-//! Events that a replay from the table cannot publish, since their rows were removed: the stream may still have them.
+//! Events that a replay from the table cannot publish, since their rows were removed. Only the stream knows of them.
 
 use std::time::Duration;
 
 use tokio::time::timeout;
 use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::Fault;
-use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower, SeekTarget};
-use waljet_postgres::RowSearch;
+use waljet_jetstream::{SeekTarget, find_commit};
+use waljet_pipeline::journal::{Entry, Origin, OutboxRows};
+use waljet_stream::Message;
+use waljet_stream::reader::{Detail, Record};
 
 use super::ReplayRequest;
 use crate::RelayOptions;
+use crate::journal::{Tables, kept_events};
 
-/// How long the whole search may take.
+/// How long the comparison may take, unless the replay is strict.
 const LIMIT: Duration = Duration::from_secs(10);
-
-/// How long the events of aggregates are counted. This reads each message of the range.
-const COUNT_LIMIT: Duration = Duration::from_secs(3);
+/// How many rows are looked for with one query.
+const BATCH: usize = 16_384;
 
 /// Events of the range whose rows were removed.
 #[derive(Clone, Copy, Debug)]
 pub struct Removed {
-    /// Their estimated number. `None` if it is not known how many of the removed rows belong to the selected
-    /// aggregates.
+    /// Their number. `None` if it is not known how many of the removed rows the request selects.
     pub events: Option<u64>,
 }
 
-/// Returns the events of the range that the stream has and the table does not; `None` if there are none, or if that is
-/// not known. `rows` is the number of selected rows in the table.
-pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> Option<Removed> {
-    if !request.ids.is_empty() {
-        return None;
-    }
+/// What a comparison of the stream with the table has found so far.
+#[derive(Default)]
+struct Tally {
+    with_row: u64,
+    without_row: u64,
+    /// Whether `without_row` may have events that the request does not select.
+    is_vague: bool,
+}
+
+/// Returns the events of a request that have no row, and whether it has compared all. It selects so many `rows`.
+pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> (Option<Removed>, bool) {
+    let (mut tally, limit) = (Tally::default(), if request.is_strict { Duration::MAX } else { LIMIT });
     // The replay itself does not depend on it.
-    timeout(LIMIT, Box::pin(in_stream_only(config, request, rows))).await.ok()?.ok()?
+    let has_all = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
+    let events = (has_all.is_some() && !tally.is_vague).then_some(tally.without_row);
+    ((tally.without_row > 0).then_some(Removed { events }), has_all == Some(true))
 }
 
-async fn in_stream_only(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> Result<Option<Removed>, Fault> {
-    // PostgreSQL's epoch is before every commit.
-    let since = request.since.unwrap_or(Timestamp(0));
-    let (nats, stream, space) = (&config.nats, &config.stream.stream, &config.stream.subject_space);
-    let client = waljet_jetstream::connect(nats).await?;
-    let begin = waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(since)).await?;
-    let end = match request.until {
-        Some(until) => waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(until)).await?.sequence,
-        None => begin.last_sequence + 1,
-    };
-    let more = end.saturating_sub(begin.sequence).saturating_sub(rows);
-    if more == 0 {
-        return Ok(None);
-    }
-    // At the edges of the range, rows and messages may differ by a few. But clean-up begins with the oldest row.
-    let options = FollowOptions { stream, space, filter: None, begin: Begin::Since(since) };
-    let follower = Follower::open(&client, nats, options).await?;
-    let mut range = Range { follower, next: begin.sequence, end };
-    let removed = async {
-        let Some(first) = range.next().await? else { return Ok(None) };
-        let Some(id) = header(&first, headers::MSG_ID) else { return Ok(None) };
-        if has_row(config, &id).await? {
-            return Ok(None);
-        }
-        if request.aggregates.is_empty() {
-            return Ok(Some(Removed { events: Some(more) }));
-        }
-        let counted = timeout(COUNT_LIMIT, range.count_of(first, &request.aggregates)).await.ok().flatten();
-        let events = counted.map(|events| events.saturating_sub(rows));
-        Ok((events != Some(0)).then_some(Removed { events }))
-    }
-    .await;
-    range.follower.close().await;
-    removed
-}
-
-/// The events of the stream before the sequence `end`, without replayed copies.
-struct Range {
-    follower: Follower,
-    next: u64,
-    end: u64,
-}
-
-impl Range {
-    async fn next(&mut self) -> Result<Option<Arrived>, Fault> {
-        while self.next < self.end {
-            let message = self.follower.next().await?;
-            self.next = message.sequence + 1;
-            if message.sequence < self.end && header(&message, headers::REPLAY).is_none() {
-                return Ok(Some(message));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Counts the events of these aggregates, from `first` on. `None` if the stream cannot be read, or the headers lack
-    /// the aggregate type.
-    async fn count_of(&mut self, first: Arrived, aggregates: &[String]) -> Option<u64> {
-        let (mut next, mut count) = (Some(first), 0);
-        while let Some(message) = next {
-            let id = header(&message, headers::AGGREGATE_ID).unwrap_or_default();
-            if aggregates.iter().flat_map(|one| pasted::readings(one)).any(|(_, wanted)| pasted::is_id(wanted, &id)) {
-                let (aggregate_type, whole_type) = match header(&message, headers::WHOLE_TYPE) {
-                    Some(whole_type) => (String::new(), whole_type),
-                    None => (header(&message, headers::AGGREGATE_TYPE)?, String::new()),
-                };
-                let is_wanted = |one: &String| pasted::is_aggregate(one, (&aggregate_type, &id), &whole_type);
-                count += u64::from(aggregates.iter().any(is_wanted));
-            }
-            next = self.next().await.ok()?;
-        }
-        Some(count)
-    }
-}
-
-fn header(message: &Arrived, name: &str) -> Option<String> {
-    message.headers.iter().find(|(found, _)| found == name).map(|(_, value)| headers::decoded(value).into_owned())
-}
-
-/// Whether one of the tables has the row of an event.
-async fn has_row(config: &RelayOptions, id: &str) -> Result<bool, Fault> {
-    let rows = RowSearch::connect(&config.source.connect, LIMIT).await?;
-    for (table, name) in config.tables() {
-        let (searched, ids) = (rows.table(name, &table.columns, None).await?, config.outbox.event_ids(table));
-        if rows.with_id(&searched, ids.row_id(id).unwrap_or(id)).await?.is_some() {
+impl Tally {
+    /// Returns `false` if events may have left both the stream and the table.
+    async fn compare(&mut self, config: &RelayOptions, request: &ReplayRequest, rows: u64) -> Result<bool, Fault> {
+        let stream = kept_events(config, &waljet_jetstream::connect(&config.nats).await?, 0).await?;
+        // PostgreSQL's epoch is before every commit.
+        let since = request.since.unwrap_or(Timestamp(0));
+        let begin = find_commit(&stream, SeekTarget::Time(since)).await?;
+        let end = match request.until {
+            Some(until) => find_commit(&stream, SeekTarget::Time(until)).await?.sequence,
+            None => stream.bounds.last + 1,
+        };
+        // Deleted messages have no time, so those right before the first event may belong to the range.
+        let lacks_beginning = begin.may_lack_earlier
+            || begin.deleted > 0
+                && begin.sequence > stream.bounds.first
+                && stream.clone().with_subjects(">").message(begin.sequence - 1, Detail::Ids).await?.is_none();
+        let mut unseen = end.saturating_sub(begin.sequence);
+        if unseen == rows && !lacks_beginning && !request.is_strict {
             return Ok(true);
         }
+        let (mut records, selection) = (stream.records(begin.sequence..end, Detail::Headers), request.filters());
+        let (mut tables, mut batch) = (Tables::new(config), Vec::new());
+        while let Some(record) = records.next().await? {
+            match record {
+                Record::Message(message) => {
+                    let entry = entry(&message).filter(|entry| selection.may_take(&entry.id, entry.commit_time));
+                    batch.extend(entry.filter(|_| self.may_select(&message, &request.aggregates)));
+                    unseen -= 1;
+                }
+                Record::Absent(absent) => {
+                    self.without_row += absent.to + 1 - absent.from;
+                    self.is_vague |= !request.ids.is_empty() || !request.aggregates.is_empty();
+                }
+            }
+            if batch.len() == BATCH {
+                self.add(tables.exist(&std::mem::take(&mut batch)).await?);
+            }
+        }
+        self.add(tables.exist(&batch).await?);
+        // A table that outlasts the stream is taken to be whole, unless waljet itself removes its rows.
+        let table_has_more = rows > self.with_row && config.retention.mode.is_none();
+        Ok(table_has_more || !(lacks_beginning || unseen > 0 && begin.deleted > 0))
     }
-    Ok(false)
+
+    fn add(&mut self, have_rows: Vec<bool>) {
+        for has_row in have_rows {
+            *if has_row { &mut self.with_row } else { &mut self.without_row } += 1;
+        }
+    }
+
+    /// The headers may lack the type of the aggregate.
+    fn may_select(&mut self, message: &Message, aggregates: &[String]) -> bool {
+        let [id, kind, whole_type] = [headers::AGGREGATE_ID, headers::AGGREGATE_TYPE, headers::WHOLE_TYPE]
+            .map(|name| headers::decoded(message.headers.get(name).unwrap_or_default()));
+        if aggregates.is_empty() || aggregates.iter().any(|one| pasted::is_aggregate(one, (&kind, &id), &whole_type)) {
+            return true;
+        }
+        let has_id = aggregates.iter().flat_map(|one| pasted::readings(one)).any(|(_, one)| pasted::is_id(one, &id));
+        let is_unclear = has_id && kind.is_empty() && whole_type.is_empty();
+        self.is_vague |= is_unclear;
+        is_unclear
+    }
+}
+
+/// Describes a message, if it is an event. The copies of a replay have no position.
+fn entry(message: &Message) -> Option<Entry> {
+    Some(Entry {
+        sequence: message.position.sequence,
+        id: headers::decoded(message.headers.get(headers::MSG_ID)?).as_ref().into(),
+        position: message.headers.get(headers::POSITION)?.parse().ok()?,
+        commit_time: headers::parse_commit_time(message.headers.get(headers::COMMIT_TIME)?)?,
+        stored_at: Timestamp(message.position.stored_at),
+        origin: Origin::Row,
+        shape: 0,
+    })
 }

@@ -56,6 +56,10 @@ pub(crate) struct Replay {
     /// interrupted, give the name and the range that the replay printed; no event is then published twice
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
+    /// Exit with 3 if any event of the range may be missing; the others are still published. Without this flag, the
+    /// exit code is 3 only if all are missing
+    #[arg(long)]
+    strict: bool,
     /// Publish the events; without this flag, a dry run counts them
     #[arg(long)]
     pub(super) yes: bool,
@@ -105,6 +109,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         rate: args.rate,
         run: args.run.clone(),
         publish: args.yes,
+        is_strict: args.strict,
     };
     let terminal = global.terminal();
     until_stopped(async |mut shutdown| {
@@ -123,7 +128,8 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         if !args.json {
             data(&global.invocation().printing(|| text(&replay.plan, &replay.plan.run)))?;
         }
-        global.print(replay.publish(&mut shutdown, &terminal).await?, args.json, |_| String::new())
+        let result = |plan: &Plan| plan.shortfall().map(|what| lines([("partial", what)])).unwrap_or_default();
+        global.print(replay.publish(&mut shutdown, &terminal).await?, args.json, result)
     })
 }
 

@@ -282,8 +282,9 @@ fn pause(Pause { name, waiting, .. }: &Pause) -> String {
     }
 }
 
-fn resend(Resend { name, messages, .. }: &Resend) -> String {
-    format!("{} gets its events among the last {messages} messages of the stream again\n", plain_text(name))
+fn resend(Resend { name, messages, partial, .. }: &Resend) -> String {
+    let partial = if *partial { "partial: messages are gone that may have had some of those events\n" } else { "" };
+    format!("{} gets its events among the last {messages} messages of the stream again\n{partial}", plain_text(name))
 }
 
 fn key_acceptance(of: &KeyAcceptance) -> String {
