@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint, plain_text};
+use waljet_fault::{Fault, Hint, Remedy, hint, plain_text};
 use waljet_jetstream::error::{PERMISSION, TIMEOUT};
 use waljet_job::units::format_duration;
 use waljet_pipeline::error::DEAD_LETTERS_UNAVAILABLE;
@@ -104,7 +104,8 @@ impl Problem {
 /// NATS refuses a request by giving no answer.
 pub(crate) fn why_unread(fault: &Fault) -> Hint {
     let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION, TIMEOUT].contains(&fault.code);
-    let hint = fault.advice.as_ref().filter(|_| is_refusal).map(|hint| hint!("; {}", hint));
+    let hint =
+        fault.advice.as_ref().filter(|_| is_refusal || fault.remedy == Remedy::Grant).map(|hint| hint!("; {}", hint));
     hint!("{}{}", fault.summary(), hint.unwrap_or_default())
 }
 

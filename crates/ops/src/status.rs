@@ -7,16 +7,17 @@ use serde::Serialize;
 use tokio::time::timeout;
 use waljet_config::{Config, Effective};
 use waljet_event::headers::POSITION;
-use waljet_fault::{Check, Fault, Finding};
+use waljet_fault::{Check, Fault, Finding, Hint, Remedy};
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
 use waljet_pipeline::poll::Lease;
 use waljet_postgres::{PolledDatabase, SlotState, risks, slot};
-use waljet_relay::{RelayOptions, gap, journal};
+use waljet_relay::{RelayOptions, checkpoint, gap, journal};
 
 use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
 use crate::consumers::failed_events::{Kind, Lister};
 use crate::consumers::{Consumers, FailedEvents, GivenUp, given_up};
+use crate::init::first_start;
 use crate::overview::{self, Condition, Overview, Part, Problem};
 use crate::running_relay::{self, RunningRelay};
 use crate::streams::Streams;
@@ -47,12 +48,14 @@ pub struct Status {
     pub failures: Vec<Failures>,
     /// The gaps after which the relay, the deliverer or a consumer has continued without some events.
     pub given_up: Vec<GivenUp>,
+    /// What may be intended, and so is no problem.
+    pub remarks: Vec<Hint>,
 }
 
 impl Status {
     /// Takes what is known about the relay.
     pub fn of_relay(from: String, answer: Answer, problems: Vec<Problem>) -> Self {
-        Self { from, answer, problems, failures: Vec::new(), given_up: Vec::new() }
+        Self { from, answer, problems, failures: Vec::new(), given_up: Vec::new(), remarks: Vec::new() }
     }
 }
 
@@ -141,6 +144,9 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         relay.report.problems.extend(problems.into_iter().filter(is_news));
         if relay.faults.is_empty() {
             relay.report.problems.extend(problems_of_slot(&config.relay).await);
+            let unpublished = timeout(HOSTS_WITHIN, Box::pin(first_start::remark(&config.relay))).await;
+            let late = |_| Some("the unpublished rows of the outbox were not counted in time".into());
+            relay.report.remarks.extend(unpublished.unwrap_or_else(late));
         }
         // All other problems follow from this one, and their hints would start the parts in a copy.
         if let Some(objection) = objection {
@@ -221,17 +227,25 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
-        let ((answer, faults), gap, loss, holes) = tokio::join!(
+        let ((answer, faults), gap, loss, stored, holes) = tokio::join!(
             ask_servers(&config.relay, stream_state(&config.relay)),
             gap::pending(&config.relay),
             gap::stream_loss(&config.relay),
+            checkpoint::load(&config.relay),
             journal::holes(&config.relay)
         );
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
+        let is_new = matches!(stored, Ok(None)) && faults.iter().any(|fault| fault.code == UNREACHABLE);
+        let new = is_new.then_some("no relay has a checkpoint here yet; waljet serve starts a NATS server of its own");
+        let unread = stored.err().into_iter().chain(holes.err());
+        for Fault { message, advice: hint, .. } in unread.filter(|fault| fault.remedy == Remedy::Grant) {
+            let what = format!("gaps cannot be seen: {message}");
+            problems.push(Problem { hint, ..Problem::new(Part::Relay, "", Condition::Unknown, "not seen", what) });
+        }
         let status = Status::of_relay(format!("the servers, since {why}"), answer, problems);
-        let outcome = Outcome::of(status).missing(faults);
+        let outcome = Outcome::of(status).remarks(new).missing(faults);
         Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome })
     })
 }

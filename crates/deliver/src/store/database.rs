@@ -8,7 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, hint, shell_option};
+use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, Remedy, hint, shell_option};
 use waljet_postgres::sql::{push_literal, quote_literal};
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
@@ -104,7 +104,8 @@ fn explained(fault: Fault, role: &str) -> Fault {
         return Fault::new(TABLES, "the tables of webhooks have an older version, which does not offer this")
             .hint(hint!("as their owner: {}", command("init --deliver")));
     }
-    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.code != waljet_postgres::error::ROW_SECURITY {
+    let has_own_hint = fault.code == waljet_postgres::error::ROW_SECURITY || fault.remedy == Remedy::Grant;
+    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && !has_own_hint {
         let grant = shell_option("--grant-to", role);
         return fault.hint(hint!(
             "connect with the role of the deliverer; or let the owner of the tables give role {role:?} the \

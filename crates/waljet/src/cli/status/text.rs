@@ -55,6 +55,7 @@ pub(super) fn text(status: &Status, style: Style) -> String {
         }
     }
     rows.extend(status.given_up.iter().map(|gap| ("given up", format!("{}: {gap}", gap.who()))));
+    rows.extend(status.remarks.iter().map(|remark| ("remark", printed(remark))));
     let paint = |line: &str| match &status.answer {
         Answer::Relay(relay) if line.starts_with("ready ") && !relay.ready => style.red(line) + "\n",
         Answer::Relay(_) if line.starts_with("ready ") && status.problems.is_empty() => style.green(line) + "\n",

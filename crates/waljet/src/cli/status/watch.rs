@@ -149,13 +149,7 @@ mod tests {
         });
         let expected =
             "not ready, lag 2.0 KiB and 3.2 s, in flight 7, settled 6, 2 a second: sink: no stream [stream-missing]";
-        let from = |answer| Status {
-            from: "the servers".to_owned(),
-            answer,
-            problems: Vec::new(),
-            failures: Vec::new(),
-            given_up: Vec::new(),
-        };
+        let from = |answer| Status::of_relay("the servers".to_owned(), answer, Vec::new());
         let status = from(Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap())));
         assert_eq!(line(&status, Some(2.0)), expected);
         assert_eq!(line(&from(Answer::Replicated { slot: None, stream: None }), None), "no relay: from the servers");
