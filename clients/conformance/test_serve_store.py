@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.independent, pytest.mark.slow]
 MAX_STORE = "WALJET_SERVE__MAX_STORE"
 # With the least value, each event evicts the earlier ones.
 TINY = "5MiB"
+KEEP_ALL = 'serve.max_store = "all"'
 MIB = 1 << 20
 
 
@@ -146,8 +147,63 @@ def test_a_crate_that_begins_after_evicted_events_is_logged_with_a_repair(shop: 
         INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at) SELECT id, 9, 0, now() FROM new"""
     )
     [repair] = wait_for("the warning", lambda: re.findall(r"consumers rewind \S+ \S+ crate", serve.log.read_text()))
+    assert KEEP_ALL in serve.log.read_text()
+    assert KEEP_ALL in shop.waljet("status", beside=serve)
     shop.waljet(*repair.split(), "--yes")
     assert shop.count("waljet.consumer_position WHERE done_to = 0") == 1
+
+
+def test_a_client_of_nats_that_misses_evicted_events_is_told_how_to_get_all(either: Installation) -> None:
+    async def waiting_for_new(name: str, policy: str) -> int | None:
+        async with await nats.connect(serve.nats_url()) as client:
+            created = await client.jetstream().add_consumer("OUTBOX", durable_name=name, deliver_policy=policy)
+            return created.num_pending
+
+    shop = either
+    del shop.variables[MAX_STORE]
+    serve = without_workers(shop)
+    shop.place(1100)
+    wait_for_checkpoint(shop, 1100)
+    assert serve.stop() == 0
+    serve = without_workers(shop)
+    assert asyncio.run(waiting_for_new("ticker", "new")) == 0
+    assert asyncio.run(waiting_for_new("audit", "all")) == 1000
+    serve.wait_until("to tell other machines", lambda: KEEP_ALL in shop.waljet("status"))
+    [warning] = [line for line in serve.log.read_text().splitlines() if KEEP_ALL in line]
+    assert "audit" in warning
+    assert serve.stop() == 0
+
+    serve = without_workers(shop, **{MAX_STORE: "all"})
+    assert asyncio.run(waiting_for_new("audit", "all")) == 1100
+    assert KEEP_ALL not in shop.waljet("status", beside=serve)
+
+
+@pytest.mark.parametrize("store", ["256MiB", pytest.param(TINY, marks=pytest.mark.long)])
+def test_rows_that_are_deleted_while_a_target_is_down_show_in_status_resend_and_replay(
+    either: Installation, store: str
+) -> None:
+    shop = either
+    shop.variables[MAX_STORE] = store
+    serve = without_workers(shop)
+    shop.target.is_down = True
+    shop.add_target()
+    shop.place(20)
+    wait_for_checkpoint(shop, 20)
+    shop.wait_for_rows("waljet.target_status WHERE waiting = 20", 1)
+    assert serve.stop() == 0
+    shop.sql("DELETE FROM outbox WHERE seq BETWEEN 11 AND 18")
+    shop.target.is_down = False
+    serve = without_workers(shop)
+    shop.waljet("targets", "resume", "acme")
+    shop.wait_for_rows("waljet.target_status WHERE waiting = 0", 1)
+    assert len(set(shop.target.versions())) == 12
+
+    assert "target acme has lost 8 events" in shop.waljet("status")
+    shop.waljet("targets", "accept-gap", "--yes")
+    assert "has lost" not in shop.waljet("status")
+    assert '"missing": 8' in shop.waljet("targets", "resend", "acme", "--since", "1h", "--json", beside=serve)
+    for flag, value in ("--since", "1h"), ("--from-lsn", "0/0"):
+        assert "not included" in shop.waljet("replay", flag, value, "--strict", beside=serve, code=3)
 
 
 def test_a_missing_page_of_the_journal_is_reported_while_it_prevents_eviction(shop: Installation) -> None:

@@ -85,6 +85,7 @@ async fn a_stream_that_allows_no_consumer_is_delivered_and_its_holes_are_reporte
     edit_stream(&world.rig.nats.url(), |config| config.max_consumers = 1).await?;
     world.deliverer.start_again()?;
     assert_eq!(world.delivered("acme", 5).await?, [1, 2, 3, 5, 6]);
+    world.accept_loss("events were removed before they could be delivered").await?;
     world.logs("target-events-expired").await
 }
 

@@ -155,7 +155,14 @@ async fn events_that_expire_during_a_pause_are_reported_and_the_others_arrive() 
     world.waljet("targets resume a").await?;
     assert_eq!(world.delivered("a", 10).await?, numbers(21..=30));
     world.has("a", "expired = 20").await?;
-    world.logs("target-events-expired").await
+    world.logs("target-events-expired").await?;
+    world.accept_loss("target a has lost 20 events").await?;
+
+    ensure!(world.json("targets resend a --since 1h").await?["partial"] == true);
+    broker(&world.rig).await?.get_stream(STREAM).await?.purge().await?;
+    ensure!(world.ends_with(3, "targets resend a --since 1h").await?.0.contains("partial"));
+    ensure!(world.json("targets resend a --since 0s").await?["partial"] == false);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

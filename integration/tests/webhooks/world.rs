@@ -167,6 +167,18 @@ impl World {
         Ok((String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?))
     }
 
+    /// Waits until a loss is noted, checks what the status says about it, and follows its hint.
+    pub(super) async fn accept_loss(&self, text: &str) -> Result<()> {
+        self.until("(SELECT given_up <> '[]' FROM waljet.delivery)").await?;
+        self.ends_with(2, "targets accept-gap").await?;
+        let shown = async || anyhow::Ok(Some(self.waljet("status").await?).filter(|status| status.contains(text)));
+        ensure!(wait_for(text, LIMIT, shown).await?.contains("waljet targets accept-gap --yes"));
+        self.waljet("targets accept-gap --yes").await?;
+        ensure!(!self.waljet("status").await?.contains(text));
+        ensure!(self.json("targets accept-gap").await?["events_lost"] == false);
+        self.until("(SELECT jsonb_array_length(given_up) = 1 FROM waljet.delivery)").await
+    }
+
     pub(super) async fn waljet(&self, command: &str) -> Result<String> {
         Ok(self.ends_with(0, command).await?.0.trim_end().to_owned())
     }

@@ -104,6 +104,34 @@ async fn a_link_opens_its_views_and_dead_letters_are_retried_together() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser"]
+async fn the_page_of_a_dispatcher_shows_what_each_handler_has_done() -> Result<()> {
+    let shop = shop().await?;
+    let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    shop.publish("created", "generate_series(1, 3)", 1).await?;
+    worker.work().await?;
+    worker.work().await?;
+    let task = worker.task().await?;
+    worker.answer(&task, "rejected").await?;
+    let look = async {
+        let browser = &mut browser(&shop, "").await?;
+        shows(browser, "consumer-note", "The page of the dispatcher has").await?;
+        browser.open(&format!("http://127.0.0.1:{}/", shop.port.port())).await?;
+        shows(browser, "handler-table", "working21").await?;
+        holds(browser, "/working21[0-9.m]+s/.test(document.getElementById('handler-table').textContent)").await?;
+        holds(browser, "import('./values.js').then(({ duration }) => duration(77.6) === '1m17s')").await?;
+        for width in [360, 1280] {
+            resize(browser, width, 800).await?;
+            keep_picture(browser, &format!("handlers-{width}"), "consumers").await?;
+            let unreadable = browser.run(UNREADABLE).await?;
+            ensure!(unreadable == json!([]), "{width} pixels: {unreadable:#}");
+        }
+        Ok(())
+    };
+    worker.asking(Box::pin(look)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
 async fn of_a_thousand_consumers_the_page_shows_few_and_finds_each() -> Result<()> {
     let mut shop = shop().await?;
     shop.dispatcher.kill()?;

@@ -10,7 +10,7 @@ pub(super) const EFFECT: &str = "INSERT INTO effect (aggregate, number) VALUES (
 pub(super) struct Shop {
     pub(super) rig: Rig,
     pub(super) dispatcher: Program,
-    port: PortLease,
+    pub(super) port: PortLease,
 }
 
 impl Shop {
