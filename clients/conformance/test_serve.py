@@ -345,9 +345,10 @@ def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothin
     shop.check_effects()
 
 
-def test_rows_from_before_the_first_start_stay(shop: Installation) -> None:
+def test_rows_from_before_the_migration_stay(shop: Installation) -> None:
     shop.sql(shop.waljet("schema"))
     shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('user', '1', 'unpublished')")
+    shop.sql("UPDATE outbox SET created_at = now() - interval '1 day'")
     shop.lead(WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="200ms")
     shop.place(10)
     shop.check_effects()
