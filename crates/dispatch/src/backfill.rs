@@ -4,7 +4,8 @@ mod scan;
 mod search;
 mod skipped;
 
-use waljet_engine::database::{Coverage, SkippedEvents, TypeRange};
+use waljet_engine::database::{SkippedEvents, Subscription, TypeRange};
+use waljet_engine::rules::Recent;
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::hint::command;
@@ -13,7 +14,9 @@ use waljet_job::Progress;
 use waljet_stream::reader::Stream;
 
 pub(crate) use self::scan::Scan;
-pub(crate) use self::search::{Batch, Originals, Search};
+#[cfg(test)]
+pub(crate) use self::search::EarlierEvent;
+pub(crate) use self::search::{Batch, Search};
 pub(crate) use self::skipped::find_skipped;
 
 /// The events that a backfill would give.
@@ -21,52 +24,27 @@ pub(crate) use self::skipped::find_skipped;
 pub struct Count {
     /// Those that the consumer has passed over, or will pass over.
     pub passed_over: u64,
-    /// Those from before [`Coverage::recorded_since`] that no known type has covered.
+    /// Those from before [`Subscription::recorded_since`] that no known type has covered.
     pub in_doubt: u64,
 }
 
 /// Counts the events of these ranges that neither a type nor a requested backfill covers.
 pub async fn count(
-    (stream, replays): (&Stream, &[String]),
-    coverage: &Coverage,
+    stream: &Stream,
+    subscription: &Subscription,
     wanted: &[TypeRange],
     mut progress: Box<dyn Progress>,
 ) -> Result<Count, Fault> {
-    let as_started = |range: &TypeRange| TypeRange { since: coverage.earliest(range.since), ..range.clone() };
-    let requested: Vec<_> = coverage.backfills().map(|backfill| as_started(&backfill.wanted)).collect();
-    let mut scan = Scan::open((stream, replays), wanted, 0..stream.last().await?.sequence).await?;
-    let (mut count, mut originals) = (Count::default(), Originals::default());
+    let mut scan = Scan::open(stream, subscription, wanted, 0..stream.last().await?.sequence).await?;
+    let (mut count, mut recent) = (Count::default(), Recent::default());
     while let Some(events) = scan.next().await? {
-        for event in events.iter().filter(|event| originals.admit(event) && !coverage.covers(event)) {
-            let is_among = |ranges: &[TypeRange]| ranges.iter().any(|range| range.covers(event));
-            if !is_among(wanted) || is_among(&requested) {
-                continue;
+        for event in events.iter().filter(|event| recent.insert(&event.arrived.id)) {
+            if event.is_too_old_for(subscription) && wanted.iter().any(|range| range.covers(&event.facts())) {
+                let is_in_doubt = Some(event.time.at) < subscription.recorded_since;
+                *(if is_in_doubt { &mut count.in_doubt } else { &mut count.passed_over }) += 1;
             }
-            let is_in_doubt = Some(event.time) < coverage.recorded_since;
-            *(if is_in_doubt { &mut count.in_doubt } else { &mut count.passed_over }) += 1;
         }
         scan.report(&mut *progress);
-    }
-    Ok(count)
-}
-
-/// Counts the events that the unfinished backfills have yet to find. `is_meant` gets the type and the tenant of each.
-pub async fn count_remaining(
-    (stream, replays): (&Stream, &[String]),
-    coverage: &Coverage,
-    is_meant: &(dyn Fn(&str, Option<&str>) -> bool + Sync),
-) -> Result<u64, Fault> {
-    let (mut started, last) = (coverage.clone(), stream.last().await?.sequence);
-    for request in coverage.backfills().filter(|backfill| backfill.to.is_none()) {
-        started.start_backfill(request, last);
-    }
-    let wanted: Vec<_> = started.backfills().map(|backfill| backfill.wanted.clone()).collect();
-    let mut search = Search::new(started.backfills().cloned().collect());
-    let (mut scan, mut count) = (Scan::open((stream, replays), &wanted, search.positions()).await?, 0);
-    while let Some(events) = scan.next().await? {
-        events.into_iter().for_each(|event| search.read(event));
-        let found = search.take_batch(scan.read_to()).events;
-        count += found.iter().filter(|event| is_meant(&event.kind, event.tenant.as_deref())).count() as u64;
     }
     Ok(count)
 }

@@ -233,13 +233,14 @@ impl Dispatcher {
                 return Ok(End::TakenOver);
             };
             // The database may have been restored while this process stood by. Its types have to be put back first.
-            let types = Types(declaration.types.iter().map(|one| (one.pattern.clone(), one.since)).collect());
+            let declared = &declaration.subscription.types;
+            let types = Types(declared.iter().map(|own| (own.range.pattern.clone(), own.range.since)).collect());
             if !types.lacking(&last_read.borrow().types).0.is_empty() {
                 return Ok(End::TakenOver);
             }
             // Finding the event of an unsure type again would take seconds, in which the consumer would look healthy.
-            let unsure = declaration.types.iter().filter(|declared| declared.is_unsure);
-            let mut halts = unsure.map(|declared| hints::unsure_type(&service.name, declared));
+            let unsure = declared.iter().filter(|own| own.is_unsure);
+            let mut halts = unsure.map(|own| hints::unsure_type(&service.name, &own.range));
             if let Some(halt) = halts.find(|halt| halt.gap == declaration.gap) {
                 return Err(halt);
             }

@@ -38,10 +38,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 pub use waljet_engine::database::{
-    Backfill, Coverage, Failures, HandlerReport, Hindrance, Report, Skip, SkippedEvents, StoredTry, TypeRange,
+    Backfill, Failures, HandlerReport, Hindrance, Place, Report, Skip, SkippedEvents, StoredTry, Subscription,
+    TypeRange, Verdict,
 };
 pub use waljet_engine::lifecycle::{gap_id, removed_id};
-pub use waljet_engine::rules::AttemptCounts;
+pub use waljet_engine::rules::{AttemptCounts, Recent};
 use waljet_fault::Fault;
 use waljet_jetstream::NatsOptions;
 use waljet_job::{Job, Shutdown};

@@ -27,7 +27,7 @@ const SEEDS: u64 = 2_000;
 const SEEDS_WITH_WORKERS: u64 = 150;
 const SEEDS_WITH_JOBS: u64 = 20;
 const SEEDS_WITH_DEPLOYMENTS: u64 = 25;
-const SEEDS_WITH_RELEASES: u64 = 8;
+const SEEDS_WITH_RELEASES: u64 = 12;
 const SEEDS_WITH_RESTORES: u64 = 40;
 
 /// Names the seed if the rules themselves panic.
@@ -109,11 +109,13 @@ fn a_job_that_outlives_its_dispatcher_has_its_effect_once_and_in_order() {
 
 #[test]
 fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deployed_first() {
-    let mut backfilled = 0;
+    let mut total = [0; 3];
     let new = |seed| World::new(seed).with_workers().with_releases();
-    let is_whole = run(SEEDS_WITH_RELEASES, new, |world| backfilled += world.backfilled());
-    println!("backfills have given {backfilled} events");
-    assert!(!is_whole || backfilled > 0);
+    let is_whole = run(SEEDS_WITH_RELEASES, new, |world| {
+        total.iter_mut().zip(world.backfilled()).for_each(|(sum, more)| *sum += more)
+    });
+    println!("events of backfills that were given, shelved and taken back: {total:?}");
+    assert!(!is_whole || !total.contains(&0));
 }
 
 #[test]

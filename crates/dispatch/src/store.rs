@@ -1,22 +1,24 @@
 //! What an operator reads and changes in the tables of consumers, in a service's database.
 
-mod backfills;
 mod backlog;
 mod declarations;
 mod names;
 mod progress;
 mod settings;
 mod skipping;
+mod subscriptions;
 mod unfinished;
 mod waiting;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
+use waljet_engine::database::Layout;
 use waljet_event::Timestamp;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, hint, shell_option};
+use waljet_fault::{Fault, Hint, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, Remedy, hint, shell_option};
 use waljet_job::Reporter;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{CleanUpLock, ConnectOptions, PinnedSession, ServerError};
@@ -25,21 +27,16 @@ use waljet_stream::StreamPosition;
 
 pub use self::backlog::Backlog;
 pub use self::declarations::{Crew, DeclarationRow, LateType, Pauses, Settings};
-pub use self::progress::DeclaredType;
 pub use self::settings::{NewPosition, TypesAtRewind};
 pub use self::unfinished::Unfinished;
-
-/// The version of the tables that has the columns for limits and pauses.
-const WITH_LIMITS: usize = 6;
-/// The version that has those for named streams, bound roles and restores.
-const WITH_STREAMS: usize = 7;
+use crate::error::TABLES;
 
 /// A consumer as its database knows it.
 #[derive(Clone, Debug)]
 pub struct ConsumerRow {
     id: i32,
-    /// The version of its tables.
-    version: usize,
+    /// What its tables offer.
+    layout: Arc<Layout>,
     /// Its name.
     pub name: String,
     /// The stream that it reads.
@@ -98,22 +95,23 @@ impl ConsumerTables {
     /// empty.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
         let context = "read the consumers";
-        let version = self.session.version_of(waljet_schema::CONSUMERS).await?;
-        if version == 0 {
+        if self.session.version_of(waljet_schema::CONSUMERS).await? == 0 {
             return Ok(Vec::new());
         }
-        let is_owned = is_owned();
-        let backlog = backlog::query(&self.readable_columns("consumer_event").await?);
+        let (is_owned, layout) = (is_owned(), Arc::new(self.layout().await?));
+        let backlog = backlog::query(&layout.readable());
+        let fingerprint = layout.column_or("consumer_position", "fingerprint", "NULL::bigint");
         let sql = format!(
             "SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, backlog.*,
-                coalesce((to_jsonb(p) ->> 'fingerprint')::bigint, 0) AS fingerprint,
-                CASE WHEN {is_owned} THEN c.owner END AS owner, {version} AS version
+                coalesce({fingerprint}, 0) AS fingerprint,
+                CASE WHEN {is_owned} THEN c.owner END AS owner
             FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id, LATERAL ({backlog}) backlog
             ORDER BY c.name"
         );
-        match self.cached(context, &sql, consumer).await {
+        match self.cached(context, &sql, |row| consumer(row, &layout)).await {
             Err(fault) if fault.code == PRIVILEGE && !self.session.has_had_rows("consumer").await? => Ok(Vec::new()),
-            found => found,
+            // The rows may be those of an earlier call, from before an upgrade of the tables.
+            found => Ok(found?.into_iter().map(|row| ConsumerRow { layout: layout.clone(), ..row }).collect()),
         }
     }
 
@@ -189,15 +187,11 @@ impl ConsumerTables {
         done.map_err(|fault| with_hint(fault, self.session.role()))
     }
 
-    /// Finds out what a table has in this version, and what of it the role may read. The manual of each release has
-    /// named other grants for monitoring.
-    async fn readable_columns(&self, table: &'static str) -> Result<Columns, Fault> {
-        let sql = format!(
-            "SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
-            WHERE relname = '{table}' AND relnamespace = to_regnamespace('waljet') AND attnum > 0
-                AND has_column_privilege(attrelid, attnum, 'SELECT')"
-        );
-        self.cached("read the privileges for consumers", &sql, |row| row.try_get(0)).await.map(Columns)
+    async fn layout(&self) -> Result<Layout, Fault> {
+        let rows = self
+            .cached("read the columns of the consumers' tables", &Layout::query(), |row| row.try_get::<_, String>(0))
+            .await?;
+        serde_json::from_str(&rows.concat()).map_err(unreadable)
     }
 
     async fn cached<T: Clone + Send + Sync + 'static>(
@@ -228,23 +222,18 @@ fn is_owned() -> String {
     )
 }
 
-/// The names of some columns of a table.
-struct Columns(Vec<String>);
-
-impl Columns {
-    fn has(&self, names: &[&str]) -> bool {
-        names.iter().all(|name| self.0.iter().any(|column| column == name))
-    }
+fn unreadable(cause: serde_json::Error) -> Fault {
+    Fault::new(TABLES, "the tables of consumers have a value that cannot be read").cause(cause)
 }
 
-fn consumer(row: &Row) -> Result<ConsumerRow, tokio_postgres::Error> {
+fn consumer(row: &Row, layout: &Arc<Layout>) -> Result<ConsumerRow, tokio_postgres::Error> {
     Ok(ConsumerRow {
         id: row.try_get("id")?,
-        version: row.try_get::<_, i32>("version")?.cast_unsigned() as usize,
+        layout: layout.clone(),
         name: row.try_get("name")?,
         stream: row.try_get("stream")?,
         stream_created: Timestamp(row.try_get("stream_created")?),
-        subjects: String::from_utf8_lossy(row.try_get("subjects")?).split(' ').map(str::to_owned).collect(),
+        subjects: subjects(row)?,
         position: row.try_get::<_, i64>("done_to")?.cast_unsigned(),
         stored_at: Some(Timestamp(row.try_get("stored_at")?)).filter(|time| time.0 != 0),
         fingerprint: row.try_get("fingerprint")?,
@@ -253,8 +242,12 @@ fn consumer(row: &Row) -> Result<ConsumerRow, tokio_postgres::Error> {
     })
 }
 
+fn subjects(row: &Row) -> Result<Vec<String>, tokio_postgres::Error> {
+    Ok(String::from_utf8_lossy(row.try_get("subjects")?).split(' ').map(str::to_owned).collect())
+}
+
 fn with_hint(fault: Fault, role: &str) -> Fault {
-    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
+    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.remedy != Remedy::Grant {
         with_grant(fault, role)
     } else if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) {
         fault.hint(
@@ -272,4 +265,11 @@ fn with_grant(fault: Fault, role: &str) -> Fault {
          owner give role {role:?} the dispatcher's privileges: {}",
         command(format!("init --consumer {}", shell_option("--dispatcher", role)))
     ))
+}
+
+/// Says how the role of a database gets the privileges to watch its consumers.
+#[must_use]
+pub fn watch_hint(database: &ConnectOptions) -> Hint {
+    let (name, flag) = (database.dbname(), shell_option("--watcher", database.user()));
+    hint!("in database {name:?}, as the owner of schema waljet: {}", command(format!("init --consumer {flag}")))
 }

@@ -5,34 +5,44 @@
 
 mod backfills;
 mod clean_up;
-mod coverage;
 mod due;
+mod facts;
 mod failed_tries;
 mod handover;
+mod layout;
 mod long_jobs;
 mod marks;
 mod ownership;
 mod report;
+mod shelf;
 mod skip;
+mod subscription;
 mod tickets;
+mod type_range;
+mod verdict;
 mod waiting;
 pub(crate) mod watchdog;
 mod workers;
 
 pub use self::backfills::CoverageChange;
 pub(crate) use self::clean_up::hold_clean_up;
-pub use self::coverage::{Backfill, Coverage, EarlierEvent, SkippedEvents, TypeRange, TypeState};
 pub use self::due::{DueCursor, DuePage, InventoryPage};
+pub use self::facts::{CommitTime, EventFacts, Place};
 pub use self::failed_tries::StoredTry;
 pub use self::handover::HandoverChange;
+pub use self::layout::Layout;
 pub use self::long_jobs::{JobChanges, JobReport, JobTable, NewJob, StoredJob, TicketId};
 pub(crate) use self::marks::{journal_end, store_floor};
 pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
 pub(crate) use self::ownership::{STAND_BY, add, look, prepare, renew, take_over};
 pub use self::report::{Failures, HandlerReport, HandlerResults, Hindrance, Report};
+pub use self::shelf::{BackfilledRows, SHELVED};
 pub use self::skip::Skip;
+pub use self::subscription::{SkippedEvents, Subscription, TypeState};
 pub use self::tickets::Issuer;
-pub use self::workers::{Declaration, DeclaredType, OperatorPauses, OwnerStatus};
+pub use self::type_range::{Backfill, TypeRange};
+pub use self::verdict::Verdict;
+pub use self::workers::{Declaration, OperatorPauses, OwnerStatus};
 
 /// Holds for all transactions of an owner. While another session has an old snapshot, the tables can have a million
 /// dead rows and only a few live ones. The planner would then read a whole table to find one row.

@@ -413,8 +413,9 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         }
         Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),
         Job::ChangeCoverage(owned, change) => {
-            Box::pin(owned.change_coverage(tx, change)).await?;
-            Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration))
+            let moved_keys = Box::pin(owned.change_coverage(tx, change)).await?;
+            let declaration = owned.declaration(tx).await?;
+            Ok(declaration.map_or(Reply::NotOwner, |read| Reply::Declaration(Declaration { moved_keys, ..read })))
         }
         Job::Check(owned, events) => owned.committed(tx, events).await.map(Reply::Committed),
         Job::EndOthers { issuer, open, last } => issuer.end_others(tx, open, *last).await.map(done),

@@ -2,7 +2,7 @@
 
 use waljet_stream::Event;
 
-use crate::database::DeclaredType;
+use crate::database::TypeRange;
 use crate::keeper::{Job, Reply};
 use crate::rules::gap::Gap;
 use crate::rules::{Arrived, Flow, Position, Read};
@@ -24,7 +24,7 @@ pub enum End {
         to: u64,
     },
     /// An event is older than the declaration of its type, but a restore may have lost an earlier declaration.
-    UnsureType(DeclaredType),
+    UnsureType(Box<TypeRange>),
 }
 
 /// Starts the events of a flow, and tells it what became of them.

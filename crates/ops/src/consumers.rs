@@ -34,18 +34,18 @@ use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::hint::command;
 use waljet_fault::{hint, plain_text};
-use waljet_job::{Reporter, halt};
+use waljet_job::{Reporter, halt, now};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
 
 pub use self::backfill::{BackfillRequest, Backfilled};
 pub use self::causes::Cause;
-use self::dry_run::DryRun;
 pub use self::failed_events::{FailedEvents, ListedEvent};
+pub use self::gap::{GapAcceptance, GapDecision};
 pub use self::given_up::GivenUp;
 pub use self::handlers::{Handler, HandlerState};
-use self::location::{Location, find, locate};
+use self::location::{Location, find, locate_unless, nothing_to_do};
 pub use self::monitor::ConsumersStatus;
 pub use self::pause::{PauseChange, PauseRequest};
 use self::problems::of_consumer;
@@ -55,12 +55,12 @@ pub use self::rename::Rename;
 pub use self::settings::{Binding, Move, MoveRequest};
 pub use self::skip::{SkipRequest, Skipped};
 pub use self::unprocessed::Unprocessed;
-pub use self::workers::{GapAcceptance, GapDecision, TypeRemoval};
+pub use self::workers::TypeRemoval;
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::loss::Loss;
 use crate::problem::why_unread;
 use crate::streams::Streams;
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, Outcome, earlier};
 
 /// The consumers of some databases.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ pub struct Rewind {
 }
 
 /// What is removed with a consumer.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Removal {
     /// The consumer.
     pub name: String,
@@ -180,7 +180,8 @@ impl Consumers {
             let (tables, consumer) = find(&self.databases, name).await?;
             let name = &*consumer.name.clone();
             let is_declared = tables.declarations().await?.iter().any(|row| row.name == name);
-            let later = if is_declared { tables.types_after(name, since).await? } else { Vec::new() };
+            let mut later = tables.subscription(name, Some(&consumer)).await?.types;
+            later.retain(|own| own.range.since > Some(since.0));
             let types = match (is_declared, before_declaration) {
                 (false, _) => TypesAtRewind::Undeclared,
                 (true, false) => TypesAtRewind::Unchanged,
@@ -200,21 +201,24 @@ impl Consumers {
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             let after = stream.last_before(since).await?;
-            let expired = (after > 0 && after < stream.first).then(|| {
+            let expired = (after > 0 && after < stream.bounds.first).then(|| {
                 hint!(
                     "the stream has no messages before sequence {}; {} publishes older events. If more messages \
                      expire before the consumer has read them again, it stops at a gap, and its waiting events and \
                      dead letters among them are lost",
-                    stream.first.to_string(),
+                    stream.bounds.first.to_string(),
                     command("replay")
                 )
             });
-            if let Some(lock) = lock {
+            // A new epoch would interrupt the running handlers for nothing.
+            let beyond = beyond_the_stream(since, after >= stream.bounds.last);
+            if let Some(lock) = lock.filter(|_| beyond.is_none()) {
                 lock.during(tables.rewind(&consumer, after, stream.stored_at(after).await?, types)).await?;
             }
             let (from, to) = (consumer.position, after.min(consumer.position));
-            let skipped = later.iter().filter(|_| !before_declaration).map(|(pattern, declared_at)| {
-                let declared_at = commit_time(*declared_at).unwrap_or_default();
+            let skipped = later.iter().filter(|_| !before_declaration).map(|own| {
+                let pattern = &own.range.pattern;
+                let declared_at = own.range.since.map(Timestamp).and_then(commit_time).unwrap_or_default();
                 hint!(
                     "events of {pattern} from before {declared_at} do not come, because the type was declared only \
                      then; to get them, too, add --before-declaration; to get only them, and repeat nothing: {}",
@@ -222,21 +226,24 @@ impl Consumers {
                 )
                 .escaped()
             });
-            let later_types = later.iter().map(|(pattern, _)| pattern.clone()).collect();
+            let later_types = later.iter().map(|own| own.range.pattern.clone()).collect();
             let (stream, messages) = (consumer.stream, from - to);
             let report = Rewind { name: consumer.name, stream, from, to, messages, later_types, rewound };
             let what = format!("consumer {name:?} would repeat the effects of its events after sequence {after}");
-            Ok(Outcome::of(report).remarks(expired).remarks(skipped).and(effect.confirm(&what)))
+            Ok(Outcome::of(report).remarks(beyond).remarks(expired).remarks(skipped).and(effect.confirm(&what)))
         })
     }
 
     /// Removes a consumer with its position, its waiting events and its dead letters.
     pub fn remove<'a>(&'a self, name: &'a str, effect: Effect) -> Operation<'a, Removal> {
         Box::pin(async move {
-            let Location { name: present, tables, consumer, declaration } = locate(&self.databases, name).await?;
-            rename::refuse_removal_of_alias(name, &present)?;
-            let declaration = match declaration {
-                Some(row) if !row.has_workers() => Some(workers::with_known_workers(&tables, row).await?),
+            let at = match locate_unless(&self.databases, name, |_| true).await? {
+                Ok(location) => location,
+                Err(why) => return nothing_to_do(why, effect, Removal { name: name.to_owned(), ..Removal::default() }),
+            };
+            rename::refuse_removal_of_alias(name, &at.name)?;
+            let declaration = match at.declaration.clone() {
+                Some(row) if !row.has_workers() => Some(workers::with_known_workers(&at.tables, row).await?),
                 known => known,
             };
             if declaration.as_ref().is_some_and(|declaration| declaration.has_workers()) {
@@ -246,10 +253,8 @@ impl Consumers {
             }
             let types: Vec<&str> = declaration.iter().flat_map(|row| &row.types).map(String::as_str).collect();
             let timers = if types.is_empty() { None } else { self.waiting_timers(&types, None).await };
-            let before =
-                DryRun { consumers: self, tables: &tables, row: consumer.as_ref(), declaration: declaration.as_ref() };
-            let (earlier, uncounted) = before.in_backfills(effect, causes::ALL_TYPES, &|_, _| true).await;
-            let loss = Loss::count(effect, Box::pin(before.in_stream())).await.plus(earlier);
+            let loss = Loss::count(effect, Box::pin(self.count_in_stream(&at))).await;
+            let Location { tables, consumer, .. } = at;
             let removed = effect.is_confirmed();
             match &consumer {
                 Some(consumer) if removed => tables.remove(consumer, declaration.is_some()).await?,
@@ -274,7 +279,13 @@ impl Consumers {
                  {loss} from the stream",
                 waiting + dead_letters
             );
-            Ok(Outcome::of(report).remarks(uncounted).remarks(loss.remark()).remark(again).and(effect.confirm(&what)))
+            Ok(Outcome::of(report).remarks(loss.remark()).remark(again).and(effect.confirm(&what)))
         })
     }
+}
+
+/// Says that a time is no place in a stream, if it is in the future and `is_at_end` of that stream.
+fn beyond_the_stream(since: Timestamp, is_at_end: bool) -> Option<String> {
+    let time = commit_time(since).unwrap_or_default();
+    (is_at_end && earlier(since) > now()).then(|| format!("{time} is in the future, so the consumer was not moved"))
 }

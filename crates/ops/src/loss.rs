@@ -19,10 +19,6 @@ impl Loss {
         Self(counting.await.map_err(|fault| Some(why_unread(&fault))))
     }
 
-    pub(crate) fn plus(self, more: u64) -> Self {
-        Self(self.0.map(|count| count + more))
-    }
-
     pub(crate) fn events(&self) -> Option<u64> {
         self.0.as_ref().ok().copied()
     }

@@ -22,6 +22,7 @@ mod page;
 mod protocol;
 mod providers;
 mod puppet;
+mod releases;
 mod restores;
 mod separate_roles;
 mod shop;

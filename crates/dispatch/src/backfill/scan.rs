@@ -4,15 +4,17 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use waljet_engine::database::{EarlierEvent, TypeRange};
+use waljet_engine::database::{CommitTime, Subscription, TypeRange};
 use waljet_engine::error::STREAM;
-use waljet_engine::rules::{Position, REMEMBERED};
+use waljet_engine::rules::{Arrived, Position, REMEMBERED};
 use waljet_event::matches_pattern;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_job::Progress;
 use waljet_stream::Event;
 use waljet_stream::reader::{Gap, Pages, Stream};
+
+use super::search::EarlierEvent;
 
 /// Event and stream have their times from different clocks, and a row may be older than its commit. In microseconds.
 const MARGIN: i64 = 3_600_000_000;
@@ -35,7 +37,8 @@ pub(crate) struct Scan {
 impl Scan {
     /// Begins somewhat before the first position or time that is wanted, so that second copies can be recognized.
     pub(crate) async fn open(
-        (stream, replays): (&Stream, &[String]),
+        stream: &Stream,
+        subscription: &Subscription,
         wanted: &[TypeRange],
         positions: Range<u64>,
     ) -> Result<Self, Fault> {
@@ -49,7 +52,7 @@ impl Scan {
         Ok(Self {
             pages: stream.pages(Position::new(after, 0), 2, IDLE).await,
             patterns: wanted.iter().map(|range| range.pattern.clone()).collect(),
-            replays: replays.to_vec(),
+            replays: subscription.replays.clone(),
             positions: after..positions.end,
             missed: None,
             messages: positions.end.saturating_sub(after),
@@ -85,7 +88,10 @@ impl Scan {
             let kind = event.full_type();
             self.patterns.iter().any(|pattern| matches_pattern(pattern, &kind))
         };
-        let earlier = |(position, event): (_, Event)| EarlierEvent::new(position, event.detached(), &self.replays);
+        let earlier = |(position, event): (Position, Event)| EarlierEvent {
+            time: CommitTime::of(&event, position.stored_at),
+            arrived: Arrived::of_event(position, event.detached(), &self.replays).with_original_id(),
+        };
         Ok(Some(events.into_iter().filter(has_type).map(earlier).collect()))
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use waljet_engine::database::{Coverage, SkippedEvents, TypeRange};
+use waljet_engine::database::{SkippedEvents, Subscription, TypeRange};
 use waljet_fault::Fault;
 use waljet_stream::reader::Stream;
 
@@ -21,45 +21,41 @@ type FirstTimes = BTreeMap<(Arc<str>, usize), i64>;
 
 /// Returns the result for each type that needs a check.
 pub(crate) async fn find_skipped(
-    source: (&Stream, &[String]),
-    coverage: &Coverage,
+    stream: &Stream,
+    subscription: &Subscription,
 ) -> Result<Vec<(String, Option<SkippedEvents>)>, Fault> {
-    let unchecked = || coverage.types.iter().filter(|state| state.needs_check).map(|state| &state.range);
+    let unchecked = || subscription.types.iter().filter(|state| state.needs_check).map(|state| &state.range);
     let shortly_before = |range: &TypeRange| {
-        let since = coverage.earliest(Some(range.since?.saturating_sub(SHORTLY)));
+        let since = subscription.earliest(Some(range.since?.saturating_sub(SHORTLY)));
         (since < range.since).then(|| TypeRange::new(&range.pattern, since))
     };
     let recent: Vec<_> = unchecked().filter_map(shortly_before).collect();
     let mut found = FirstTimes::new();
     if !recent.is_empty() {
-        found = first_times(source, coverage, &recent).await?;
+        found = first_times(stream, subscription, &recent).await?;
     }
     // Only now is the whole stream read, which a release in the usual order never needs.
     if !found.is_empty() {
-        remove_old_types(source, coverage, &recent, &mut found).await?;
+        remove_old_types(stream, subscription, &recent, &mut found).await?;
     }
     let result = |range: &TypeRange| {
         let own = found.iter().filter(|((_, index), _)| recent[*index].pattern == range.pattern);
         let since = own.map(|(_, time)| *time).min();
-        since.map(|since| SkippedEvents { since, is_in_doubt: Some(since) < coverage.recorded_since })
+        since.map(|since| SkippedEvents { since, is_in_doubt: Some(since) < subscription.recorded_since })
     };
     Ok(unchecked().map(|range| (range.pattern.clone(), result(range))).collect())
 }
 
-async fn first_times(
-    source: (&Stream, &[String]),
-    coverage: &Coverage,
-    recent: &[TypeRange],
-) -> Result<FirstTimes, Fault> {
-    let mut scan = Scan::open(source, recent, 0..source.0.last().await?.sequence).await?;
+async fn first_times(stream: &Stream, subscription: &Subscription, recent: &[TypeRange]) -> Result<FirstTimes, Fault> {
+    let mut scan = Scan::open(stream, subscription, recent, 0..stream.last().await?.sequence).await?;
     let mut found = FirstTimes::new();
     while found.len() < MOST_TYPES
         && let Some(events) = scan.next().await?
     {
-        for event in events.iter().filter(|event| !event.arrived.ignored && !coverage.covers(event)) {
-            for (index, _) in recent.iter().enumerate().filter(|(_, range)| range.covers(event)) {
-                let first = found.entry((event.arrived.kind.clone(), index)).or_insert(event.time);
-                *first = event.time.min(*first);
+        for event in events.iter().filter(|event| event.is_too_old_for(subscription)) {
+            for (index, _) in recent.iter().enumerate().filter(|(_, range)| range.covers(&event.facts())) {
+                let first = found.entry((event.arrived.kind.clone(), index)).or_insert(event.time.at);
+                *first = event.time.at.min(*first);
             }
         }
     }
@@ -68,19 +64,19 @@ async fn first_times(
 
 /// Removes the types of which the consumer has also passed over earlier events.
 async fn remove_old_types(
-    source: (&Stream, &[String]),
-    coverage: &Coverage,
+    stream: &Stream,
+    subscription: &Subscription,
     recent: &[TypeRange],
     found: &mut FirstTimes,
 ) -> Result<(), Fault> {
     let indexes: BTreeSet<_> = found.keys().map(|(_, index)| *index).collect();
     let all_times: Vec<_> = indexes.into_iter().map(|index| TypeRange::new(&recent[index].pattern, None)).collect();
-    let mut scan = Scan::open(source, &all_times, 0..source.0.last().await?.sequence).await?;
+    let mut scan = Scan::open(stream, subscription, &all_times, 0..stream.last().await?.sequence).await?;
     while !found.is_empty()
         && let Some(events) = scan.next().await?
     {
-        for event in events.iter().filter(|event| !coverage.covers(event)) {
-            found.retain(|(kind, index), _| *kind != event.arrived.kind || recent[*index].covers(event));
+        for event in events.iter().filter(|event| event.is_too_old_for(subscription)) {
+            found.retain(|(kind, index), _| *kind != event.arrived.kind || recent[*index].covers(&event.facts()));
         }
     }
     Ok(())

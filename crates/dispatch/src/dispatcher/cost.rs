@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use waljet_engine::database::{Declaration, DeclaredType};
+use waljet_engine::database::{Declaration, Subscription, TypeState};
 use waljet_engine::protocol::REVISION_WITH_HANDLER_RULES;
 use waljet_engine::rules::{Arrived, Flow, Limits, Opened, Position, Retries, Time};
 
@@ -82,9 +82,12 @@ impl Service {
             if shape.has_handlers { (0..shape.types).map(kind).collect() } else { vec!["*".to_owned()] };
         let usual = patterns.iter().map(|pattern| json!({ "types": [pattern], "batch": shape.batch }));
         let handlers: Vec<_> = [json!({ "types": ["limited"], "rate": "1/h" })].into_iter().chain(usual).collect();
-        let types =
-            patterns.into_iter().chain(["limited".to_owned()]).map(|one| DeclaredType::new(one, None)).collect();
-        let declaration = Declaration { types, attempts: 3, ..Declaration::default() };
+        let types = patterns.into_iter().chain(["limited".to_owned()]).map(|one| TypeState::new(one, None)).collect();
+        let declaration = Declaration {
+            subscription: Subscription { types, ..Subscription::default() }.into(),
+            attempts: 3,
+            ..Declaration::default()
+        };
         let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
         // Busy workers get an eighth of the memory. There is no database here that could take the waiting events.
         flow.limits.queued += 8 * shape.waiting as usize;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
-use waljet_engine::database::{Backfill, Coverage, CoverageChange, SkippedEvents};
+use waljet_engine::database::{Backfill, CoverageChange, SkippedEvents, Subscription};
 use waljet_engine::ready;
 use waljet_engine::service::Service;
 use waljet_fault::{Fault, hint};
@@ -24,14 +24,16 @@ const STALLED_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) struct EarlierEvents {
     source: Arc<Source>,
-    /// The coverage for which `reading` was begun.
-    coverage: Option<Coverage>,
+    /// The subscription for which `reading` was begun.
+    subscription: Arc<Subscription>,
+    /// Whether one of its types has a backfill, or needs a check. This is asked for each event.
+    has_work: bool,
     reading: Option<BoxFuture<'static, Option<Found>>>,
     /// The search whose last batch is on its way into the database.
     paused: Option<Box<(Search<Event>, Scan)>>,
     checked: Option<Vec<(String, Option<SkippedEvents>)>>,
     to_check_again: Vec<String>,
-    /// Whether a change is under way, so that the coverage is outdated.
+    /// Whether a change is under way, so that the subscription is outdated.
     is_changing: bool,
     /// When the first search began after the last one that has made progress.
     searching_since: Option<Instant>,
@@ -40,7 +42,6 @@ pub(super) struct EarlierEvents {
 struct Source {
     consumer: String,
     stream: Stream,
-    replays: Vec<String>,
 }
 
 /// The result of a reading.
@@ -53,8 +54,9 @@ impl EarlierEvents {
     pub(super) fn new(service: &Service, created: i64) -> Self {
         let stream = Stream::of(service.broker.clone(), created).waiting_at_holes(&service.replays);
         Self {
-            source: Arc::new(Source { consumer: service.name.clone(), stream, replays: service.replays.clone() }),
-            coverage: None,
+            source: Arc::new(Source { consumer: service.name.clone(), stream }),
+            subscription: Arc::default(),
+            has_work: false,
             reading: None,
             paused: None,
             checked: None,
@@ -64,15 +66,16 @@ impl EarlierEvents {
         }
     }
 
-    /// Takes the coverage of a declaration, and the types whose older events the owner has just passed over.
-    pub(super) fn follow(&mut self, coverage: Option<&Coverage>, late_types: Vec<String>) {
+    /// Takes the subscription of a declaration, and the types whose older events the owner has just passed over.
+    pub(super) fn follow(&mut self, subscription: &Arc<Subscription>, late_types: Vec<String>) {
         self.is_changing = false;
-        if self.coverage.as_ref() != coverage || !late_types.is_empty() {
-            self.log_backfills(coverage);
-            (self.coverage, self.reading, self.checked) = (coverage.cloned(), None, None);
+        if self.subscription != *subscription || !late_types.is_empty() {
+            self.log_backfills(subscription);
+            self.has_work = subscription.types.iter().any(|own| own.backfill.is_some() || own.needs_check);
+            (self.subscription, self.reading, self.checked) = (subscription.clone(), None, None);
         }
-        if !coverage.is_some_and(|coverage| coverage.backfills().any(Backfill::is_searching)) {
-            self.searching_since = None;
+        if !subscription.backfills().any(Backfill::is_searching) {
+            (self.searching_since, self.paused) = (None, None);
         }
         for pattern in late_types {
             let consumer = &self.source.consumer;
@@ -83,15 +86,13 @@ impl EarlierEvents {
                 hint = %hint.printed(),
                 "skipping events that are older than their type's declaration"
             );
-            self.to_check_again.extend(coverage.map(|_| pattern));
+            self.to_check_again.extend(subscription.has_record.then_some(pattern));
         }
     }
 
-    fn log_backfills(&self, coverage: Option<&Coverage>) {
-        let patterns = |coverage: Option<&Coverage>| -> Vec<String> {
-            coverage.into_iter().flat_map(Coverage::backfills).map(|one| one.wanted.pattern.clone()).collect()
-        };
-        let (before, now, consumer) = (patterns(self.coverage.as_ref()), patterns(coverage), &self.source.consumer);
+    fn log_backfills(&self, new: &Subscription) {
+        let patterns = |of: &Subscription| of.backfills().map(|one| one.wanted.pattern.clone()).collect::<Vec<_>>();
+        let (before, now, consumer) = (patterns(&self.subscription), patterns(new), &self.source.consumer);
         for pattern in now.iter().filter(|pattern| !before.contains(pattern)) {
             tracing::info!(consumer, pattern, "a backfill looks for the earlier events of a type");
         }
@@ -102,23 +103,19 @@ impl EarlierEvents {
 
     /// Begins the reading that is needed now, unless one is under way.
     pub(super) fn run(&mut self, backfills: &Backfills<Event>) {
-        let is_busy = self.reading.is_some() || self.checked.is_some() || self.is_changing;
-        let Some(coverage) = self.coverage.as_ref().filter(|_| !is_busy) else { return };
+        if !self.has_work || self.reading.is_some() || self.checked.is_some() || self.is_changing {
+            return;
+        }
+        let (source, subscription) = (self.source.clone(), self.subscription.clone());
         if backfills.wants_batch() {
             self.searching_since.get_or_insert_with(Instant::now);
-            let all: Vec<_> = backfills.all().cloned().collect();
-            let paused = self.paused.take().filter(|paused| paused.0.backfills() == all);
-            let source = self.source.clone();
-            self.reading = Some(Box::pin(async move { source.or_pause(source.search(all, paused).await).await }));
-        } else if backfills.all().next().is_none() {
-            self.paused = None;
-            if coverage.types.iter().any(|state| state.needs_check) && coverage.unnoticed_drops().is_empty() {
-                let (source, coverage) = (self.source.clone(), coverage.clone());
-                self.reading = Some(Box::pin(async move {
-                    let found = find_skipped((&source.stream, &source.replays), &coverage).await;
-                    source.or_pause(found.map(Found::Skipped)).await
-                }));
-            }
+            let paused = self.paused.take().filter(|paused| paused.0.backfills().eq(subscription.backfills()));
+            self.reading =
+                Some(Box::pin(async move { source.or_pause(source.search(&subscription, paused).await).await }));
+        } else if backfills.all().next().is_none() && subscription.unnoticed_drops().is_empty() {
+            self.reading = Some(Box::pin(async move {
+                source.or_pause(find_skipped(&source.stream, &subscription).await.map(Found::Skipped)).await
+            }));
         }
     }
 
@@ -168,14 +165,14 @@ impl EarlierEvents {
 }
 
 impl Source {
-    async fn search(&self, all: Vec<Backfill>, paused: Option<Box<(Search<Event>, Scan)>>) -> Result<Found, Fault> {
+    async fn search(&self, of: &Subscription, paused: Option<Box<(Search<Event>, Scan)>>) -> Result<Found, Fault> {
         let mut running = match paused {
             Some(paused) => paused,
             None => {
                 let wanted: Vec<_> =
-                    all.iter().filter(|one| one.is_searching()).map(|one| one.wanted.clone()).collect();
-                let search = Search::new(all);
-                let scan = Scan::open((&self.stream, &self.replays), &wanted, search.positions()).await?;
+                    of.backfills().filter(|one| one.is_searching()).map(|one| one.wanted.clone()).collect();
+                let search = Search::new(of.clone());
+                let scan = Scan::open(&self.stream, of, &wanted, search.positions()).await?;
                 Box::new((search, scan))
             }
         };

@@ -1,6 +1,6 @@
 //! Advice for the operator of a dispatcher. Its workers may be in any language, so a hint names a command or a setting.
 
-use waljet_engine::database::DeclaredType;
+use waljet_engine::database::TypeRange;
 use waljet_engine::error::TYPE_UNSURE;
 use waljet_engine::hints::Situation;
 use waljet_engine::lifecycle::Halt;
@@ -34,7 +34,7 @@ pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> Hint {
 }
 
 /// Returns why a consumer stops at a type that may be older than its declaration.
-pub(super) fn unsure_type(consumer: &str, declared: &DeclaredType) -> Halt {
+pub(super) fn unsure_type(consumer: &str, declared: &TypeRange) -> Halt {
     let what = format!(
         "events may be missing: consumer {consumer:?} has got the type {:?} right after a restart of its database, and \
          the stream has earlier events of that type",

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::database::{Declaration, DeclaredType};
+use waljet_engine::database::{Declaration, Subscription};
 use waljet_engine::protocol::REVISION_WITH_GROUPS;
 use waljet_engine::rules::{Arrived, EventLocation, Flow, Limits, Opened, Position, Retries, Time};
 use waljet_event::matches_pattern;
@@ -24,8 +24,8 @@ const AGGREGATES: u64 = 3;
 #[cfg_attr(not(feature = "fuzzing"), allow(unreachable_pub, reason = "only the fuzz target needs it from outside"))]
 pub fn check(lines: &[u8]) -> u64 {
     let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
-    let types = vec![DeclaredType::new("*", None)];
-    let declaration = Declaration { types, attempts: 3, ..Declaration::default() };
+    let subscription = Subscription::of_types(["*"]).into();
+    let declaration = Declaration { subscription, attempts: 3, ..Declaration::default() };
     let beginning = Beginning {
         declaration,
         handover: None,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, sleep_until};
-use waljet_engine::database::{Declaration, DeclaredType, HandlerReport, Hindrance, OwnerStatus, Report};
+use waljet_engine::database::{CommitTime, Declaration, HandlerReport, Hindrance, OwnerStatus, Report};
 use waljet_engine::error::SETTINGS;
 use waljet_engine::keeper::{Job, Reply};
 use waljet_engine::outlet::{End, Outlet};
@@ -68,7 +68,7 @@ pub(super) struct RemoteWorkers {
 impl RemoteWorkers {
     pub(super) fn new(
         post: Post,
-        mut rules: Dispatch<Event>,
+        rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
         (service, created): (&Service, i64),
         (consumer, changes, stop_reason): (
@@ -81,7 +81,7 @@ impl RemoteWorkers {
     ) -> Self {
         let broker = service.broker.clone();
         let mut earlier = Box::new(EarlierEvents::new(service, created));
-        earlier.follow(rules.backfills().coverage(), Vec::new());
+        earlier.follow(rules.subscription(), Vec::new());
         let scout = Scout::new(broker.clone(), created);
         let last_beat = ownership.since - BEAT;
         Self {
@@ -285,7 +285,7 @@ impl Outlet for &mut RemoteWorkers {
             return Err(End::TakenOver);
         }
         if let Some(declared) = self.rules.unsure_type() {
-            return Err(End::UnsureType(declared.clone()));
+            return Err(End::UnsureType(Box::new(declared.clone())));
         }
         let resumption = self.rules.next_assignment(flow).filter(|_| may_start);
         self.scout.run_after(self.rules.scout_after(flow), flow.done_to());
@@ -335,8 +335,7 @@ impl Outlet for &mut RemoteWorkers {
     }
 
     fn read(&mut self, flow: &mut Flow<Event>, arrived: Arrived<Event>) -> Read {
-        // Declarations have their time from a database, too, and mostly from the same one.
-        let committed = DeclaredType::time_of(self.rules.types(), &arrived.message, arrived.position.stored_at);
+        let committed = CommitTime::of(&arrived.message, arrived.position.stored_at);
         self.rules.read(flow, arrived.with_original_id(), committed)
     }
 
@@ -357,7 +356,7 @@ impl Outlet for &mut RemoteWorkers {
                     self.declaration = Some(declaration.clone());
                 }
                 let late_types = self.rules.declared(flow, declaration);
-                self.earlier.follow(self.rules.backfills().coverage(), late_types);
+                self.earlier.follow(self.rules.subscription(), late_types);
                 // The commands `pause` and `resume` wait for this.
                 if has_changed {
                     self.report(flow);

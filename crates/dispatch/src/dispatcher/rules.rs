@@ -30,9 +30,11 @@
 //! | this process may not be the owner any more, or is stopping | the engine's session, which then starts nothing |
 //! | it has just become the owner, and a worker of the last one has not said yet what it runs | [`RollCall`] |
 //! | it is not read yet: memory is full, all workers are busy, or the database holds the most moved events | [`Flow::is_full`] and [`Prefetch::wants_message`] |
-//! | it is not certain that its type is unwanted, or it follows such an event of its aggregate | [`Declared::read`] |
+//! | it is not certain that its type is unwanted, or it follows such an event of its aggregate | the intake of [`Declared`] |
 //! | a backfill looks for the earlier events of its type, or it follows such an event | [`Backfills`] |
 //! | an earlier event of its aggregate is not done | its lane in the [`Flow`] |
+//! | a handler is back, and the events of its backfill do not have their places again yet | the shelf of [`Declared`] |
+//! | it is a retried dead letter that was passed, and takes turns with its aggregate | [`Flow::is_aggregate_busy`] |
 //! | it belongs to a long job of a former owner | [`RunningJobs::hold_events`] |
 //! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`Flow::failed`] |
 //! | it is in the database and not loaded yet, or has to be stored before a slow handler gets it | [`Prefetch::review`] |
@@ -65,9 +67,12 @@ mod tasks;
 mod workers;
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::database::{CoverageChange, Declaration, DeclaredType, OperatorPauses, StoredJob};
+use waljet_engine::database::{
+    CommitTime, CoverageChange, Declaration, OperatorPauses, StoredJob, Subscription, TypeRange,
+};
 use waljet_engine::rules::{Arrived, EventLocation, Failure, Flow, Read, Time};
 
 use self::blame::Blame;
@@ -140,8 +145,7 @@ impl<M> Dispatch<M> {
         let mut rules = Self {
             clock: Clock { now, beat: 0 },
             tasks: Tasks::default(),
-            declared: Declared::new(flow, (declaration.types, declaration.coverage), declaration.attempts)
-                .with_skips(declaration.skips),
+            declared: Declared::new(flow, &declaration),
             gates: Gates::inherit(handover.gates, handover.resumes, age, now),
             workers: Workers::default(),
             scheduler: Scheduler::default(),
@@ -176,12 +180,12 @@ impl<M> Dispatch<M> {
 impl<M> Dispatch<M> {
     /// Returns whether [`Dispatch::read`] should get another message.
     pub(crate) fn wants_message(&self, flow: &Flow<M>) -> bool {
-        !self.declared.is_full() && self.prefetch.wants_message(flow, &self.workers)
+        !self.declared.intake.is_full() && self.prefetch.wants_message(flow, &self.workers)
     }
 
     /// Takes a message from the stream, with the time of its event's commit.
-    pub(crate) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) -> Read {
-        self.declared.read(flow, arrived, committed)
+    pub(crate) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: impl Into<CommitTime>) -> Read {
+        self.declared.intake.read(flow, arrived, committed.into())
     }
 
     /// Returns the sequence after which a scout should begin, if one should run.
@@ -201,19 +205,15 @@ impl<M> Dispatch<M> {
 
     /// Takes the declaration. Returns the types whose older events are skipped, each only once.
     pub(crate) fn declared(&mut self, flow: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
-        self.follow_operator(flow, declaration.pauses);
-        if self.declared.types() != declaration.types {
+        self.follow_operator(flow, declaration.pauses.clone());
+        if self.declared.patterns().ne(declaration.subscription.patterns()) {
             self.scheduler.begin_again();
-            if self.gates.named_quotas.keep_declared(declaration.types.iter().map(|declared| &declared.pattern)) {
+            if self.gates.named_quotas.keep_declared(declaration.subscription.patterns()) {
                 self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
                 self.handover.mark_all_outdated();
             }
         }
-        self.declared.backfills.note_skips(&declaration.skips);
-        let types = (declaration.types, declaration.coverage);
-        let late_types = self.declared.finish_reading(flow, types, declaration.attempts, self.clock);
-        self.declared.follow_skips(flow, declaration.skips);
-        late_types
+        self.declared.finish_reading(flow, declaration, self.clock)
     }
 
     /// Returns the backfills, for which the caller searches the stream.
@@ -223,17 +223,17 @@ impl<M> Dispatch<M> {
 
     /// Returns what the database has to do for them. If there is anything, answer with [`Dispatch::declared`].
     pub(crate) fn next_coverage_change(&mut self, flow: &Flow<M>) -> Option<CoverageChange<M>> {
-        if self.stop.is_some() { None } else { self.declared.backfills.next_change(flow, self.clock.beat) }
+        if self.stop.is_some() { None } else { self.declared.next_change(flow, self.clock.beat) }
     }
 
     /// Returns a type that may or may not count for an event that was read. The consumer has to stop then.
-    pub(crate) fn unsure_type(&self) -> Option<&DeclaredType> {
-        self.declared.unsure_type()
+    pub(crate) fn unsure_type(&self) -> Option<&TypeRange> {
+        self.declared.intake.unsure_type()
     }
 
-    /// Returns the declared types, as the database last reported them.
-    pub(crate) fn types(&self) -> &[DeclaredType] {
-        self.declared.types()
+    /// Returns which events the consumer gets, as the database last reported it.
+    pub(crate) fn subscription(&self) -> &Arc<Subscription> {
+        self.declared.subscription()
     }
 
     fn follow_operator(&mut self, flow: &mut Flow<M>, pauses: OperatorPauses) {
@@ -313,6 +313,7 @@ impl<M> Dispatch<M> {
         self.workers.notice_silence(self.clock);
         self.follow_workers(flow);
 
+        self.declared.review_shelf(flow, &self.workers, self.clock.beat);
         self.declared.backfills.update_flow(flow, self.clock);
         self.gates.tidy(flow, now);
         self.count_inherited_calls();
@@ -347,6 +348,7 @@ impl<M> Dispatch<M> {
         self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
         self.handover.mark_all_outdated();
         self.declared.follow_workers(&self.workers, self.gates.have_limit_per_tenant());
+        self.declared.review_shelf(flow, &self.workers, self.clock.beat);
         if self.declared.is_by_tenant() {
             self.tell_tenants_apart(flow);
         }

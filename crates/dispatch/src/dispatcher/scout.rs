@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
-use waljet_engine::database::DeclaredType;
-use waljet_engine::rules::Position;
+use waljet_engine::database::CommitTime;
 use waljet_engine::rules::gap::Gap;
-use waljet_event::headers::MARKER_REASON;
+use waljet_engine::rules::{Arrived, Position};
 use waljet_stream::{Broker, Event, EventKey, Message};
 
 use super::rules::Sighting;
@@ -58,11 +57,11 @@ impl Scout {
 fn sighting(message: Message, stream: &str) -> Option<Sighting> {
     let position = message.position;
     let event = Event::new(message, stream);
-    (event.replay().is_none() && event.header(MARKER_REASON).is_none()).then(|| Sighting {
+    (!Arrived::is_ignored(&event, &[])).then(|| Sighting {
         sequence: position.sequence,
         key: EventKey::of(&event).full,
         kind: event.full_type().into(),
         tenant: event.tenant_id().map(Arc::from),
-        committed: DeclaredType::time_of(&[], &event, position.stored_at),
+        committed: CommitTime::of(&event, position.stored_at).at,
     })
 }

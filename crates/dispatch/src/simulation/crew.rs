@@ -119,8 +119,17 @@ impl Crew {
         self.start_for_all_types(database);
     }
 
+    /// A release is withdrawn: only workers with this type are left.
+    pub(super) fn roll_back_to(&mut self, pattern: &str, database: &mut Database) {
+        for worker in take(&mut self.workers) {
+            worker.tasks.iter().flat_map(|task| &task.claims).for_each(|claim| _ = database.roll_back(*claim));
+            let handlers = vec![Handler::new(vec![pattern.to_owned()], Duration::from_secs(30), 1)].into();
+            self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
+        }
+    }
+
     pub(super) fn start_for_all_types(&mut self, database: &Database) {
-        let patterns = database.types.iter().map(|declared| vec![declared.pattern.clone()]);
+        let patterns = database.types.iter().map(|declared| vec![declared.range.pattern.clone()]);
         let handlers = patterns.map(|types| Handler::new(types, Duration::from_secs(30), 1)).collect::<Vec<_>>().into();
         self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use waljet_engine::database::{Coverage, Declaration, DeclaredType, HandoverChange, OperatorPauses, Skip, TicketId};
+use waljet_engine::database::{Declaration, HandoverChange, OperatorPauses, Skip, TicketId, TypeRange, TypeState};
 use waljet_engine::rules::{
     Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
     Waiting,
@@ -83,8 +83,10 @@ pub(super) struct Database {
     pub(super) epoch: u64,
     pub(super) created: i64,
     pub(super) position: Position,
-    pub(super) types: Vec<DeclaredType>,
-    pub(super) coverage: Coverage,
+    pub(super) types: Vec<TypeState>,
+    pub(super) former_types: Vec<TypeRange>,
+    /// How often a row was shelved.
+    pub(super) shelved: usize,
     /// The events of each batch of a backfill.
     pub(super) backfilled: Vec<Vec<(usize, u32)>>,
     pub(super) attempts: u32,
@@ -122,8 +124,8 @@ impl Database {
     }
 
     pub(super) fn declaration(&self) -> Declaration {
-        let (types, pauses, skips) = (self.types.clone(), self.pauses.clone(), self.skips.clone());
-        Declaration { types, attempts: self.attempts, pauses, skips, gap: None, coverage: Some(self.coverage.clone()) }
+        let (subscription, pauses) = (self.subscription().into(), self.pauses.clone());
+        Declaration { subscription, attempts: self.attempts, pauses, ..Declaration::default() }
     }
 
     pub(super) fn beginning(&self, now: Time) -> Beginning {

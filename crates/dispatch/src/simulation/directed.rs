@@ -6,7 +6,7 @@ mod silence;
 use std::ops::Range;
 use std::time::Duration;
 
-use waljet_engine::database::DeclaredType;
+use waljet_engine::database::TypeState;
 use waljet_engine::protocol::DEFAULT_SILENCE;
 use waljet_engine::rules::{FailedTry, Failure, Flow, Limits, Retries, Time};
 
@@ -45,7 +45,7 @@ impl Scene {
         let mut database = Database::new(1);
         let limits = Limits { lanes: usize::MAX, retries: Retries::default(), queued: 100, window: 200 };
         let mut flow = Flow::new(database.take_over().1, limits);
-        database.types = vec![DeclaredType::new("*", None)];
+        database.types = vec![TypeState::new("*", None)];
         database.attempts = attempts;
         Self {
             rules: Dispatch::new(&mut flow, database.beginning(Time::ZERO)),
@@ -419,7 +419,7 @@ fn the_waiting_events_of_a_dropped_type_let_their_aggregate_continue() {
     scene.publish([0, 0]);
     scene.pass(10);
     assert_eq!((scene.database.stored(), scene.given.len()), (2, 0));
-    scene.database.types[0].pattern = "order.paid".to_owned();
+    scene.database.types[0].range.pattern = "order.paid".to_owned();
     scene.rules.declared(&mut scene.flow, scene.database.declaration());
     assert_eq!((events(&scene.take()), scene.database.stored()), (vec![(0, 2)], 1));
 }

@@ -2,13 +2,13 @@
 
 use std::collections::HashSet;
 
-use waljet_engine::database::{Declaration, EarlierEvent, JobTable};
+use waljet_engine::database::{Declaration, JobTable};
 use waljet_engine::rules::{EventLocation, Flow, Time};
 
 use super::crew::Crew;
 use super::database::Database;
 use super::stream::{Message, Stream};
-use crate::backfill::Search;
+use crate::backfill::{EarlierEvent, Search};
 use crate::dispatcher::rules::{Dispatch, Stop};
 
 /// A batch has room for three events.
@@ -39,21 +39,6 @@ impl Dispatcher {
     /// Returns whether it has stopped, and releases the consumer.
     pub(super) fn has_left(&self) -> bool {
         self.is_stopping && self.jobs.is_none() && self.rules.is_drained()
-    }
-
-    /// Reads a part of the stream for the backfills, as a search does that begins anew.
-    fn search(&mut self, stream: &Stream, random: &mut fastrand::Rng) {
-        let backfills = self.rules.backfills();
-        if !backfills.wants_batch() {
-            return;
-        }
-        let mut search = Search::new(backfills.all().cloned().collect());
-        let to = search.positions().start + random.u64(1..30);
-        let messages = stream.messages.iter().filter(|message| message.event.is_some());
-        for message in messages.take_while(|message| message.position.sequence <= to) {
-            search.read(EarlierEvent { arrived: message.arrived(), time: message.position.stored_at, row: None });
-        }
-        backfills.offer(search.take_batch(to));
     }
 
     pub(super) fn step(
@@ -100,10 +85,9 @@ impl Dispatcher {
             12..15 => match self.declaration.take() {
                 Some(declaration) => database.digest.add(self.rules.declared(flow, declaration)),
                 None => {
-                    self.search(stream, random);
+                    search(&mut self.rules, stream, || random.u64(1..30));
                     if let Some(change) = self.rules.next_coverage_change(flow) {
-                        database.change_coverage(self.epoch, change, stream.clock);
-                        return self.declaration = Some(database.declaration());
+                        return self.declaration = Some(database.change_coverage(self.epoch, change, stream.clock));
                     }
                     self.declaration =
                         self.rules.needs_declaration(flow, random.u64(1..4), true).then(|| database.declaration());
@@ -127,4 +111,18 @@ impl Dispatcher {
         }
         database.digest.add_plans(&self.rules, flow);
     }
+}
+
+/// Reads some messages for the backfills, as a search does that begins anew.
+pub(super) fn search(rules: &mut Dispatch<Message>, stream: &Stream, count: impl FnOnce() -> u64) {
+    if !rules.backfills().wants_batch() {
+        return;
+    }
+    let mut search = Search::new(rules.subscription().as_ref().clone());
+    let to = search.positions().start + count();
+    let messages = stream.messages.iter().filter(|message| message.event.is_some());
+    for message in messages.take_while(|message| message.position.sequence <= to) {
+        search.read(EarlierEvent { arrived: message.arrived(), time: message.position.stored_at.into() });
+    }
+    rules.backfills().offer(search.take_batch(to));
 }

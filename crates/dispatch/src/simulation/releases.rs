@@ -1,16 +1,22 @@
-//! Releases whose workers come before or after their publishers, and an operator who runs `backfill` and `drop-type`.
+//! Releases whose workers come before or after their publishers, or are withdrawn, and an operator who runs
+//! `backfill`, `skip` and `drop-type`. What the commands would say about each event is compared with its effects.
 
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
+use waljet_engine::database::{EventFacts, Place, Subscription, Verdict};
 
 use super::database::Database;
-use super::stream::{Stream, kind};
+use super::stream::{KINDS, Message, Stream, kind};
 
+/// The type of the first release.
+pub(super) const FIRST: &str = "order.created";
 /// The patterns that the releases add. Together, they include all types.
 const ADDED: [&str; 5] = ["order.paid", "order.*", "user.created", "late", "foreign"];
 /// The one that may be dropped, and come back.
 const DROPPED: &str = "user.created";
+/// The one whose events may be skipped.
+const SKIPPED: &str = "foreign";
 
 /// An aggregate, and the number of one of its events.
 type Event = (usize, u32);
@@ -20,40 +26,62 @@ type Event = (usize, u32);
 pub(super) struct Releases {
     /// The patterns that get their earlier events only from the operator.
     without_start: Vec<&'static str>,
-    is_repaired: bool,
+    /// When the faults ended: whether a handler was to get each event, if the verdict knew that.
+    predicted: Vec<(Event, bool)>,
+    repairs: u8,
 }
 
 impl Releases {
     pub(super) fn new(database: &mut Database) -> Self {
-        database.declare("order.created", None, false);
+        database.declare(FIRST, None, false);
         Self::default()
     }
 
     pub(super) fn happen(&mut self, database: &mut Database, stream: &mut Stream, random: &mut Rng) {
+        check_traces(database, stream);
         stream.clock += 1;
         let pattern = ADDED[random.usize(..ADDED.len())];
-        match random.u8(..10) {
+        match random.u8(..14) {
             0..3 => database.declare(pattern, Some(stream.clock), true),
             3..5 => {
                 self.without_start.push(pattern);
                 database.declare(pattern, Some(stream.clock), false);
             }
-            5 => database.drop_type(DROPPED, stream.clock),
+            5 | 10 => database.drop_type(DROPPED, stream),
+            11 | 12 => database.declare(DROPPED, Some(stream.clock), true),
+            13 => database.skip(SKIPPED, stream),
             6 | 7 => database.request_backfill(pattern, None),
             _ => database.request_backfill(pattern, Some(random.i64(0..stream.clock))),
         }
     }
 
-    /// The last release has all handlers.
-    pub(super) fn deploy_all(database: &mut Database, stream: &Stream) {
-        ADDED.iter().for_each(|pattern| database.declare(pattern, Some(stream.clock + 1), true));
+    /// Notes what the counts and the dry runs would say now.
+    pub(super) fn predict(&mut self, database: &Database, stream: &Stream) {
+        let subscription = database.subscription();
+        for (event, message) in originals(stream) {
+            let verdicts = [Place::Ahead, Place::Behind].map(|place| verdict(&subscription, message, place));
+            // A handler may have had the event before it was given up.
+            if !verdicts.iter().any(|one| matches!(one, Verdict::Dropped(_) | Verdict::Skipped(_))) {
+                self.predicted.push((event, verdicts[0].is_for_handler()));
+            }
+        }
     }
 
-    /// Lets the operator ask for the missing events, once no other backfill is in the way.
-    pub(super) fn repair(&mut self, database: &mut Database) {
-        if database.coverage.backfills().next().is_none() && !std::mem::replace(&mut self.is_repaired, true) {
-            self.without_start.iter().for_each(|pattern| database.request_backfill(pattern, None));
+    /// Takes the next step when all is quiet: the last release has all handlers, and then the operator asks for the
+    /// missing events. Returns whether there was a step.
+    pub(super) fn repair(&mut self, database: &mut Database, stream: &mut Stream) -> bool {
+        check_traces(database, stream);
+        for (event, is_expected) in self.predicted.drain(..) {
+            assert_eq!(database.effects.contains(&event), is_expected, "the effect of {event:?}, a {}", kind(event));
         }
+        stream.clock += 1;
+        self.repairs += 1;
+        match self.repairs {
+            1 => ADDED.iter().for_each(|pattern| database.declare(pattern, Some(stream.clock), true)),
+            2 => self.without_start.iter().for_each(|pattern| database.request_backfill(pattern, None)),
+            _ => return false,
+        }
+        true
     }
 
     /// Checks that each event has had one effect. Only one that was `undeclared` at its commit may have come late.
@@ -63,11 +91,15 @@ impl Releases {
         stream: &Stream,
         undeclared: &BTreeSet<Event>,
     ) -> Result<(), String> {
-        let Database { effects, backfilled, coverage, .. } = database;
-        // The events that were committed until the owner had noticed the last drop may have been given up.
-        let noticed_at = coverage.former_types.iter().filter_map(|range| Some(range.noticed?.0)).max();
-        let before_drop = stream.messages.iter().filter(|message| Some(message.position.stored_at) <= noticed_at);
-        let dropped: BTreeSet<_> = before_drop.filter(|one| one.kind == DROPPED).filter_map(|one| one.event).collect();
+        let Database { effects, backfilled, former_types, skips, .. } = database;
+        // A drop gives up only the events from between the declaration and the moment at which the owner notices it.
+        let may_be_given_up = |(event, Message { kind, position, .. }): &(Event, &Message)| {
+            let at = Some(position.stored_at);
+            let mut drops = former_types.iter().filter(|range| at <= range.noticed.map(|(noticed_at, _)| noticed_at));
+            *kind == DROPPED && drops.any(|range| !undeclared.contains(event) || range.dropped_at <= at)
+                || skips.iter().any(|skip| skip.includes(position.sequence, kind, None))
+        };
+        let dropped: BTreeSet<_> = originals(stream).filter(may_be_given_up).map(|(event, _)| event).collect();
         for (aggregate, last) in stream.events.iter().enumerate() {
             let own = |all: &[Event]| -> Vec<_> { all.iter().copied().filter(|event| event.0 == aggregate).collect() };
             let (effects, given) = (own(effects), own(&backfilled.concat()));
@@ -78,18 +110,49 @@ impl Releases {
                 }
             }
             let in_time = effects.iter().filter(|event| !undeclared.contains(*event) && !dropped.contains(*event));
-            let late = effects.iter().filter(|event| given.contains(event));
+            // An event that was taken back is given again, and one without a handler lets those of other types pass.
+            let given: Vec<_> =
+                (0..given.len()).filter(|at| !given[at + 1..].contains(&given[*at])).map(|at| given[at]).collect();
+            let keeps_order_of = |one: &&str| {
+                let is_meant = |event: &&Event| {
+                    (database.shelved == 0 || kind(**event) == *one) && given.contains(event) && effects.contains(event)
+                };
+                effects.iter().filter(is_meant).eq(given.iter().filter(is_meant))
+            };
             // These types have one pattern each. With `start="first"`, one backfill gives all their earlier events.
             let mut with_start = ["late", "foreign"].into_iter().filter(|one| !self.without_start.contains(one));
             let earlier = || effects.iter().filter(|event| undeclared.contains(*event));
             let is_in_order = in_time.is_sorted()
                 && with_start.all(|one| earlier().filter(|event| kind(**event) == one).is_sorted())
                 && backfilled.iter().all(|batch| own(batch).is_sorted())
-                && late.eq(given.iter().filter(|event| effects.contains(event)));
+                && KINDS.iter().all(keeps_order_of);
             if !is_in_order {
                 return Err(format!("the effects {effects:?} are out of order; backfills have given {given:?}"));
             }
         }
         Ok(())
     }
+}
+
+/// Checks what `waljet trace` would say about the events of which the database has no row.
+fn check_traces(database: &Database, stream: &Stream) {
+    let subscription = database.subscription();
+    for (event, message) in originals(stream).filter(|(_, message)| database.has_no_trace_of(message)) {
+        let (verdict, has_effect) = (verdict(&subscription, message, Place::Behind), database.effects.contains(&event));
+        let is_true = matches!(verdict, Verdict::Dropped(_)) || has_effect == (verdict == Verdict::Wanted);
+        assert!(is_true, "{verdict:?} is wrong for {message:?}: {subscription:?}");
+    }
+}
+
+fn verdict<'a>(subscription: &'a Subscription, message: &Message, place: Place) -> Verdict<'a> {
+    subscription.verdict(&EventFacts::of(&message.arrived(), message.position.stored_at.into(), place))
+}
+
+/// Returns the first message of each event.
+fn originals(stream: &Stream) -> impl Iterator<Item = (Event, &Message)> {
+    let mut seen = BTreeSet::new();
+    stream
+        .messages
+        .iter()
+        .filter_map(move |message| Some((message.event.filter(|event| seen.insert(*event))?, message)))
 }

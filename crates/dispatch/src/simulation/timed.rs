@@ -11,13 +11,14 @@ mod limits;
 mod neighbours;
 mod outages;
 mod quotas;
+mod releases;
 mod sharing;
 mod skipping;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use waljet_engine::database::{DeclaredType, OwnerStatus};
+use waljet_engine::database::{OwnerStatus, TypeState};
 use waljet_engine::rules::{Failure, Flow, Limits, Retries, Time, Work};
 
 use super::database::{Claim, Database, Transaction, ticket};
@@ -172,7 +173,7 @@ impl Service {
     /// Returns one with two workers, each of which runs eight tasks at once.
     fn new(options: &WorkerOptions, provider: impl FnMut(&Call) -> (Duration, Option<Failure>) + 'static) -> Self {
         let mut database = Database::new(1);
-        database.types = vec![DeclaredType::new("*", None)];
+        database.types = vec![TypeState::new("*", None)];
         database.attempts = 15;
         let mut service = Self {
             now: Time::ZERO,
@@ -363,6 +364,10 @@ impl Service {
             flow.counted(database.stored());
             database.heartbeat(*epoch, flow.done_to(), &rules.rows_to_keep(flow.done_to().sequence));
         }
+        super::dispatcher::search(rules, &self.stream, || 200);
+        if let Some(change) = rules.next_coverage_change(flow) {
+            rules.declared(flow, database.change_coverage(*epoch, change, self.stream.clock));
+        }
         if let Some(changes) = rules.begin_job_sync() {
             rules.finish_job_sync(flow, database.sync_jobs(*epoch, changes));
         }
@@ -378,7 +383,7 @@ impl Service {
             && let Some(message) = self.stream.next(*read)
         {
             *read = message.position.sequence;
-            rules.read(flow, message.arrived(), 0);
+            rules.read(flow, message.arrived(), message.position.stored_at);
         }
         for _ in 0..SCOUTED {
             let Some(message) = rules.scout_after(flow).and_then(|after| self.stream.next(after)) else { break };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use waljet_engine::database::DeclaredType;
+use waljet_engine::database::TypeState;
 use waljet_engine::rules::Time;
 use waljet_engine::rules::gap::can_begin;
 
@@ -11,7 +11,7 @@ use super::counts::Counts;
 use super::crew::Crew;
 use super::database::Database;
 use super::process::{End, Process};
-use super::releases::Releases;
+use super::releases::{FIRST, Releases};
 use super::stream::{KINDS, Message, Stream, kind};
 
 const AGGREGATES: usize = 5;
@@ -72,7 +72,7 @@ impl World {
 
     /// Lets workers process the events.
     pub(super) fn with_workers(mut self) -> Self {
-        let declared = |pattern: &str| DeclaredType::new(pattern, None);
+        let declared = |pattern: &str| TypeState::new(pattern, None);
         self.database.types = vec![declared("order.*"), declared("order.paid"), declared("user.created")];
         self.database.max_moved_events = [3, 20, usize::MAX][self.random.usize(..3)];
         self.crew = Some(Crew::new(&mut self.random));
@@ -99,14 +99,19 @@ impl World {
     /// Lets the handlers of those workers come before or after their events.
     pub(super) fn with_releases(mut self) -> Self {
         self.loses = false;
+        // At the first deployment, the publisher may run for a while before anything has declared the consumer.
+        self.database.types.clear();
+        (0..self.random.usize(..30)).for_each(|_| self.publish());
+        self.undeclared.retain(|event| kind(*event) != FIRST);
         self.releases = Some(Releases::new(&mut self.database));
         self.crew.iter_mut().for_each(|crew| crew.start_for_all_types(&self.database));
         self
     }
 
-    /// Returns how many events the backfills have given.
-    pub(super) fn backfilled(&self) -> usize {
-        self.database.backfilled.iter().map(Vec::len).sum()
+    /// Returns how many events the backfills have given, how many were shelved, and how many were taken back.
+    pub(super) fn backfilled(&self) -> [usize; 3] {
+        let Database { backfilled, shelved, former_types, .. } = &self.database;
+        [backfilled.iter().map(Vec::len).sum(), *shelved, former_types.iter().map(|range| range.taken_back.len()).sum()]
     }
 
     pub(super) fn run(&mut self) -> Result<(), String> {
@@ -127,8 +132,8 @@ impl World {
         if self.crew.is_none() || self.random.bool() {
             self.processes.clear();
         }
-        if self.releases.is_some() {
-            Releases::deploy_all(&mut self.database, &self.stream);
+        if let Some(releases) = &mut self.releases {
+            releases.predict(&self.database, &self.stream);
         }
         if let Some(crew) = &mut self.crew {
             crew.calm_down(&self.database);
@@ -139,12 +144,17 @@ impl World {
             self.now += Time::from_millis(100);
             self.step(false);
             self.counts.dead_letters += self.database.retry_dead_letters(self.now);
-            self.releases.iter_mut().for_each(|releases| releases.repair(&mut self.database));
             // Only where the position has come to the end, too, was everything checked that was read.
             let is_settled = self.database.position.sequence >= self.stream.last.sequence
                 && self.database.stored() == 0
-                && self.database.coverage.backfills().next().is_none();
+                && self.database.subscription().backfills().next().is_none();
             if is_settled && self.processes.last().is_some_and(|owner| owner.is_idle(&self.stream)) {
+                if let (Some(releases), Some(crew)) = (&mut self.releases, &mut self.crew)
+                    && releases.repair(&mut self.database, &mut self.stream)
+                {
+                    crew.start_for_all_types(&self.database);
+                    continue;
+                }
                 return self.compare();
             }
         }
@@ -194,7 +204,7 @@ impl World {
             {
                 let pattern = KINDS[3].to_owned();
                 let since = Some(self.stream.clock + 1);
-                self.database.types.push(DeclaredType::new(pattern, since));
+                self.database.types.push(TypeState::new(pattern, since));
             }
             533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
             600..604 => self.database.pauses.paused_types.push(KINDS[self.random.usize(..3)].to_owned()),
@@ -204,7 +214,11 @@ impl World {
             660..690 => {
                 if let (Some(releases), Some(crew)) = (&mut self.releases, &mut self.crew) {
                     releases.happen(&mut self.database, &mut self.stream, &mut self.random);
-                    crew.replace_oldest(&mut self.database);
+                    if self.random.u8(..4) == 0 {
+                        crew.roll_back_to(FIRST, &mut self.database);
+                    } else {
+                        crew.replace_oldest(&mut self.database);
+                    }
                 }
             }
             _ => {}
@@ -230,7 +244,7 @@ impl World {
         let aggregate = self.random.usize(..AGGREGATES);
         self.stream.publish(aggregate);
         let event = (aggregate, self.stream.events[aggregate]);
-        let is_declared = |declared: &DeclaredType| waljet_event::matches_pattern(&declared.pattern, kind(event));
+        let is_declared = |declared: &TypeState| waljet_event::matches_pattern(&declared.range.pattern, kind(event));
         if self.crew.is_some() && !self.database.types.iter().any(is_declared) {
             self.undeclared.insert(event);
         }

@@ -1,9 +1,8 @@
 //! How many events of a consumer wait in its database, and for how long. No statement here reads a value of an event.
 
 use tokio_postgres::Row;
+use waljet_engine::database::Layout;
 use waljet_schema::waiting::Counted;
-
-use super::Columns;
 
 /// The events of a consumer in its database. A role that may not read a column gets 0 or `None` for what needs it.
 #[derive(Clone, Debug, Default)]
@@ -28,20 +27,20 @@ pub struct Backlog {
 ///
 /// There can be a million rows. So the conditions are those of the indexes `consumer_event_age` and
 /// `consumer_event_failed`, and only the rows that have failed are read from the table.
-pub(super) fn query(readable: &Columns) -> String {
-    let counted =
-        Counted { has_attempts: readable.has(&["attempts"]), has_is_postponed: readable.has(&["is_postponed"]) };
+pub(super) fn query(readable: &Layout) -> String {
+    let has = |column| readable.has("consumer_event", &[column]);
+    let counted = Counted { has_attempts: has("attempts"), has_is_postponed: has("is_postponed") };
     let is_counted = counted.is_any();
     let is_failing = counted.is_failing();
     let is_postponed = counted.is_postponed();
-    let since = match (readable.has(&["published_at"]), readable.has(&["stored_at"])) {
+    let since = match (has("published_at"), has("stored_at")) {
         (true, true) => "coalesce(published_at, stored_at)",
         (false, true) => "stored_at",
         (_, false) => "NULL::timestamptz",
     };
-    let event_type = if readable.has(&["event_type"]) { "event_type" } else { "NULL::bytea" };
+    let event_type = if has("event_type") { "event_type" } else { "NULL::bytea" };
     let events = "waljet.consumer_event WHERE consumer = c.id";
-    let behind = if readable.has(&["key"]) {
+    let behind = if has("key") {
         format!(
             "SELECT coalesce(sum((SELECT count(*) FROM {events} AND key = d.key AND NOT dead)), 0)
             FROM (SELECT DISTINCT key FROM {events} AND dead) d"

@@ -2,13 +2,13 @@
 
 use serde::Deserialize;
 use tokio_postgres::Row;
-use waljet_engine::database::{Backfill, SkippedEvents};
+use waljet_engine::database::{Backfill, Layout, SkippedEvents};
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::COPIED_AT;
 use waljet_schema::CONSUMER_LEASE;
 
-use super::{Columns, ConsumerTables, is_owned, with_grant};
+use super::{ConsumerTables, is_owned, watch_hint};
 
 /// An owner that stops reports no workers. Within this time, a standby has taken over.
 const HANDOVER_SECONDS: u32 = 3;
@@ -109,14 +109,15 @@ impl ConsumerTables {
     /// Reads all declarations. There are none if the tables do not exist, or the role may not read them.
     pub async fn declarations(&self) -> Result<Vec<DeclarationRow>, Fault> {
         let context = "read the declarations of workers";
-        let Some([declared, dispatched, types]) = self.readable_declarations().await? else { return Ok(Vec::new()) };
-        let has_pauses = declared.has(&["paused_types", "resumes"]);
+        let Some(layout) = self.readable_declarations().await? else { return Ok(Vec::new()) };
+        let has_pauses = layout.has("consumer_declaration", &["paused_types", "resumes"]);
         let pauses = if has_pauses { PAUSES } else { "NULL::text[] AS paused_types" };
-        let report = if dispatched.has(&["report"]) { REPORT } else { "NULL::text" };
-        let has_settings =
-            declared.has(&["stream", "bound_role"]) && dispatched.has(&["rival_stream", "rival_seen_at"]);
+        let report = if layout.has("consumer_dispatch", &["report"]) { REPORT } else { "NULL::text" };
+        let has_settings = layout.has("consumer_declaration", &["stream", "bound_role"])
+            && layout.has("consumer_dispatch", &["rival_stream", "rival_seen_at"]);
         let settings = if has_settings { SETTINGS } else { "NULL" };
-        let late_types = if types.has(&["since", "backfill", "skipped"]) { LATE_TYPES } else { "'[]'" };
+        let late_types =
+            if layout.has("consumer_type", &["since", "backfill", "skipped"]) { LATE_TYPES } else { "'[]'" };
         let (is_owned, lease) = (is_owned(), CONSUMER_LEASE.as_secs());
         let sql = format!(
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
@@ -140,19 +141,17 @@ impl ConsumerTables {
         if !is_used || self.readable_declarations().await?.is_some() {
             return Ok(());
         }
-        let role = self.session.role();
-        Err(with_grant(Fault::new(PRIVILEGE, format!("role {role:?} may not read which consumers have workers")), role))
+        let what = format!("role {:?} may not read which consumers have workers", self.session.role());
+        Err(Fault::new(PRIVILEGE, what).hint(watch_hint(&self.options)))
     }
 
-    /// Returns the readable columns of the three tables of workers, unless a necessary one is missing.
-    async fn readable_declarations(&self) -> Result<Option<[Columns; 3]>, Fault> {
-        let declared = self.readable_columns("consumer_declaration").await?;
-        let dispatched = self.readable_columns("consumer_dispatch").await?;
-        let types = self.readable_columns("consumer_type").await?;
-        let is_enough = declared.has(&["name", "declared_at", "accepted_gaps"])
-            && dispatched.has(&["consumer", "workers", "unserved", "gap"])
-            && types.has(&["name", "pattern"]);
-        Ok(is_enough.then_some([declared, dispatched, types]))
+    /// Returns what the role may read, unless a necessary column of the tables of workers is missing.
+    async fn readable_declarations(&self) -> Result<Option<Layout>, Fault> {
+        let layout = self.layout().await?.readable();
+        let is_enough = layout.has("consumer_declaration", &["name", "declared_at", "accepted_gaps"])
+            && layout.has("consumer_dispatch", &["consumer", "workers", "unserved", "gap"])
+            && layout.has("consumer_type", &["name", "pattern"]);
+        Ok(is_enough.then_some(layout))
     }
 
     /// Returns whether a gap of a consumer was accepted.
@@ -166,16 +165,6 @@ impl ConsumerTables {
         let sql = "UPDATE waljet.consumer_declaration
             SET accepted_gaps = array_append(accepted_gaps, $2), replays = replays || $3::text[] WHERE name = $1";
         self.query("accept the gap", sql, &[&name, &gap, &replays], |_| Ok(())).await.map(drop)
-    }
-
-    /// Removes a declared type. The `narrower` ones count from its time on, if that is earlier: their events were
-    /// wanted since then.
-    pub async fn drop_type(&self, name: &str, pattern: &str, narrower: &[&String]) -> Result<(), Fault> {
-        let sql = "
-            WITH dropped AS (DELETE FROM waljet.consumer_type WHERE name = $1 AND pattern = $2 RETURNING since)
-            UPDATE waljet.consumer_type t SET since = d.since FROM dropped d
-            WHERE t.name = $1 AND t.pattern = ANY ($3) AND (d.since IS NULL OR d.since < t.since)";
-        self.query("drop the type", sql, &[&name, &pattern, &narrower], |_| Ok(())).await.map(drop)
     }
 
     /// Adds a pause, unless it exists.

@@ -1,44 +1,13 @@
 //! How far a consumer is with some events. A success leaves no row, so it follows from the position.
 
 use tokio_postgres::Row;
-use waljet_engine::database::{self, Backfill, EarlierEvent};
 use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 use waljet_schema::waiting::shown_reason;
-use waljet_stream::{Event, StreamPosition};
 
 use super::waiting::history;
-use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
-
-/// A type or pattern that the workers of a consumer have declared.
-#[derive(Clone, Debug)]
-pub struct DeclaredType {
-    /// The type or pattern.
-    pub pattern: String,
-    /// It applies to the events that were committed since this time; `None` for all.
-    pub since: Option<Timestamp>,
-    /// What `waljet.oldest_transaction` has returned at the declaration.
-    oldest_transaction: String,
-    backfill: Option<Backfill>,
-}
-
-impl DeclaredType {
-    /// Returns whether an event of this type is new enough, by the dispatcher's rule.
-    #[must_use]
-    pub fn applies_to(&self, event: &Event, stored_at: i64) -> bool {
-        let since = self.since.map(|since| since.0);
-        let declared =
-            database::DeclaredType::new(&self.pattern, since).with_oldest_transaction(&self.oldest_transaction);
-        since <= Some(database::DeclaredType::time_of(&[declared], event, stored_at))
-    }
-
-    /// Returns whether a running backfill of this type has yet to give an event.
-    #[must_use]
-    pub fn will_backfill(&self, event: &Event, position: StreamPosition) -> bool {
-        self.backfill.as_ref().is_some_and(|own| own.will_give(&EarlierEvent::new(position, event.clone(), &[])))
-    }
-}
+use super::{ConsumerRow, ConsumerTables};
 
 impl ConsumerTables {
     /// Reads how far a consumer is with each of these events, which are named by id and sequence. One that the stream
@@ -48,7 +17,7 @@ impl ConsumerTables {
         consumer: &ConsumerRow,
         events: &[(&str, Option<u64>)],
     ) -> Result<Vec<EventProgress>, Fault> {
-        let is_postponed = if consumer.version >= WITH_LIMITS { "is_postponed" } else { "false" };
+        let is_postponed = consumer.layout.column_or("consumer_event", "is_postponed", "false");
         let reason = shown_reason();
         // One statement, so that an event which moves from one table to another is not missed.
         let sql = format!(
@@ -86,25 +55,6 @@ impl ConsumerTables {
             ) e ON e.consumer = c.id LIMIT 1";
         let ids: Vec<_> = pasted::spellings(id).iter().map(|id| headers::encoded(id).into_owned()).collect();
         Ok(self.query("look for the event", sql, &[&ids], |row| Ok((row.try_get(0)?, row.try_get(1)?))).await?.pop())
-    }
-
-    /// Reads the types and patterns of a consumer of workers.
-    pub async fn declared_types(&self, name: &str) -> Result<Vec<DeclaredType>, Fault> {
-        let sql = "SELECT pattern, (extract(epoch FROM since) * 1e6)::bigint,
-                coalesce(to_jsonb(t) ->> 'oldest_transaction', ''), coalesce(to_jsonb(t) ->> 'backfill', '')
-            FROM waljet.consumer_type t WHERE name = $1 ORDER BY 1";
-        let read = |row: &Row| {
-            let since = row.try_get::<_, Option<i64>>(1)?.map(Timestamp::from_unix_micros);
-            let backfill = serde_json::from_str(row.try_get(3)?).ok();
-            Ok(DeclaredType { pattern: row.try_get(0)?, since, oldest_transaction: row.try_get(2)?, backfill })
-        };
-        self.query("read the declared types", sql, &[&name], read).await
-    }
-
-    /// Reads the runs of `waljet replay` whose copies a consumer of workers takes.
-    pub async fn accepted_replays(&self, name: &str) -> Result<Vec<String>, Fault> {
-        let sql = "SELECT unnest(replays) FROM waljet.consumer_declaration WHERE name = $1";
-        self.query("read the accepted replays", sql, &[&name], |row| row.try_get(0)).await
     }
 }
 

@@ -5,7 +5,7 @@ use waljet_fault::Fault;
 use waljet_postgres::sql::{quote_literal, timestamptz};
 
 use super::skipping::without_passed_skips;
-use super::{ConsumerRow, ConsumerTables, WITH_STREAMS};
+use super::{ConsumerRow, ConsumerTables};
 
 /// Where a consumer continues in another stream.
 #[derive(Clone, Copy, Debug)]
@@ -69,14 +69,6 @@ impl ConsumerTables {
         Ok(!self.query("look for the role", sql, &[&role], |_| Ok(())).await?.is_empty())
     }
 
-    /// Reads the types and patterns that count only from a later time than this one, each with that time.
-    pub async fn types_after(&self, name: &str, time: Timestamp) -> Result<Vec<(String, Timestamp)>, Fault> {
-        let sql = "SELECT pattern, (extract(epoch FROM since) * 1e6)::bigint FROM waljet.consumer_type
-            WHERE name = $1 AND extract(epoch FROM since) * 1e6 > $2::bigint ORDER BY 1";
-        let read = |row: &tokio_postgres::Row| Ok((row.try_get(0)?, Timestamp::from_unix_micros(row.try_get(1)?)));
-        self.query("read the declared types", sql, &[&name, &time.unix_micros()], read).await
-    }
-
     /// Decides about the types that may be older than their declaration. If the database `was_restored`, they count
     /// from the consumer's position. Otherwise they are new.
     pub async fn decide_unsure_types(&self, name: &str, was_restored: bool) -> Result<(), Fault> {
@@ -114,13 +106,13 @@ impl TypesAtRewind {
             statements +=
                 &format!("UPDATE waljet.consumer_declaration SET accepted_gaps = {gaps} WHERE name = {name};");
         }
-        if self != Self::Undeclared && consumer.version >= WITH_STREAMS {
+        if self != Self::Undeclared && consumer.layout.has_streams() {
             // The consumer has passed these events once without stopping, so it is too late to ask about them.
             statements += &format!("{};", set("unsure_until = NULL"));
         }
         if let Self::From(time) = self {
             let time = timestamptz(time);
-            let after = (consumer.version >= WITH_STREAMS).then(|| format!(", counts_after = {sequence}"));
+            let after = consumer.layout.has_streams().then(|| format!(", counts_after = {sequence}"));
             statements +=
                 &format!("{} AND since > {time};", set(&format!("since = {time}{}", after.unwrap_or_default())));
         }

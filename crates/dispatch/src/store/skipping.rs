@@ -30,7 +30,7 @@ impl ConsumerTables {
     /// Adds a skip to the declaration, or replaces it there.
     pub async fn write_skip(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<(), Fault> {
         if !skip.is_finished {
-            self.skip_in_backfills(&consumer.name, skip).await?;
+            self.skip_in_backfills(consumer, skip).await?;
         }
         let sql = format!(
             "UPDATE waljet.consumer_declaration SET accepted_gaps = ARRAY(SELECT entry FROM unnest({}) entry

@@ -3,7 +3,7 @@
 use tokio_postgres::Row;
 use waljet_fault::Fault;
 
-use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
+use super::{ConsumerRow, ConsumerTables};
 
 /// So many rows of a consumer are counted by their type. No index has it, and there can be a million.
 const MOST_ROWS: u64 = 100_000;
@@ -30,7 +30,7 @@ impl Unfinished {
 impl ConsumerTables {
     /// Reads these consumers with one statement, and returns each with its name. Older tables give none.
     pub async fn unfinished_by_type(&self, consumers: &[&ConsumerRow]) -> Result<Vec<(String, Unfinished)>, Fault> {
-        let ids: Vec<_> = consumers.iter().filter(|row| row.version >= WITH_LIMITS).map(|row| row.id).collect();
+        let ids: Vec<_> = consumers.iter().filter(|row| row.layout.has_limits()).map(|row| row.id).collect();
         if ids.is_empty() {
             return Ok(Vec::new());
         }

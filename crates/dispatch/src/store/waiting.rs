@@ -14,7 +14,7 @@ use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
 use waljet_postgres::consumers::WaitingEvent;
 use waljet_schema::waiting::{IS_BLOCKED, IS_HELD_UP, listed_state, shown_reason};
 
-use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
+use super::{ConsumerRow, ConsumerTables};
 
 /// How many rows are read at once.
 const PAGE: usize = 1000;
@@ -158,7 +158,7 @@ impl ConsumerTables {
 /// The try of a dead letter counts, so it is dead again if it has used up its attempts or its time. The try of another
 /// event is only brought forward. One that is due is left alone, because a handler may hold the lock of its row.
 fn retry(consumer: &ConsumerRow) -> String {
-    let early = if consumer.version >= WITH_LIMITS { "is_early = NOT dead, is_postponed = false," } else { "" };
+    let early = if consumer.layout.has_limits() { "is_early = NOT dead, is_postponed = false," } else { "" };
     format!(
         "UPDATE waljet.consumer_event SET {early} dead = false, due = now(), changed_at = now(), history = history || $3
         WHERE consumer = $1 AND number = $2 AND {IS_BLOCKED} RETURNING 1"

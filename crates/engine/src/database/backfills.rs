@@ -1,4 +1,6 @@
-//! The statements with which an owner changes the [`Coverage`] of its consumer.
+//! The statements with which an owner changes which events the types of its consumer cover.
+
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use waljet_event::headers;
@@ -6,7 +8,7 @@ use waljet_stream::{Event, StoredHead};
 
 use super::clean_up::is_between_rounds;
 use super::tickets::list;
-use super::{Backfill, Coverage, Owned, SkippedEvents};
+use super::{Backfill, BackfilledRows, Owned, SkippedEvents};
 use crate::rules::Arrived;
 use crate::sql::{Connection, SqlError, base64};
 
@@ -37,39 +39,43 @@ pub enum CoverageChange<M> {
     Checked(Vec<(String, Option<SkippedEvents>)>),
     /// It has to look again, since older events of these types have reached it.
     CheckAgain(Vec<String>),
+    /// These rows have no handler, and must not hold back their aggregates. All others must.
+    Shelve(BackfilledRows),
 }
 
 impl Owned {
+    /// Returns the keys that have gained or lost rows by [`CoverageChange::Shelve`].
     pub(crate) async fn change_coverage(
         self,
         tx: &mut dyn Connection,
         change: &CoverageChange<Event>,
-    ) -> Result<(), SqlError> {
+    ) -> Result<Vec<Arc<str>>, SqlError> {
         let is_own = self.has_own_name();
         match change {
-            CoverageChange::NoticeDrops { drops, read_to } => self.notice_drops(tx, drops, *read_to).await,
+            CoverageChange::NoticeDrops { drops, read_to } => self.notice_drops(tx, drops, *read_to).await?,
+            CoverageChange::Shelve(rows) => return self.shelve(tx, rows).await,
             CoverageChange::Backfills { old, new, events } => {
                 if self.may_replace(tx, old, new).await? {
                     self.replace_backfills(tx, old, new).await?;
                     self.store_earlier(tx, events).await?;
                 }
-                Ok(())
             }
             CoverageChange::Checked(found) => {
                 let statement = format!(
                     "UPDATE waljet.consumer_type SET needs_check = false, skipped = nullif(found -> 1, 'null')
                     FROM jsonb_array_elements($1::jsonb) found WHERE {is_own} AND pattern = found ->> 0 AND needs_check"
                 );
-                tx.rows(&statement, &[json!(found).to_string()]).await.map(drop)
+                tx.rows(&statement, &[json!(found).to_string()]).await?;
             }
             CoverageChange::CheckAgain(patterns) => {
                 let statement = format!(
                     "UPDATE waljet.consumer_type SET needs_check = true
                     WHERE {is_own} AND $1::jsonb ? pattern AND skipped IS NULL"
                 );
-                tx.rows(&statement, &[json!(patterns).to_string()]).await.map(drop)
+                tx.rows(&statement, &[json!(patterns).to_string()]).await?;
             }
         }
+        Ok(Vec::new())
     }
 
     /// A service that reads the stream itself ignores the declared types. So all events are in doubt that are committed
@@ -131,7 +137,7 @@ impl Owned {
         Ok(stored.collect::<Result<Vec<Backfill>, _>>().map_err(SqlError::of)? == old)
     }
 
-    /// A backfill that has started lowers the time of its type, as [`Coverage::start_backfill`] does.
+    /// A backfill that has started lowers the time of its type, as `Subscription::start_backfill` does.
     async fn replace_backfills(
         self,
         tx: &mut dyn Connection,
@@ -183,20 +189,4 @@ impl Owned {
         );
         tx.rows(&statement, &[events.iter().map(row).collect::<Value>().to_string()]).await.map(drop)
     }
-}
-
-/// Returns two expressions for the query of the declaration: its coverage, and whether the tables are still the same.
-///
-/// A busy owner repeats that query all the time. So it gets the types twice only while it has something to do for them.
-pub(super) async fn coverage_columns(db: &mut dyn Connection) -> Result<(String, String), SqlError> {
-    if db.rows(&format!("SELECT '' WHERE {}", Coverage::EXISTS), &[]).await?.is_empty() {
-        return Ok(("'null'".to_owned(), format!("NOT {}", Coverage::EXISTS)));
-    }
-    let column = format!(
-        r#"CASE WHEN row_number() OVER in_order > 1 THEN ''
-            WHEN bool_or(t.backfill IS NOT NULL OR t.needs_check) OVER () OR d.former_types @> '[{{"noticed": null}}]'
-            THEN {} ELSE '{{"types": [], "former_types": []}}' END"#,
-        Coverage::JSON
-    );
-    Ok((column, "true".to_owned()))
 }

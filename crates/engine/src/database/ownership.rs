@@ -12,6 +12,7 @@ use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, hint, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::NO_FULL_SCAN;
+use super::layout::Layout;
 use super::tickets::{end_former, list};
 use crate::LOG;
 use crate::rules::{EventLocation, IdHash, LEASE, Opened, Position};
@@ -24,20 +25,6 @@ const WITHOUT_WORKERS: usize = 2;
 
 /// How many keys with stored events a new owner reads at once.
 const KEYS_AT_ONCE: usize = 10_000;
-
-/// Whether the tables have the columns of [`Owned::has_limits`].
-pub(super) const HAS_LIMITS: &str = "EXISTS (SELECT FROM pg_attribute
-    WHERE attrelid = 'waljet.consumer_event'::regclass AND attname = 'retried_for' AND NOT attisdropped)";
-
-/// Whether the tables have the columns of [`Owned::has_fingerprints`].
-pub(super) const HAS_FINGERPRINTS: &str = "EXISTS (SELECT FROM pg_attribute
-    WHERE attrelid = 'waljet.consumer_done'::regclass AND attname = 'fingerprint' AND NOT attisdropped)";
-
-/// Whether the functions, and so the tables, have the version of [`Owned::has_id_hashes`].
-///
-/// The column does not show that: the script `SCHEMA` of an older crate leaves it, but puts its own `waljet.claim` back.
-pub(super) const HAS_ID_HASHES: &str = "EXISTS (SELECT FROM pg_proc
-    WHERE oid = to_regproc('waljet.consumers_version') AND substring(prosrc FROM '[0-9]+')::integer >= 12)";
 
 /// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease
 /// ($2).
@@ -228,14 +215,14 @@ pub(crate) async fn take_over(
         // Only a dispatcher follows the long jobs of the last owner. The trigger `pass_jobs_on` reads this.
         tx.rows("SET LOCAL waljet.adopts_jobs = on", &[]).await?;
     }
+    let layout = Layout::read(tx).await?;
+    let fingerprint = layout.column_or("consumer_position", "fingerprint", "NULL");
     let statement = format!(
         "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
         FROM waljet.consumer_position p
         WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
         RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text,
-            {HAS_LIMITS}::text, {HAS_FINGERPRINTS}::text, coalesce(to_jsonb(p) ->> 'fingerprint', '0'),
-            {HAS_ID_HASHES}::text,
-            (SELECT encode(subjects, 'base64') FROM waljet.consumer WHERE id = c.id)"
+            coalesce({fingerprint}, 0)::text, (SELECT encode(subjects, 'base64') FROM waljet.consumer WHERE id = c.id)"
     );
     let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
     let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
@@ -244,16 +231,10 @@ pub(crate) async fn take_over(
         WHERE consumer = {consumer}"
     );
     tx.rows(&seen, &[]).await?;
-    let position = Position { sequence: row.get(3)?, stored_at: row.get(4)?, fingerprint: row.get(7)? };
-    let owned = Owned {
-        consumer,
-        epoch: row.get(0)?,
-        has_limits: row.get(5)?,
-        has_fingerprints: row.get(6)?,
-        has_id_hashes: row.get(8)?,
-    };
+    let position = Position { sequence: row.get(3)?, stored_at: row.get(4)?, fingerprint: row.get(5)? };
+    let owned = Owned::new(consumer, row.get(0)?, &layout);
     owned.note_takeover(tx, abandoned == Abandoned::All).await?;
-    let former_subjects = String::from_utf8_lossy(&row.bytes(9)?).into_owned();
+    let former_subjects = String::from_utf8_lossy(&row.bytes(6)?).into_owned();
     let is_added = |subject: &&String| !former_subjects.split(' ').any(|former| covers(former, subject));
     let added_subjects = subjects.iter().filter(is_added).cloned().collect();
     Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position, added_subjects }))
@@ -301,6 +282,13 @@ pub struct Takeover {
 }
 
 impl Owned {
+    /// Keeps what the statements for each event have to know about the tables.
+    pub(super) fn new(consumer: i32, epoch: i64, layout: &Layout) -> Self {
+        let has_fingerprints = layout.has("consumer_done", &["fingerprint"]);
+        // It is `waljet.claim` that has to know the hashes, so their column does not tell.
+        Self { consumer, epoch, has_limits: layout.has_limits(), has_fingerprints, has_id_hashes: layout.version >= 12 }
+    }
+
     /// Returns whether this is the owner. If so, it stays the owner until the transaction ends. The other methods rely
     /// on this, and on the settings of [`NO_FULL_SCAN`], which it makes.
     pub(crate) async fn lock(self, tx: &mut dyn Connection) -> Result<bool, SqlError> {

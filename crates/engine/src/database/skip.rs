@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 use waljet_event::matches_pattern;
 use waljet_stream::Event;
 
+use super::facts::EventFacts;
+
 /// The events of one type that an operator has given up, as far as they were in the stream.
 ///
 /// It is a line of JSON among the `accepted_gaps` of a declaration, where older programs only look for the ids of their
@@ -28,6 +30,11 @@ pub struct Skip {
 }
 
 impl Skip {
+    /// Returns whether it gives up an event of the stream.
+    pub(super) fn covers(&self, event: &EventFacts<'_>) -> bool {
+        event.time.at <= self.committed_by && self.includes(event.sequence, event.kind, event.tenant)
+    }
+
     /// Returns whether it [includes](Self::includes) the event with this sequence.
     pub fn includes_event(&self, sequence: u64, event: &Event) -> bool {
         self.includes(sequence, &event.full_type(), event.tenant_id().as_deref())

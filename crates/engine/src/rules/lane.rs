@@ -44,13 +44,18 @@ impl Arrived<Event> {
     /// Describes a message for a consumer that takes the copies of these replays.
     pub fn of_event(position: Position, event: Event, replays: &[String]) -> Self {
         let EventKey { full: key, without_type: short_key } = EventKey::of(&event);
-        let is_copy = event.replay().is_some_and(|run| !replays.iter().any(|accepted| *accepted == *run));
-        let ignored = is_copy || event.header(MARKER_REASON).is_some();
+        let ignored = Self::is_ignored(&event, replays);
         let id = event.shared_id();
         let kind = event.full_type().into();
         let size = event.size();
         let tenant = event.tenant_id().map(Arc::from);
         Self { position, id, key, short_key, kind, tenant, ignored, size, message: Arc::new(event) }
+    }
+
+    /// Returns whether a message is a marker, or a copy by another replay than these.
+    pub fn is_ignored(event: &Event, replays: &[String]) -> bool {
+        event.replay().is_some_and(|run| !replays.iter().any(|accepted| *accepted == *run))
+            || event.header(MARKER_REASON).is_some()
     }
 
     /// For workers, a replay only fills a gap. It mostly covers more, and those events must not take effect twice.

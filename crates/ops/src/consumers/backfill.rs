@@ -2,21 +2,21 @@
 //!
 //! This operation counts them and stores a request. The dispatcher does the rest, also if it starts only later.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
 use waljet_dispatch::backfill::{Count, count};
-use waljet_dispatch::store::{ConsumerTables, Crew, DeclarationRow};
-use waljet_dispatch::{Backfill, Coverage, TypeRange};
+use waljet_dispatch::store::Crew;
+use waljet_dispatch::{Backfill, Subscription, TypeRange};
 use waljet_event::headers::commit_time;
-use waljet_event::{Timestamp, check_pattern, matches_pattern, patterns_overlap};
+use waljet_event::{Timestamp, check_pattern, matches_pattern};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, halt, now};
 
 use super::Consumers;
-use super::dry_run::DryRun;
-use super::location::{Location, locate};
+use super::location::{Location, locate_unless, nothing_to_do};
 use super::polling::poll;
 use super::reading::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
@@ -38,7 +38,7 @@ pub struct BackfillRequest<'a> {
 }
 
 /// The earlier events that a consumer gets.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Backfilled {
     /// The consumer.
     pub name: String,
@@ -70,18 +70,29 @@ impl Consumers {
         Box::pin(async move {
             let BackfillRequest { name, pattern, since } = request;
             let since = since.map(|since| since.0);
-            let location = locate(&self.databases, name).await?;
+            let unchanged = Backfilled { name: name.to_owned(), pattern: pattern.to_owned(), ..Backfilled::default() };
+            let location = match locate_unless(&self.databases, name, BTreeSet::is_empty).await? {
+                Ok(location) => location,
+                Err(why) => return nothing_to_do(why, effect, unchanged),
+            };
             let name = &*location.name;
-            let coverage = coverage_of(&location).await?;
-            let targets = targets(name, pattern, &coverage)?;
+            let subscription = subscription_of(&location).await?;
+            let targets = targets(name, pattern, &subscription)?;
             // Events in doubt are counted even if they are left out.
-            let counted_since = if coverage.recorded_since.is_some() { since } else { coverage.earliest(since) };
+            let counted_since =
+                if subscription.recorded_since.is_some() { since } else { subscription.earliest(since) };
             let wanted: Vec<_> = targets.iter().map(|target| target.range(counted_since)).collect();
-            let Count { passed_over, in_doubt } =
-                self.count_passed_over(&location, &coverage, &wanted, reporter).await?;
+            // The first types of a consumer have passed over nothing, and a new environment may have no stream yet.
+            let Count { passed_over, in_doubt } = if targets.iter().all(|target| target.declared.since <= counted_since)
+            {
+                Count::default()
+            } else {
+                let stream = self.streams.events(self.stream_name(&location), ">").await?;
+                Box::pin(count(&stream, &subscription, &wanted, reporter.begin("reading the stream"))).await?
+            };
             let given = passed_over + if since.is_some() { in_doubt } else { 0 };
 
-            let mut remarks = Vec::from_iter(about_doubt(&coverage, in_doubt, since).map(Hint::from));
+            let mut remarks = Vec::from_iter(about_doubt(&subscription, in_doubt, since).map(Hint::from));
             let is_useful = |target: &&Target<'_>| !target.is_narrower() || given > 0;
             let requests: Vec<_> = targets.iter().filter(is_useful).map(|target| target.request(since)).collect();
             if given > 0 && targets.iter().any(Target::is_narrower) {
@@ -103,18 +114,6 @@ impl Consumers {
             Ok(Outcome::of(report).remarks(remarks).and(effect.confirm(&what)))
         })
     }
-
-    async fn count_passed_over(
-        &self,
-        Location { name, tables, consumer, declaration }: &Location,
-        coverage: &Coverage,
-        wanted: &[TypeRange],
-        reporter: &dyn Reporter,
-    ) -> Result<Count, Fault> {
-        let before = DryRun { consumers: self, tables, row: consumer.as_ref(), declaration: declaration.as_ref() };
-        let (stream, replays) = before.stream_and_replays(name).await?;
-        Box::pin(count((&stream, &replays), coverage, wanted, reporter.begin("reading the stream"))).await
-    }
 }
 
 impl<'a> Target<'a> {
@@ -134,29 +133,30 @@ impl<'a> Target<'a> {
     }
 }
 
-async fn coverage_of(Location { name, tables, consumer, declaration }: &Location) -> Result<Coverage, Fault> {
+async fn subscription_of(Location { name, tables, consumer, declaration }: &Location) -> Result<Subscription, Fault> {
     let Some(declaration) = declaration else {
         let what =
             format!("consumer {name:?} reads the stream itself, so waljet does not know what it has passed over");
         let hint = "give the new subject a consumer of its own: under a new name, it begins with the first event";
         return Err(halt(CONSUMER, what).hint(hint));
     };
-    let Some(mut coverage) = tables.coverage(name).await? else {
+    let mut subscription = tables.subscription(name, consumer.as_ref()).await?;
+    if !subscription.has_record {
         let what =
             format!("the tables of consumer {name:?} are too old for a backfill, expected those of waljet 0.5.0");
         return Err(halt(CONSUMER, what).hint(hint!("as the owner of schema waljet: {}", command("init --consumer"))));
-    };
+    }
     if declaration.crew.is_none() {
         // The next dispatcher notices the drops at this position.
         let noticed = Some((i64::MAX, consumer.as_ref().map_or(0, |row| row.position)));
-        coverage.former_types.iter_mut().for_each(|range| range.noticed = range.noticed.or(noticed));
+        subscription.former_types.iter_mut().for_each(|range| range.noticed = range.noticed.or(noticed));
     }
-    Ok(coverage)
+    Ok(subscription)
 }
 
 /// Returns the pattern itself if a declared one includes it, or else the declared ones that it includes.
-fn targets<'a>(name: &str, pattern: &'a str, coverage: &'a Coverage) -> Result<Vec<Target<'a>>, Fault> {
-    let declared = || coverage.types.iter().map(|state| &state.range);
+fn targets<'a>(name: &str, pattern: &'a str, subscription: &'a Subscription) -> Result<Vec<Target<'a>>, Fault> {
+    let declared = || subscription.types.iter().map(|state| &state.range);
     if let Some(declared) = declared().find(|range| range.pattern == pattern) {
         return Ok(vec![Target { pattern, declared }]);
     }
@@ -174,8 +174,8 @@ fn targets<'a>(name: &str, pattern: &'a str, coverage: &'a Coverage) -> Result<V
     Ok(targets)
 }
 
-fn about_doubt(coverage: &Coverage, in_doubt: u64, since: Option<i64>) -> Option<String> {
-    let recorded_since = commit_time(Timestamp(coverage.recorded_since.filter(|_| in_doubt > 0)?.min(now().0)))?;
+fn about_doubt(subscription: &Subscription, in_doubt: u64, since: Option<i64>) -> Option<String> {
+    let recorded_since = commit_time(Timestamp(subscription.recorded_since.filter(|_| in_doubt > 0)?.min(now().0)))?;
     let result = if since.is_some() { "--since includes them" } else { "to include them, add --since TIME" };
     Some(format!(
         "in doubt: {} from before {recorded_since}. If the consumer has processed them, with a type that was dropped \
@@ -185,13 +185,8 @@ fn about_doubt(coverage: &Coverage, in_doubt: u64, since: Option<i64>) -> Option
 }
 
 /// Fails if dropping a pattern would end a backfill whose events another type of the consumer wants.
-pub(super) fn check_drop(
-    DeclarationRow { name, types, late_types, .. }: &DeclarationRow,
-    pattern: &str,
-) -> Result<(), Fault> {
-    let has_backfill = late_types.iter().any(|late| late.pattern == pattern && late.backfill.is_some());
-    let shares_events = |other: &&String| has_backfill && *other != pattern && patterns_overlap(other, pattern);
-    let Some(other) = types.iter().find(shares_events) else { return Ok(()) };
+pub(super) fn check_drop(name: &str, subscription: &Subscription, pattern: &str) -> Result<(), Fault> {
+    let Some(other) = subscription.sharer_of_backfill(pattern) else { return Ok(()) };
     let what = format!(
         "the backfill of {pattern:?} for consumer {name:?} is not finished, and {other:?} would miss its events"
     );
@@ -201,10 +196,9 @@ pub(super) fn check_drop(
 }
 
 /// Waits until the dispatcher has noticed a dropped type. A backfill can give only the events that it reads after that.
-pub(super) async fn wait_for_drop(tables: &ConsumerTables, name: &str, crew: Option<&Crew>) -> Result<(), Fault> {
+pub(super) async fn wait_for_drop(at: &Location, crew: Option<&Crew>) -> Result<(), Fault> {
     if crew.and_then(report_of).is_some_and(|report| report.runs_backfills) {
-        let is_noticed = |coverage: &Option<Coverage>| coverage.iter().all(|known| known.unnoticed_drops().is_empty());
-        poll(FOR_DISPATCHER, || tables.coverage(name), is_noticed).await?;
+        poll(FOR_DISPATCHER, || at.subscription(), |read| read.unnoticed_drops().is_empty()).await?;
     }
     Ok(())
 }

@@ -1,99 +1,85 @@
 //! Counts the events that a command would take from a consumer.
 
-use waljet_dispatch::backfill::count_remaining;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
-use waljet_event::{matches_pattern, patterns_overlap};
+use waljet_dispatch::{Place, Subscription};
+use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_stream::Event;
-use waljet_stream::reader::Stream;
 
 use super::Consumers;
-use super::unread::{Unread, counts_for};
-use crate::Effect;
-use crate::loss::Loss;
+use super::location::Location;
+use super::unread::Unread;
 
-/// A consumer before a change.
-#[derive(Clone, Copy)]
-pub(super) struct DryRun<'a> {
-    pub(super) consumers: &'a Consumers,
-    pub(super) tables: &'a ConsumerTables,
-    pub(super) row: Option<&'a ConsumerRow>,
-    pub(super) declaration: Option<&'a DeclarationRow>,
-}
-
-impl<'a> DryRun<'a> {
-    /// Counts all its events in the stream.
-    pub(super) async fn in_stream(self) -> Result<u64, Fault> {
-        Ok(self.unread().await?.all(|_, _| true).await?.count())
+impl Consumers {
+    /// Counts all events of a consumer in its stream.
+    pub(super) async fn count_in_stream(&self, at: &Location) -> Result<u64, Fault> {
+        let subscription = at.subscription().await?;
+        Ok(self.unread(at, &subscription).await?.with_backfills().all(|_, _| true).await?.count())
     }
 
     /// Counts the events that it gets only because of a pattern, in the stream and in the database.
-    pub(super) async fn only_of(self, pattern: &str) -> Result<u64, Fault> {
-        let mut unread = self.unread().await?;
-        let mut others = unread.types.clone().unwrap_or_default();
-        others.retain(|other| other.pattern != pattern);
-        // A narrower type inherits the time of the dropped one.
-        others.iter_mut().filter(|other| matches_pattern(pattern, &other.pattern)).for_each(|other| other.since = None);
-        let in_stream = unread.all(|event, position| !counts_for(&others, event, position)).await?;
-        let Some(row) = self.row else { return Ok(in_stream.count()) };
+    pub(super) async fn count_only_of(&self, at: &Location, pattern: &str) -> Result<u64, Fault> {
+        let before = at.subscription().await?;
+        let (after, mut unread) = (without(&before, pattern), self.unread(at, &before).await?.with_backfills());
+        let in_stream =
+            unread.all(|event, position| !after.verdict_on(event, position, Place::Ahead).is_for_handler()).await?;
+        let Some(row) = &at.consumer else { return Ok(in_stream.count()) };
         let is_meant = |sequence, event: &Event| {
             let matches = |pattern: &str| matches_pattern(pattern, &event.full_type());
-            !in_stream.contains(sequence) && matches(pattern) && !others.iter().any(|other| matches(&other.pattern))
+            !in_stream.contains(sequence) && matches(pattern) && !after.patterns().any(|other| matches(other))
         };
-        Ok(in_stream.count() + self.tables.count_waiting(row, &is_meant).await?)
+        Ok(in_stream.count() + at.tables.count_waiting(row, &is_meant).await?)
     }
 
     /// Counts the events in the stream that are older than the declaration of their type.
-    pub(super) async fn before_declaration(self) -> Result<u64, Fault> {
-        let mut unread = self.unread().await?;
-        let declared = unread.types.clone().unwrap_or_default();
-        unread.types.iter_mut().flatten().for_each(|one| one.since = None);
-        Ok(unread.all(|event, position| !counts_for(&declared, event, position)).await?.count())
+    pub(super) async fn count_before_declaration(&self, at: &Location) -> Result<u64, Fault> {
+        let declared = at.subscription().await?;
+        let mut timeless = declared.clone();
+        timeless.types.iter_mut().for_each(|own| own.range.since = None);
+        let mut unread = self.unread(at, &timeless).await?;
+        Ok(unread
+            .all(|event, position| !declared.verdict_on(event, position, Place::Ahead).is_for_handler())
+            .await?
+            .count())
     }
 
-    /// Counts the events of a pattern that backfills have yet to find, or else returns a remark. `is_meant` gets the type
-    /// and the tenant of each. Only a dry run searches, so that the change itself also works for a backfill that is stuck.
-    pub(super) async fn in_backfills(
-        self,
-        effect: Effect,
+    /// Returns the sequences after its position that it gets only because a backfill has lowered the time of a pattern.
+    pub(super) async fn backfilled_ahead(
+        &self,
+        at: &Location,
+        before: &Subscription,
         pattern: &str,
-        is_meant: &(dyn Fn(&str, Option<&str>) -> bool + Sync),
-    ) -> (u64, Option<String>) {
-        let Some(declaration) = self.declaration else { return (0, None) };
-        let Some(remark) = about_unfinished(declaration, pattern) else { return (0, None) };
-        let counting = Box::pin(async {
-            let (stream, replays) = self.stream_and_replays(&declaration.name).await?;
-            let coverage = self.tables.coverage(&declaration.name).await?.unwrap_or_default();
-            let is_meant = |kind: &str, tenant: Option<&str>| matches_pattern(pattern, kind) && is_meant(kind, tenant);
-            Box::pin(count_remaining((&stream, &replays), &coverage, &is_meant)).await
-        });
-        Loss::count(effect, counting).await.events().map_or((0, Some(remark)), |count| (count, None))
+    ) -> Result<Vec<u64>, Fault> {
+        let (mut plain, mut sequences) = (without(before, pattern), Vec::new());
+        let own = before.types.iter().find(|own| own.range.pattern == pattern && own.original_since.is_some());
+        let Some(mut own) = own.cloned() else { return Ok(sequences) };
+        (own.range.since, own.backfill) = (own.original_since, None);
+        plain.types.push(own);
+        let note = |event: &Event, position| {
+            if !plain.verdict_on(event, position, Place::Ahead).is_for_handler() {
+                sequences.push(position.sequence);
+            }
+            false
+        };
+        self.unread(at, before).await?.all(note).await?;
+        Ok(sequences)
     }
 
-    /// Opens its whole stream, and reads the replays whose copies it gets.
-    pub(super) async fn stream_and_replays(self, name: &str) -> Result<(Stream, Vec<String>), Fault> {
-        let stream = self.row.map_or(self.named_stream(), |row| &row.stream);
-        Ok((self.consumers.streams.events(stream, ">").await?, self.tables.accepted_replays(name).await?))
+    /// Returns its stream, or the one that its first dispatcher will give it.
+    pub(super) fn stream_name<'a>(&'a self, Location { consumer, declaration, .. }: &'a Location) -> &'a str {
+        let named = || declaration.as_ref()?.settings.as_ref()?.stream.as_ref();
+        consumer.as_ref().map(|row| &row.stream).or_else(named).unwrap_or(&self.relay.stream.stream)
     }
 
-    fn named_stream(self) -> &'a str {
-        let named = self.declaration.and_then(|declaration| declaration.settings.as_ref()?.stream.as_ref());
-        named.unwrap_or(&self.consumers.relay.stream.stream)
-    }
-
-    async fn unread(self) -> Result<Unread<'a>, Fault> {
-        let Self { consumers, tables, row, declaration } = self;
-        let unread = Unread::open(&consumers.streams, tables, row, self.named_stream()).await?;
-        match declaration {
-            Some(declaration) => unread.of_workers(&declaration.name).await,
-            None => Ok(unread),
-        }
+    pub(super) async fn unread<'a>(&'a self, at: &'a Location, of: &'a Subscription) -> Result<Unread<'a>, Fault> {
+        Unread::open(&self.streams, &at.tables, at.consumer.as_ref(), (self.stream_name(at), of)).await
     }
 }
 
-/// Returns a remark for a command that gives up the events of a pattern, if its count lacks those of a backfill.
-fn about_unfinished(declaration: &DeclarationRow, pattern: &str) -> Option<String> {
-    let mut unfinished = declaration.late_types.iter().filter(|late| late.backfill.is_some());
-    let own = &unfinished.find(|late| patterns_overlap(&late.pattern, pattern))?.pattern;
-    Some(format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find"))
+/// Returns what is left when a pattern is dropped. A narrower type inherits its time, and so keeps all its events.
+fn without(before: &Subscription, pattern: &str) -> Subscription {
+    let mut after = before.clone();
+    after.types.retain(|other| other.range.pattern != pattern);
+    let narrower = after.types.iter_mut().filter(|other| matches_pattern(pattern, &other.range.pattern));
+    narrower.for_each(|other| other.range.since = None);
+    after
 }

@@ -3,17 +3,46 @@
 mod advice;
 mod loss;
 
+use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
 use waljet_fault::Fault;
 
 use self::advice::{Advice, Cost};
 use self::loss::Loss;
-use super::{Consumers, GapAcceptance, GapDecision, given_up};
+use super::{Consumers, given_up};
 use crate::{Effect, Outcome};
 
 /// What the numbers of an advice do not say.
 const ORDER_AND_REPEATS: &str = "copies take effect after later events of their aggregates. Unless the workers have the \
     option inbox, an event that has left the stream takes effect again if a replay or a catch-up brings it back";
+
+/// What an operator says about a gap.
+#[derive(Clone, Copy, Debug)]
+pub struct GapDecision<'a> {
+    /// The consumer.
+    pub name: &'a str,
+    /// The runs of `waljet replay` that fill the gap.
+    pub replays: &'a [String],
+    /// For a consumer that has stopped at a new type: whether its database was restored to before that type.
+    pub was_restored: bool,
+}
+
+/// The gap after which a consumer continues.
+#[derive(Debug, Serialize)]
+pub struct GapAcceptance {
+    /// The consumer.
+    pub name: String,
+    /// The id of the gap.
+    pub gap: String,
+    /// The runs of `waljet replay` whose copies it gets from now on.
+    pub replays: Vec<String>,
+    /// The most events that it misses if it continues like this; `None` if that is not known.
+    pub missed: Option<u64>,
+    /// The most events that may take effect twice; `None` if that is not known.
+    pub repeated: Option<u64>,
+    /// `false` in a dry run.
+    pub accepted: bool,
+}
 
 /// Says what the decision costs, and accepts the gap if that is confirmed.
 pub(super) async fn accept(

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, LateType, Settings};
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, LateType, Settings, watch_hint};
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint, shell_option};
+use waljet_fault::{Fault, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{DurableConsumer, Gap};
 use waljet_job::now;
@@ -15,12 +14,13 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_stream::StreamPosition;
 use waljet_stream::gap::Seen;
+use waljet_stream::reader::Stream;
 
 use super::causes::{self, Cause, TYPE_UNSURE};
 use super::handlers::Handler;
 use super::silence;
 use super::unprocessed::{Counter, Unprocessed};
-use crate::streams::{StreamTimes, Streams};
+use crate::streams::Streams;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
 
@@ -235,7 +235,7 @@ impl ConsumerState {
         let stream = &stream_of(streams, row, row.position).await?;
         self.gap = gap(row, stream, streams).await?.or(self.gap);
         // An owner may have read the messages after its stored position before they were removed. It stops if not.
-        let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.last;
+        let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.bounds.last;
         if may_have_holes && Box::pin(removed_after(streams, row)).await? > 0
             || self.gap.is_none() && self.has_stopped_at_gap && stream.lacks_row_after(row.position).await?
         {
@@ -249,7 +249,7 @@ impl ConsumerState {
             unread.extend(stream.next(subject, row.position + 1).await?);
         }
         let next = unread.into_iter().min();
-        self.lag_messages = Some(next.map_or(0, |(sequence, _)| stream.last.saturating_sub(sequence) + 1));
+        self.lag_messages = Some(next.map_or(0, |(sequence, _)| stream.bounds.last.saturating_sub(sequence) + 1));
         let in_stream = next.map_or(0.0, |(_, stored)| (now().0 - stored.0).max(0) as f64 / 1e6);
         self.lag_seconds = Some(in_stream.max(self.lag_seconds.unwrap_or_default()));
         Ok(())
@@ -285,8 +285,6 @@ impl Reader {
     async fn read_all(&mut self) -> (Vec<ConsumerState>, Option<Fault>) {
         let mut reports = Vec::new();
         let fault = Box::pin(self.read_into(&mut reports)).await.err();
-        let fault =
-            fault.map(|fault| if fault.code == PRIVILEGE { fault.hint(watch_hint(&self.database)) } else { fault });
         for report in &mut reports {
             report.causes = causes::of(report);
         }
@@ -298,8 +296,11 @@ impl Reader {
             Some(tables) => tables,
             None => ConsumerTables::sharing(&self.database).await.map_err(with_login_hint)?,
         };
+        let for_watcher =
+            |fault: Fault| if fault.code == PRIVILEGE { fault.hint(watch_hint(&self.database)) } else { fault };
         // In this order, the rows include the events of a backfill that has just ended.
-        let (declarations, rows) = (tables.declarations().await?, tables.consumers().await?);
+        let (declarations, rows) =
+            (tables.declarations().await.map_err(for_watcher)?, tables.consumers().await.map_err(for_watcher)?);
         let mut result = if declarations.is_empty() { tables.check_declarations_readable().await } else { Ok(()) };
         self.tables = Some(tables);
         reports.extend(rows.iter().map(|row| ConsumerState::new(&self.database, row)));
@@ -346,12 +347,8 @@ impl Reader {
 }
 
 /// Returns the code of the crate if the stream does not continue at the consumer's position.
-pub(crate) async fn gap(
-    row: &ConsumerRow,
-    stream: &StreamTimes,
-    streams: &Streams,
-) -> Result<Option<&'static str>, Fault> {
-    let gap = stream.gap(row.stream_created, row.stream_position()).await?;
+pub(crate) async fn gap(row: &ConsumerRow, stream: &Stream, streams: &Streams) -> Result<Option<&'static str>, Fault> {
+    let gap = stream.gap_in_bounds(row.stream_created, row.stream_position()).await?;
     // The sequences before the first message may have had only the copies of a replay.
     if matches!(gap, Some(Gap::Expired { .. }))
         && Box::pin(ahead_of(streams, row)).await.is_ok_and(|seen| seen.first <= row.position + 1)
@@ -377,13 +374,13 @@ pub(super) async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<See
 }
 
 /// Reads the state of a consumer's stream, as far as it matters after a sequence.
-pub(crate) async fn stream_of(streams: &Streams, row: &ConsumerRow, after: u64) -> Result<StreamTimes, Fault> {
+pub(crate) async fn stream_of(streams: &Streams, row: &ConsumerRow, after: u64) -> Result<Stream, Fault> {
     let hint = hint!(
         "check that nats.url names the consumer's server; if that server has lost the stream, run in the service that \
          publishes to it: {}",
         CatchUp
     );
-    let stream = streams.times_after(&row.stream, after).await;
+    let stream = streams.open_after(&row.stream, after).await;
     stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
 }
 
@@ -395,12 +392,6 @@ pub(crate) async fn connect(database: &ConnectOptions) -> Result<ConsumerTables,
 fn with_login_hint(fault: Fault) -> Fault {
     let hint = "name the service's database with --database or consumers.databases, and connect without a pooler";
     if fault.code == PRIVILEGE { fault } else { fault.hint(hint) }
-}
-
-/// Says how the role of a database gets the privileges to watch its consumers.
-fn watch_hint(database: &ConnectOptions) -> Hint {
-    let (name, flag) = (database.dbname(), shell_option("--watcher", database.user()));
-    hint!("in database {name:?}, as the owner of schema waljet: {}", command(format!("init --consumer {flag}")))
 }
 
 /// Names a database without its login.

@@ -8,7 +8,7 @@ use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::halt;
 
 use super::Consumers;
-use super::location::{Location, locate};
+use super::location::{Location, locate_unless, nothing_to_do};
 use crate::error::CONSUMER;
 use crate::{Effect, Operation, Outcome};
 
@@ -22,7 +22,7 @@ pub struct Rename {
     pub from: String,
     /// The new name.
     pub to: String,
-    /// `false` in a dry run, unless the consumer has the new name already.
+    /// `false` in a dry run, unless it is renamed already, and if no consumer has had the old name.
     pub renamed: bool,
 }
 
@@ -31,8 +31,13 @@ impl Consumers {
     pub fn rename<'a>(&'a self, old: &'a str, new: &'a str, effect: Effect) -> Operation<'a, Rename> {
         Box::pin(async move {
             check_form(old, new)?;
-            let Location { name, tables, .. } = locate(&self.databases, old).await?;
             let report = |renamed| Rename { from: old.to_owned(), to: new.to_owned(), renamed };
+            // A new environment has never had the old name.
+            let Location { name, tables, .. } =
+                match locate_unless(&self.databases, old, |all| all.is_empty() || all.contains(new)).await? {
+                    Ok(location) => location,
+                    Err(why) => return nothing_to_do(why, effect, report(false)),
+                };
             // The script of a release may run again.
             if name == new {
                 return Ok(Outcome::of(report(true)).remark("it has this name already, so nothing was changed"));

@@ -9,7 +9,8 @@ use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Reporter, halt};
 use waljet_stream::JournalEnd;
 
-use super::Consumers;
+use super::location::locate;
+use super::{Consumers, beyond_the_stream};
 use crate::error::CONSUMER;
 use crate::{Effect, Operation, Outcome};
 
@@ -65,7 +66,7 @@ impl Consumers {
             let name = &*name;
             let gets_position = effect.is_confirmed() && consumer.as_ref().is_some_and(|row| row.stream != stream);
             let lock = if gets_position { Some(tables.hold_clean_up(stream, reporter).await?) } else { None };
-            let times = self.streams.times(stream).await.map_err(|fault| {
+            let new = self.streams.open(stream, ">").await.map_err(|fault| {
                 if fault.code == STREAM_MISSING && !self.relay.has_own_broker {
                     fault.hint("name a stream of the server in nats.url")
                 } else {
@@ -74,7 +75,7 @@ impl Consumers {
             })?;
             let (moved, from) = (effect.is_confirmed(), consumer.as_ref().map(|row| row.stream.clone()));
             let report = |left_behind, after: u64| {
-                let messages = times.last.saturating_sub(after);
+                let messages = new.bounds.last.saturating_sub(after);
                 Move { name: name.to_owned(), from: from.clone(), to: stream.to_owned(), left_behind, messages, moved }
             };
             let Some(consumer) = consumer.as_ref().filter(|row| row.stream != stream) else {
@@ -88,18 +89,21 @@ impl Consumers {
                 if moved {
                     tables.name_stream(name, stream).await?;
                 }
-                let after = consumer.map_or(times.first - 1, |row| row.position);
+                let after = consumer.map_or(new.bounds.first - 1, |row| row.position);
                 let what = format!("consumer {name:?} would name stream {stream:?}");
                 return Ok(Outcome::of(report(Some(0), after)).and(effect.confirm(&what)));
             };
-            let old = self.streams.times(&consumer.stream).await;
-            let left_behind = old.ok().map(|old| old.last.saturating_sub(consumer.position));
+            let old = self.streams.open(&consumer.stream, ">").await;
+            let left_behind = old.ok().map(|old| old.bounds.last.saturating_sub(consumer.position));
             let sequence = match since {
-                Some(time) => times.last_before(time).await?,
-                None => times.first - 1,
+                Some(time) => new.last_before(time).await?,
+                None => new.bounds.first - 1,
             };
+            if let Some(what) = since.and_then(|since| beyond_the_stream(since, sequence >= new.bounds.last)) {
+                return Err(halt(CONSUMER, what).hint("to begin after the stream's last event: --since 0s").into());
+            }
             if let Some(lock) = lock {
-                let (created, stored_at) = (times.created.unwrap_or(Timestamp(0)), times.stored_at(sequence).await?);
+                let (created, stored_at) = (new.bounds.created.unwrap_or(Timestamp(0)), new.stored_at(sequence).await?);
                 JournalEnd::wait_for(sequence, || tables.journal_end(stream)).await?;
                 lock.during(tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at })).await?;
             }
@@ -129,7 +133,8 @@ impl Consumers {
 
     /// Finds a consumer of workers whose tables have the columns for a stream and a role.
     async fn with_settings(&self, name: &str) -> Result<(ConsumerTables, String, Option<ConsumerRow>), Fault> {
-        let (tables, DeclarationRow { name, settings: Some(_), .. }, consumer) = self.declared(name).await? else {
+        let at = locate(&self.databases, name).await?;
+        let DeclarationRow { name, settings: Some(_), .. } = at.declared()? else {
             let what = format!("the tables of consumer {name:?} are too old for this command");
             let hint = hint!(
                 "as the owner of schema waljet: {}, with --database URL if you name it here",
@@ -137,6 +142,6 @@ impl Consumers {
             );
             return Err(halt(CONSUMER, what).hint(hint));
         };
-        Ok((tables, name, consumer))
+        Ok((at.tables, name, at.consumer))
     }
 }

@@ -32,8 +32,8 @@ async fn unless_answered(stream: String, streams: &Streams) -> Option<String> {
 
 /// Makes both kinds of requests that the lag of a consumer needs.
 async fn look_at(stream: &str, streams: &Streams) -> Result<(), Fault> {
-    let times = streams.times_after(stream, u64::MAX).await?;
-    times.next(">", times.last + 1).await.map(drop)
+    let opened = streams.open_after(stream, u64::MAX).await?;
+    opened.next(">", opened.bounds.last + 1).await.map(drop)
 }
 
 pub(super) fn fault(stream: &str) -> Fault {

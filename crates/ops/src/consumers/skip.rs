@@ -3,23 +3,24 @@
 //! The dispatcher discards those of the stream as it comes to them, and this operation those of the database. It begins
 //! with these when the dispatcher has confirmed that it stores no further ones.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
 use waljet_dispatch::Skip;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow};
+use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
 use waljet_event::{check_pattern, patterns_overlap};
 use waljet_fault::Remedy::StartDispatcher;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_operand};
+use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{halt, now};
 use waljet_stream::{Event, JournalEnd};
 
 use super::Consumers;
-use super::dry_run::DryRun;
+use super::location::{locate_unless, nothing_to_do};
 use super::polling::poll_declaration;
 use super::reading::report_of;
-use super::unread::{Sequences, Unread};
 use super::workers::with_first_report;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
@@ -64,17 +65,35 @@ impl Consumers {
     pub fn skip<'a>(&'a self, request: SkipRequest<'a>, effect: Effect) -> Operation<'a, Skipped> {
         Box::pin(async move {
             let SkipRequest { name, pattern, tenant, caller } = request;
-            let (tables, declaration, consumer) = self.declared(name).await?;
-            let declaration = with_first_report(&tables, declaration).await?;
-            let name = &*declaration.name;
-            check_type(name, pattern, &declaration.types)?;
-            let before =
-                DryRun { consumers: self, tables: &tables, row: consumer.as_ref(), declaration: Some(&declaration) };
-            let has_tenant = |_: &str, own: Option<&str>| tenant.is_none() || own == tenant;
-            let (earlier, uncounted) = before.in_backfills(effect, pattern, &has_tenant).await;
-            let Some(consumer) = consumer else {
+            let report = |name: &str, events, timers, skipped| {
+                let (name, pattern, tenant) = (name.to_owned(), pattern.to_owned(), tenant.map(str::to_owned));
+                Skipped { name, pattern, tenant, events, timers, skipped }
+            };
+            let at = match locate_unless(&self.databases, name, BTreeSet::is_empty).await? {
+                Ok(location) => location,
+                Err(why) => return nothing_to_do(why, effect, report(name, 0, None, false)),
+            };
+            let (tables, name) = (&at.tables, &*at.name);
+            let declaration = with_first_report(tables, at.declared()?).await?;
+            let declared = &declaration.types;
+            if let Some(why) = check_pattern(pattern).err().filter(|_| declared.iter().all(|known| known != pattern)) {
+                return Err(halt(CONSUMER, format!("the type {pattern:?} {why}")).hint(why.hint()).into());
+            }
+            if !declared.iter().any(|known| patterns_overlap(known, pattern)) {
+                let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {declared:?}");
+                return nothing_to_do(
+                    halt(CONSUMER, what).hint("name one of these"),
+                    effect,
+                    report(name, 0, None, false),
+                );
+            }
+            let Some(consumer) = &at.consumer else {
                 let what = format!("no dispatcher has served consumer {name:?} yet, so it has no place in a stream");
-                return Err(halt(CONSUMER, what).hint(hint!("start one: {}", StartDispatcher)).into());
+                let why = halt(CONSUMER, what).hint(hint!("start one: {}", StartDispatcher));
+                // Only in a new environment is it certain that no event waits.
+                let end = self.streams.end(self.stream_name(&at)).await;
+                let is_new = end.map_or_else(|fault| fault.code == STREAM_MISSING, |last| last == 0);
+                return if is_new { nothing_to_do(why, effect, report(name, 0, None, false)) } else { Err(why.into()) };
             };
             if declaration.crew.is_some_and(|crew| report_of(&crew).is_none_or(|report| report.last_skip.is_none())) {
                 let what = format!("the dispatcher of consumer {name:?} cannot skip events, expected waljet 0.4.0");
@@ -82,28 +101,43 @@ impl Consumers {
                     hint!("upgrade all dispatchers, and as the owner of schema waljet: {}", command("init --consumer"));
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
+            let (subscription, skipped) = (at.subscription().await?, effect.is_confirmed());
+            // Only a dry run searches for backfills, so that the skip itself also works for one that is stuck.
+            let unread = self.unread(&at, &subscription).await?;
+            let mut unread = if skipped { unread } else { unread.with_backfills() };
+            let unfinished =
+                subscription.backfills().find(|one| skipped && patterns_overlap(&one.wanted.pattern, pattern));
+            let uncounted = unfinished.map(|backfill| &backfill.wanted.pattern).map(|own| {
+                format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find")
+            });
             let mut skip = Skip {
                 skip_id: now().unix_micros(),
                 pattern: pattern.to_owned(),
                 tenant: tenant.map(str::to_owned),
-                to: 0,
+                to: unread.rest.end - 1,
                 committed_by: i64::MIN,
                 history: history_entry(caller, SKIP).to_json() + "\n",
                 is_finished: false,
             };
-            let in_stream = self.find_in_stream(&tables, &consumer, &mut skip).await?;
+            let in_stream = unread.all(|event, position| {
+                let is_meant = skip.includes_event(position.sequence, event);
+                if is_meant {
+                    skip.committed_by = skip.committed_by.max(event.commit_time().unwrap_or(position.stored_at));
+                }
+                is_meant
+            });
+            let in_stream = in_stream.await?;
             // The dispatcher may have moved some of these into the database since they were counted.
             let is_meant =
                 |sequence, event: &Event| skip.includes_event(sequence, event) && !in_stream.contains(sequence);
-            let in_database = tables.count_waiting(&consumer, &is_meant).await?;
-            let events = earlier + in_stream.count() + in_database;
-            let skipped = effect.is_confirmed();
+            let in_database = tables.count_waiting(consumer, &is_meant).await?;
+            let events = in_stream.count() + in_database;
             if skipped {
                 JournalEnd::wait_for(skip.to, || tables.journal_end(&consumer.stream)).await?;
-                tables.write_skip(&consumer, &skip).await?;
-                confirmation(&tables, name, &skip).await?;
-                tables.discard_skipped(&consumer, &skip).await?;
-                tables.write_skip(&consumer, &Skip { is_finished: true, ..skip }).await?;
+                tables.write_skip(consumer, &skip).await?;
+                confirmation(tables, name, &skip).await?;
+                tables.discard_skipped(consumer, &skip).await?;
+                tables.write_skip(consumer, &Skip { is_finished: true, ..skip }).await?;
             }
             let timers = self.waiting_timers(&[pattern], tenant).await;
             let later = timers.filter(|count| *count > 0).map(|_| {
@@ -112,46 +146,13 @@ impl Consumers {
                     command(format!("timers list --type {}", shell_operand(pattern)))
                 )
             });
-            let (name, pattern, tenant) = (name.to_owned(), pattern.to_owned(), tenant.map(str::to_owned));
             let what = format!("consumer {name:?} would never process {events} events of {pattern:?}");
-            let report = Skipped { name, pattern, tenant, events, timers, skipped };
-            Ok(Outcome::of(report)
+            Ok(Outcome::of(report(name, events, timers, skipped))
                 .remarks(uncounted)
                 .remarks(later)
                 .and(effect.confirm_with("--yes --reason TEXT", &what)))
         })
     }
-
-    /// Returns the events that wait in the stream, and notes in `skip` where they end.
-    async fn find_in_stream(
-        &self,
-        tables: &ConsumerTables,
-        consumer: &ConsumerRow,
-        skip: &mut Skip,
-    ) -> Result<Sequences, Fault> {
-        let unread = Unread::open(&self.streams, tables, Some(consumer), &consumer.stream).await?;
-        let mut unread = unread.of_workers(&consumer.name).await?;
-        skip.to = unread.rest.end - 1;
-        let found = unread.all(|event, position| {
-            let is_meant = skip.includes_event(position.sequence, event);
-            if is_meant {
-                skip.committed_by = skip.committed_by.max(event.commit_time().unwrap_or(position.stored_at));
-            }
-            is_meant
-        });
-        found.await
-    }
-}
-
-fn check_type(name: &str, pattern: &str, declared: &[String]) -> Result<(), Fault> {
-    if let Some(why) = check_pattern(pattern).err().filter(|_| declared.iter().all(|known| known != pattern)) {
-        return Err(halt(CONSUMER, format!("the type {pattern:?} {why}")).hint(why.hint()));
-    }
-    if !declared.iter().any(|known| patterns_overlap(known, pattern)) {
-        let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {declared:?}");
-        return Err(halt(CONSUMER, what).hint("name one of these"));
-    }
-    Ok(())
 }
 
 /// Waits until the running dispatcher follows a skip. The next dispatcher does so from its start.

@@ -1,22 +1,26 @@
-//! The types of the newest messages of a stream. NATS can count messages only by their subjects.
+//! The types of the newest messages of a stream, and which consumers get them. NATS can count messages only by their subjects.
 
 use std::collections::{HashMap, VecDeque};
 
 /// The most messages that an index covers. Each takes eight bytes.
 const MOST_MESSAGES: u64 = 1_000_000;
-/// The most types that it tells apart.
-const MOST_TYPES: usize = 10_000;
+/// The most groups that it tells apart.
+const MOST_GROUPS: usize = 10_000;
 
-/// Has the sequences of each type in a range of the stream, so that no message is read twice.
+/// A type, and the indexes of the consumers that get an event of it. Their verdicts take less memory than all the facts
+/// on which they rest.
+type Group = (String, Vec<usize>);
+
+/// Has the sequences of each group in a range of the stream, so that no message is read twice.
 #[derive(Debug, Default)]
 pub(super) struct TypeIndex {
     /// The range begins after this sequence.
     after: u64,
     /// It ends with this one.
     pub(super) to: u64,
-    /// The last message that was left out because there were too many types.
+    /// The last message that was left out because there were too many groups.
     left_out: u64,
-    by_type: HashMap<String, VecDeque<u64>>,
+    groups: HashMap<Group, VecDeque<u64>>,
 }
 
 impl TypeIndex {
@@ -28,18 +32,18 @@ impl TypeIndex {
             *self = Self { to: after, ..Self::default() };
         }
         self.after = after;
-        self.by_type.retain(|_, sequences| {
+        self.groups.retain(|_, sequences| {
             sequences.drain(..sequences.partition_point(|sequence| *sequence <= after));
             !sequences.is_empty()
         });
     }
 
     /// Adds the next message.
-    pub(super) fn add(&mut self, sequence: u64, event_type: &str) {
-        if let Some(sequences) = self.by_type.get_mut(event_type) {
+    pub(super) fn add(&mut self, sequence: u64, group: Group) {
+        if let Some(sequences) = self.groups.get_mut(&group) {
             sequences.push_back(sequence);
-        } else if self.by_type.len() < MOST_TYPES {
-            self.by_type.insert(event_type.to_owned(), [sequence].into());
+        } else if self.groups.len() < MOST_GROUPS {
+            self.groups.insert(group, [sequence].into());
         } else {
             self.left_out = sequence;
         }
@@ -51,9 +55,15 @@ impl TypeIndex {
         self.after.max(self.left_out) <= position && last <= self.to
     }
 
-    /// Counts the messages of each type after a position, without the `finished` ones, which have to be in order.
-    pub(super) fn count<'a>(&'a self, position: u64, finished: &'a [u64]) -> impl Iterator<Item = (&'a str, u64)> {
-        self.by_type.iter().map(move |(event_type, sequences)| {
+    /// Counts a consumer's events in each group after a position, without the `finished` ones, which have to be in order.
+    pub(super) fn count<'a>(
+        &'a self,
+        consumer: usize,
+        position: u64,
+        finished: &'a [u64],
+    ) -> impl Iterator<Item = (&'a str, u64)> {
+        let own = self.groups.iter().filter(move |((_, consumers), _)| consumers.contains(&consumer));
+        own.map(move |((event_type, _), sequences)| {
             let later = sequences.range(sequences.partition_point(|sequence| *sequence <= position)..);
             let may_be_finished = later.clone().take_while(|sequence| Some(*sequence) <= finished.last());
             let done = may_be_finished.filter(|sequence| finished.binary_search(sequence).is_ok()).count();
@@ -71,14 +81,17 @@ mod tests {
     fn index() -> TypeIndex {
         let mut index = TypeIndex::default();
         index.begin_after(10, 15);
-        (11..).zip(["a", "b", "a", "a", "b"]).for_each(|(sequence, event_type)| index.add(sequence, event_type));
+        (11..)
+            .zip(["a", "b", "a", "a", "b"])
+            .for_each(|(sequence, event_type)| index.add(sequence, (event_type.into(), vec![0])));
         index
     }
 
     #[test]
     fn messages_before_the_position_and_finished_ones_after_it_do_not_count() {
         let index = index();
-        assert_eq!(index.count(11, &[14, 15]).collect::<BTreeMap<_, _>>(), [("a", 1), ("b", 1)].into());
+        assert_eq!(index.count(0, 11, &[14, 15]).collect::<BTreeMap<_, _>>(), [("a", 1), ("b", 1)].into());
+        assert_eq!(index.count(1, 11, &[]).count(), 0);
         assert!(index.covers(10, 15) && !index.covers(9, 15) && !index.covers(10, 16));
     }
 

@@ -9,8 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Unfinished};
-use waljet_event::filter::covers;
-use waljet_event::headers::MARKER_REASON;
+use waljet_dispatch::{Place, Subscription};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_stream::{Event, Message};
@@ -68,16 +67,18 @@ impl Unprocessed {
     }
 }
 
-/// What consumers read: a stream, the time of its creation, and subjects.
-type Source = (String, i64, Vec<String>);
+/// What consumers read: a stream, and the time of its creation.
+type Source = (String, i64);
 
 fn source(row: &ConsumerRow) -> Source {
-    (row.stream.clone(), row.stream_created.0, row.subjects.clone())
+    (row.stream.clone(), row.stream_created.0)
 }
 
 /// Keeps what it has read of the streams from one count to the next.
 #[derive(Debug, Default)]
 pub(super) struct Counter {
+    /// The consumers whose verdicts are in the indexes, each with its name.
+    subscriptions: Vec<(String, Subscription)>,
     indexes: HashMap<Source, TypeIndex>,
     rests_until: Option<Instant>,
 }
@@ -104,10 +105,13 @@ impl Counter {
             return;
         }
         let in_stream = behind.iter().filter(|(_, lags, _)| *lags).map(|(row, ..)| *row).collect::<Vec<_>>();
-        let ends = Box::pin(self.read_streams(&in_stream, streams)).await;
-        // This comes second, so that an event which moves into the database meanwhile is counted once.
-        let Ok(found) = tables.unfinished_by_type(&behind.iter().map(|(row, ..)| *row).collect::<Vec<_>>()).await
-        else {
+        let reading = async {
+            let ends = self.read_streams(&in_stream, (tables, streams)).await?;
+            // This comes second, so that an event which moves into the database meanwhile is counted once.
+            let behind: Vec<_> = behind.iter().map(|(row, ..)| *row).collect();
+            Ok::<_, Fault>((ends, tables.unfinished_by_type(&behind).await?))
+        };
+        let Ok((ends, found)) = Box::pin(reading).await else {
             *self = Self { rests_until: Some(Instant::now() + AFTER_REFUSAL), ..Self::default() };
             return;
         };
@@ -123,7 +127,10 @@ impl Counter {
             if lags {
                 let source = source(row);
                 let Some((index, last)) = self.indexes.get(&source).zip(ends.get(&source)) else { continue };
-                for (event_type, events) in index.count(unfinished.position, &unfinished.finished) {
+                let Some(consumer) = self.subscriptions.iter().position(|(name, _)| *name == row.name) else {
+                    continue;
+                };
+                for (event_type, events) in index.count(consumer, unfinished.position, &unfinished.finished) {
                     counts.add(event_type, events);
                 }
                 counts.is_complete &= index.covers(unfinished.position, *last);
@@ -133,7 +140,22 @@ impl Counter {
     }
 
     /// Brings the indexes for these consumers up to date. Returns the last sequence of each stream that has answered.
-    async fn read_streams(&mut self, rows: &[&ConsumerRow], streams: &Streams) -> HashMap<Source, u64> {
+    async fn read_streams(
+        &mut self,
+        rows: &[&ConsumerRow],
+        (tables, streams): (&ConsumerTables, &Streams),
+    ) -> Result<HashMap<Source, u64>, Fault> {
+        if !rows.is_empty() {
+            // All of them, since those that are behind change all the time. So does a backfill that has started, which
+            // has no say about the events ahead.
+            let mut subscriptions = tables.watched_subscriptions().await?;
+            for own in subscriptions.iter_mut().flat_map(|(_, subscription)| &mut subscription.types) {
+                own.backfill.take_if(|backfill| backfill.to.is_some());
+            }
+            if self.subscriptions != subscriptions {
+                *self = Self { subscriptions, ..Self::default() };
+            }
+        }
         let mut positions = HashMap::<Source, u64>::new();
         for row in rows {
             let lowest = positions.entry(source(row)).or_insert(row.position);
@@ -144,7 +166,8 @@ impl Counter {
         for (source, position) in positions {
             let index = self.indexes.entry(source.clone()).or_default();
             let mut last = None;
-            let reading = Box::pin(read(index, &source, (position, &mut last), streams, deadline));
+            let reading =
+                Box::pin(read((index, &self.subscriptions), &source, (position, &mut last), streams, deadline));
             let has_ended = matches!(timeout_at(deadline + GRACE, reading).await, Ok(Ok(())));
             // Without the permission for consumers, NATS gives the first message, and then no answer.
             if !has_ended && index.to <= position + 1 {
@@ -152,30 +175,31 @@ impl Counter {
             }
             ends.extend(last.map(|last| (source, last)));
         }
-        ends
+        Ok(ends)
     }
 }
 
 /// Adds the messages after a position to an index, until the deadline. It notes in `last` where the stream ends.
 async fn read(
-    index: &mut TypeIndex,
-    (name, _, subjects): &Source,
+    (index, consumers): (&mut TypeIndex, &[(String, Subscription)]),
+    (name, _): &Source,
     (position, last): (u64, &mut Option<u64>),
     streams: &Streams,
     deadline: Instant,
 ) -> Result<(), Fault> {
-    let stream = streams.search(name, ">").await?;
-    let end = stream.sequences().end;
+    let stream = streams.open(name, ">").await?;
+    let end = stream.bounds.sequences().end;
     *last = Some(end - 1);
     index.begin_after(position, end - 1);
     while index.to + 1 < end && Instant::now() < deadline {
         let step = index.to + 1..end.min(index.to + 1 + STEP);
         let mut take = |message: Message| {
-            let (sequence, event) = (message.position.sequence, Event::new(message, name));
-            // Workers get no markers, and the copies of a replay only to fill a gap.
-            let is_for_workers = event.replay().is_none() && event.header(MARKER_REASON).is_none();
-            if is_for_workers && subjects.iter().any(|filter| covers(filter, event.subject())) {
-                index.add(sequence, &event.full_type());
+            let (position, event) = (message.position, Event::new(message, name));
+            let gets_it =
+                |consumer: &usize| consumers[*consumer].1.verdict_on(&event, position, Place::Ahead).is_for_handler();
+            let takers: Vec<_> = (0..consumers.len()).filter(gets_it).collect();
+            if !takers.is_empty() {
+                index.add(position.sequence, (event.full_type().into(), takers));
             }
         };
         stream.read(step.clone(), &mut take).await?;

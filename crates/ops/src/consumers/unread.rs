@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclaredType};
-use waljet_event::filter::covers;
-use waljet_event::headers::MARKER_REASON;
-use waljet_event::matches_pattern;
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
+use waljet_dispatch::{Place, Recent, Subscription, Verdict};
 use waljet_fault::Fault;
+use waljet_stream::reader::Stream;
 use waljet_stream::{Event, Message, StreamPosition};
 
-use crate::streams::{StreamSearch, Streams};
+use crate::streams::Streams;
 
 /// How many messages are read in one step.
 const STEP: u64 = 4096;
@@ -21,32 +20,33 @@ pub(crate) struct Unread<'a> {
     /// `None` until a dispatcher has served it.
     row: Option<&'a ConsumerRow>,
     stream: &'a str,
-    search: StreamSearch,
-    replays: Vec<String>,
-    /// `None` for a service with the crate, which gets all types.
-    pub(super) types: Option<Vec<DeclaredType>>,
+    search: Stream,
+    subscription: &'a Subscription,
+    /// Recognizes the second copies of events.
+    recent: Recent,
     /// The sequences that are still to be read.
     pub(crate) rest: Range<u64>,
 }
 
 impl<'a> Unread<'a> {
-    /// Begins for a service with the crate. `stream` counts only if the consumer has no row.
+    /// `stream` counts only if the consumer has no row.
     pub(crate) async fn open(
         streams: &Streams,
         tables: &'a ConsumerTables,
         row: Option<&'a ConsumerRow>,
-        stream: &'a str,
+        (stream, subscription): (&'a str, &'a Subscription),
     ) -> Result<Self, Fault> {
         let (stream, position) = row.map_or((stream, 0), |row| (&row.stream, row.position));
-        let search = streams.search(stream, ">").await?;
-        let rest = search.sequences().start.max(position + 1)..search.sequences().end;
-        Ok(Self { tables, row, stream, search, replays: Vec::new(), types: None, rest })
+        let search = streams.open(stream, ">").await?;
+        let rest = search.bounds.sequences().start.max(position + 1)..search.bounds.sequences().end;
+        Ok(Self { tables, row, stream, search, subscription, recent: Recent::default(), rest })
     }
 
-    /// Takes only what the workers of the consumer have declared.
-    pub(crate) async fn of_workers(self, name: &str) -> Result<Self, Fault> {
-        let (types, replays) = (self.tables.declared_types(name).await?, self.tables.accepted_replays(name).await?);
-        Ok(Self { types: Some(types), replays, ..self })
+    /// Also reads the part before the position that backfills have yet to search.
+    pub(super) fn with_backfills(mut self) -> Self {
+        let first = self.subscription.backfills().map(|backfill| backfill.after + 1).fold(self.rest.start, u64::min);
+        self.rest.start = first.max(self.search.bounds.sequences().start);
+        self
     }
 
     /// Reads all messages. Returns the events that the consumer wants, that it has not finished, and that are meant.
@@ -66,33 +66,27 @@ impl<'a> Unread<'a> {
         &mut self,
         is_meant: &mut (dyn FnMut(&Event, StreamPosition) -> bool + Send),
     ) -> Result<Vec<u64>, Fault> {
-        let (end, mut sequences) = (self.rest.end.min(self.rest.start + STEP), Vec::new());
+        let (end, done_to) = (self.rest.end.min(self.rest.start + STEP), self.row.map_or(0, |row| row.position));
+        let (mut behind, mut ahead) = (Vec::new(), Vec::new());
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, self.stream));
-            if self.wants(&event, position) && is_meant(&event, position) {
-                sequences.push(position.sequence);
+            let place = if position.sequence <= done_to { Place::Behind } else { Place::Ahead };
+            let found = match (self.subscription.verdict_on(&event, position, place), place) {
+                (Verdict::AwaitsBackfill { .. }, Place::Behind) => &mut behind,
+                (verdict, Place::Ahead) if verdict.is_for_handler() => &mut ahead,
+                _ => return,
+            };
+            if self.recent.insert(event.original_id()) && is_meant(&event, position) {
+                found.push(position.sequence);
             }
         };
         self.search.read(self.rest.start..end, &mut take).await?;
         self.rest.start = end;
-        match self.row.filter(|_| !sequences.is_empty()) {
-            Some(row) => self.tables.unfinished(row, &sequences).await,
-            None => Ok(sequences),
+        if let Some(row) = self.row.filter(|_| !ahead.is_empty()) {
+            ahead = self.tables.unfinished(row, &ahead).await?;
         }
+        Ok([behind, ahead].concat())
     }
-
-    fn wants(&self, event: &Event, position: StreamPosition) -> bool {
-        self.row.is_none_or(|row| row.subjects.iter().any(|filter| covers(filter, event.subject())))
-            && event.replay().is_none_or(|run| self.replays.iter().any(|accepted| *accepted == *run))
-            && event.header(MARKER_REASON).is_none()
-            && self.types.as_ref().is_none_or(|types| counts_for(types, event, position))
-    }
-}
-
-/// Returns whether an event has one of these types, and is new enough for it.
-pub(super) fn counts_for(types: &[DeclaredType], event: &Event, position: StreamPosition) -> bool {
-    let full_type = event.full_type();
-    types.iter().any(|one| matches_pattern(&one.pattern, &full_type) && one.applies_to(event, position.stored_at))
 }
 
 /// A set with one bit for each sequence, so that millions of events need little memory.

@@ -71,16 +71,16 @@ pub(super) struct Followed {
 }
 
 /// What some consumers or targets say, each about the event with an index.
-type Verdicts = Vec<(usize, Verdict)>;
+type Reactions = Vec<(usize, Reaction)>;
 
-enum Verdict {
+enum Reaction {
     Wants(Step),
     PassesOver(PassedOver),
     /// So many others pass over it, too.
     MorePassOver(usize),
 }
 
-impl Verdict {
+impl Reaction {
     fn passes_over(part: Part, name: &str, why: String) -> Self {
         Self::PassesOver(PassedOver { part, name: name.to_owned(), why: why.into(), has_type: false })
     }
@@ -138,13 +138,13 @@ fn unwanted(Names { event_type, tenant_id, .. }: Names, is_own: bool) -> String 
 }
 
 impl Followed {
-    fn add(&mut self, part: Part, answer: Result<Verdicts, Hint>) {
-        for (index, verdict) in answer.map_err(|why| self.unread.push(why)).unwrap_or_default() {
+    fn add(&mut self, part: Part, answer: Result<Reactions, Hint>) {
+        for (index, reaction) in answer.map_err(|why| self.unread.push(why)).unwrap_or_default() {
             let Effects { consumers, targets, passed_over, more_passed_over, .. } = &mut self.effects[index];
-            match verdict {
-                Verdict::Wants(step) if part == Part::Target => targets.push(step),
-                Verdict::Wants(step) => consumers.push(step),
-                Verdict::PassesOver(other) => {
+            match reaction {
+                Reaction::Wants(step) if part == Part::Target => targets.push(step),
+                Reaction::Wants(step) => consumers.push(step),
+                Reaction::PassesOver(other) => {
                     let listed = passed_over.iter().filter(|known| known.part == other.part).count();
                     if other.has_type || listed < MOST_PASSING {
                         passed_over.push(other);
@@ -152,7 +152,7 @@ impl Followed {
                         *more_passed_over += 1;
                     }
                 }
-                Verdict::MorePassOver(count) => *more_passed_over += count,
+                Reaction::MorePassOver(count) => *more_passed_over += count,
             }
         }
     }

@@ -9,7 +9,6 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_operand, shell_option};
 use waljet_job::halt;
 use waljet_postgres::SqlSession;
-use waljet_postgres::error::PRIVILEGE;
 
 use super::report::Unfinished;
 use crate::overview::Part;
@@ -58,7 +57,7 @@ impl<'a> Targets<'a> {
         }
         let saved = self.read(end).await?;
         let has_unread = saved.head < end && {
-            let stream = self.streams.times_after(&relay.stream.stream, saved.head).await?;
+            let stream = self.streams.open_after(&relay.stream.stream, saved.head).await?;
             stream.next(&relay.stream.subject_space, saved.head + 1).await?.is_some_and(|(next, _)| next <= end)
         };
         let mut unfinished = Vec::new();
@@ -102,13 +101,7 @@ impl<'a> Targets<'a> {
                         FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id) judged
                     WHERE waits OR dead_letters > 0 ORDER BY waits DESC, name) listed))"#
         );
-        let found = self.database.first_column("read how far the targets are", &query).await.map_err(|fault| {
-            let hint = hint!(
-                "connect with the role of the deliverer, or let the owner of schema waljet run: {}",
-                command(format!("init --deliver {}", shell_option("--grant-to", self.database.role())))
-            );
-            if fault.code == PRIVILEGE { fault.hint(hint) } else { fault }
-        })?;
+        let found = self.database.first_column("read how far the targets are", &query).await?;
         serde_json::from_str(&found.concat())
             .map_err(|error| halt(TABLES, "could not read how far the targets are").cause(error))
     }

@@ -62,7 +62,8 @@ impl Search {
     ) -> Result<(), Fault> {
         let tables = connect(database).await?;
         let row = tables.consumers().await?.into_iter().find(|row| row.name == name);
-        let mut unread = Unread::open(streams, &tables, row.as_ref(), stream).await?.of_workers(name).await?;
+        let subscription = tables.subscription(name, row.as_ref()).await?;
+        let mut unread = Unread::open(streams, &tables, row.as_ref(), (stream, &subscription)).await?;
         unread.rest = unread.rest.start.max(self.read_to + 1)..unread.rest.end.min(end + 1);
         loop {
             self.read_to = unread.rest.start - 1;

@@ -68,7 +68,7 @@ impl<M> Dispatch<M> {
     }
 
     pub(super) fn assign_ready(&mut self, flow: &mut Flow<M>, bytes: usize) -> Vec<Assignment<M>> {
-        if self.roll_call.end(self.clock.now).is_some() {
+        if self.roll_call.end(self.clock.now).is_some() || self.declared.shelf.is_restoring() {
             return Vec::new();
         }
         self.crashes.conclude(&self.roll_call, &mut self.blame);

@@ -6,15 +6,18 @@
 
 mod backfills;
 mod intake;
+mod shelf;
 mod skips;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use waljet_engine::database::{Coverage, DeclaredType, Skip};
-use waljet_engine::rules::{Arrived, Flow, Queue, Read};
+use waljet_engine::database::{CoverageChange, Declaration, Subscription};
+use waljet_engine::rules::{Flow, Queue};
 
 pub(crate) use self::backfills::Backfills;
 use self::intake::Intake;
+use self::shelf::Shelf;
 use self::skips::Skips;
 use super::clock::{Beat, Clock};
 use super::handler::Handler;
@@ -23,13 +26,11 @@ use super::workers::Workers;
 /// The fewest beats between two readings of the declaration while no event waits or runs.
 const IDLE_BEATS: Beat = 3;
 
-/// The declared types, and what they cover.
-type Types = (Vec<DeclaredType>, Option<Coverage>);
-
 /// What the workers of a consumer have asked for.
 #[derive(Debug)]
 pub(super) struct Declared<M> {
-    intake: Intake<M>,
+    pub(super) intake: Intake<M>,
+    pub(super) shelf: Shelf,
     skips: Skips,
     pub(super) backfills: Backfills<M>,
     /// The types that were reported as declared after some of their events.
@@ -44,16 +45,17 @@ pub(super) struct Declared<M> {
 
 /// Which events count.
 impl<M> Declared<M> {
-    pub(super) fn new(flow: &mut Flow<M>, (types, coverage): Types, attempts: u32) -> Self {
-        flow.limits.retries.attempts = attempts;
-        let mut intake = Intake::new(types.clone(), Vec::new(), flow.done_to().sequence);
+    pub(super) fn new(flow: &mut Flow<M>, Declaration { subscription, attempts, .. }: &Declaration) -> Self {
+        flow.limits.retries.attempts = *attempts;
+        let mut intake = Intake::new(subscription.clone(), Vec::new(), flow.done_to().sequence);
         let mut backfills = Backfills::new();
-        let holds = backfills.follow((flow, &intake), (&types, coverage), 0);
-        intake.decide(flow, types, holds);
+        let holds = backfills.follow(flow, &intake, subscription, 0);
+        intake.decide(flow, subscription.clone(), holds);
         Self {
             intake,
             backfills,
-            skips: Skips::new(Vec::new()),
+            shelf: Shelf::inherit(flow, subscription),
+            skips: Skips::new(subscription.skips.clone()),
             late_types: BTreeSet::new(),
             has_met_worker: false,
             is_fair: false,
@@ -61,28 +63,18 @@ impl<M> Declared<M> {
         }
     }
 
-    /// Adds what operators have skipped before this owner has read anything.
-    pub(super) fn with_skips(self, skips: Vec<Skip>) -> Self {
-        Self { skips: Skips::new(skips), ..self }
-    }
-
-    pub(super) fn types(&self) -> &[DeclaredType] {
-        self.intake.types()
+    pub(super) fn subscription(&self) -> &Arc<Subscription> {
+        self.intake.subscription()
     }
 
     /// Returns the declared types and patterns.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &String> {
-        self.intake.types().iter().map(|declared| &declared.pattern)
-    }
-
-    /// Returns whether an event of this type counts if it was committed at this time.
-    pub(super) fn wants(&self, kind: &str, committed: i64) -> bool {
-        self.intake.is_wanted(kind, committed)
+        self.subscription().patterns()
     }
 
     /// Returns whether new events of this type count.
     pub(super) fn includes(&self, kind: &str) -> bool {
-        self.wants(kind, i64::MAX)
+        self.intake.has_type_for(kind)
     }
 
     /// Returns whether all types of these handlers are declared.
@@ -100,29 +92,15 @@ impl<M> Declared<M> {
         self.has_met_worker = self.has_met_worker || self.knows(handlers);
     }
 
-    /// Returns whether so many events are undecided that no further one should be read.
-    pub(super) fn is_full(&self) -> bool {
-        self.intake.is_full()
+    /// Notices which backfills have lost their handlers, or have them again.
+    pub(super) fn review_shelf(&mut self, flow: &Flow<M>, workers: &Workers, beat: Beat) {
+        self.shelf.review(flow, self.intake.subscription(), workers, beat);
     }
 
-    /// Takes a message from the stream, with the time of its event's commit.
-    pub(super) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) -> Read {
-        let Arrived { position, kind, tenant, .. } = &arrived;
-        let skipped = self.skips.history_of(position.sequence, kind, tenant.as_deref(), committed);
-        let Some(history) = skipped.filter(|_| self.wants(kind, committed)) else {
-            return self.intake.read(flow, arrived, committed);
-        };
-        let read = flow.admit(&arrived);
-        if read == Read::New {
-            flow.skip(arrived, history);
-        }
-        read
-    }
-
-    /// Takes what operators have skipped.
-    pub(super) fn follow_skips(&mut self, flow: &mut Flow<M>, skips: Vec<Skip>) {
-        self.skips.follow(flow, skips);
-        self.confirm_skips(flow);
+    /// Returns what the database has to do for the backfills. Answer with [`Declared::finish_reading`].
+    pub(super) fn next_change(&mut self, flow: &Flow<M>, beat: Beat) -> Option<CoverageChange<M>> {
+        let shelving = self.shelf.begin(self.intake.subscription(), beat).map(CoverageChange::Shelve);
+        shelving.or_else(|| self.backfills.next_change(flow, &self.shelf.unserved, beat))
     }
 
     /// Notes whether the command that skips can go on.
@@ -152,27 +130,22 @@ impl<M> Declared<M> {
     }
 
     /// Takes the declaration. Returns the types whose older events are skipped, each only once.
-    pub(super) fn finish_reading(
-        &mut self,
-        flow: &mut Flow<M>,
-        (types, coverage): Types,
-        attempts: u32,
-        clock: Clock,
-    ) -> Vec<String> {
+    pub(super) fn finish_reading(&mut self, flow: &mut Flow<M>, declaration: Declaration, clock: Clock) -> Vec<String> {
+        let Declaration { subscription, attempts, moved_keys, .. } = declaration;
         flow.limits.retries.attempts = attempts;
         // Events of a dropped type must not wait for a worker any more.
-        if self.types() != types && self.types().iter().any(|known| !types.contains(known)) {
+        let is_dropped = |known| subscription.patterns().all(|pattern| pattern != known);
+        if self.patterns().ne(subscription.patterns()) && self.patterns().any(is_dropped) {
             flow.schedule().wake();
         }
-        let holds = self.backfills.follow((flow, &self.intake), (&types, coverage), clock.beat);
+        self.shelf.finish(flow, &moved_keys, clock.beat);
+        self.backfills.adopt(moved_keys);
+        let holds = self.backfills.follow(flow, &self.intake, &subscription, clock.beat);
         self.backfills.update_flow(flow, clock);
-        let late = self.intake.decide(flow, types, holds);
+        let late = self.intake.decide(flow, subscription.clone(), holds);
+        self.skips.follow(flow, subscription.skips.clone());
+        self.skips.confirm(flow);
         late.into_iter().filter(|pattern| self.late_types.insert(pattern.clone())).collect()
-    }
-
-    /// Returns a type that may or may not count for an event that was read.
-    pub(super) fn unsure_type(&self) -> Option<&DeclaredType> {
-        self.intake.unsure_type()
     }
 
     /// Gives up the ready events of a queue if an operator has dropped its type.
@@ -219,22 +192,20 @@ impl<M> Declared<M> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use waljet_engine::database::{Backfill, CoverageChange, TypeRange, TypeState};
-    use waljet_engine::rules::{Limits, Opened, Position, Retries, Time};
+    use waljet_engine::database::{Backfill, TypeRange, TypeState};
+    use waljet_engine::rules::{Arrived, Limits, Opened, Position, Retries, Time};
 
     const START: Clock = Clock { now: Time::ZERO, beat: 0 };
 
-    fn types(patterns: &[&str]) -> Types {
-        (patterns.iter().map(|pattern| DeclaredType::new(*pattern, None)).collect(), None)
+    fn types(patterns: &[&str]) -> Declaration {
+        Declaration { subscription: Subscription::of_types(patterns.iter().copied()).into(), ..Declaration::default() }
     }
 
     /// Returns a consumer of `order.*` that has read one event of the type `user.created`.
     fn with_undecided_event() -> (Declared<()>, Flow<()>) {
         let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
-        let mut declared = Declared::new(&mut flow, types(&["order.*"]), 3);
+        let mut declared = Declared::new(&mut flow, &types(&["order.*"]));
         let arrived = Arrived {
             position: Position::new(1, 0),
             id: "1".into(),
@@ -246,7 +217,7 @@ mod tests {
             size: 1,
             message: Arc::new(()),
         };
-        declared.read(&mut flow, arrived, 0);
+        declared.intake.read(&mut flow, arrived, 0.into());
         (declared, flow)
     }
 
@@ -255,7 +226,7 @@ mod tests {
         let (mut declared, mut flow) = with_undecided_event();
         for expected_position in [0, 1] {
             assert!(declared.begin_reading(&flow, 1, false));
-            declared.finish_reading(&mut flow, types(&["order.*"]), 3, START);
+            declared.finish_reading(&mut flow, types(&["order.*"]), START);
             assert_eq!(flow.done_to().sequence, expected_position);
             declared.meet_worker(&[]);
         }
@@ -266,7 +237,7 @@ mod tests {
         let (mut declared, mut flow) = with_undecided_event();
         declared.meet_worker(&[]);
         assert!(declared.begin_reading(&flow, 1, false));
-        declared.finish_reading(&mut flow, types(&["order.*", "user.*"]), 3, START);
+        declared.finish_reading(&mut flow, types(&["order.*", "user.*"]), START);
         assert_eq!((flow.done_to().sequence, flow.ready_lanes()), (0, 1));
     }
 
@@ -275,13 +246,13 @@ mod tests {
         let (mut declared, mut flow) = with_undecided_event();
         declared.meet_worker(&[]);
         declared.begin_reading(&flow, 1, false);
-        declared.finish_reading(&mut flow, types(&["order.*"]), 3, START);
+        declared.finish_reading(&mut flow, types(&["order.*"]), START);
 
         let backfill = Some(Backfill { wanted: TypeRange::new("user.*", None), ..Backfill::default() });
-        let added = TypeState { range: TypeRange::new("user.*", Some(-1)), backfill, needs_check: true };
-        let coverage = Coverage { types: vec![added], ..Coverage::default() };
-        declared.finish_reading(&mut flow, (vec![DeclaredType::new("user.*", Some(-1))], Some(coverage)), 3, START);
-        let Some(CoverageChange::Backfills { new, .. }) = declared.backfills.next_change(&flow, 0) else { panic!() };
+        let added = TypeState { backfill, ..TypeState::new("user.*", Some(-1)) };
+        let subscription = Subscription { types: vec![added], ..Subscription::default() }.into();
+        declared.finish_reading(&mut flow, Declaration { subscription, ..Declaration::default() }, START);
+        let Some(CoverageChange::Backfills { new, .. }) = declared.next_change(&flow, 0) else { panic!() };
         assert_eq!((new[0].after, new[0].to, new[0].except[0].known_after), (0, Some(1), Some(1)));
     }
 }

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use waljet_engine::database::{EventFacts, Place, Verdict};
 use waljet_engine::rules::{Flow, Queue, QueuePosition, Schedule, Tenant, Time};
 
 use self::lookahead::Lookahead;
@@ -97,7 +98,10 @@ impl Prefetch {
 
     /// Takes what the scout has seen.
     pub(super) fn sight<M>(&mut self, flow: &Flow<M>, sighting: Sighting, declared: &Declared<M>) {
-        let is_wanted = sighting.sequence > flow.last_read() && declared.wants(&sighting.kind, sighting.committed);
+        let (sequence, time) = (sighting.sequence, sighting.committed.into());
+        let (kind, tenant) = (&*sighting.kind, sighting.tenant.as_deref());
+        let event = EventFacts { sequence, kind, tenant, time, is_ignored: false, place: Place::Ahead };
+        let is_wanted = sequence > flow.last_read() && declared.intake.verdict(&event) == Verdict::Wanted;
         if is_wanted {
             self.mix.add(&sighting.kind, sighting.sequence, flow.last_read());
         }

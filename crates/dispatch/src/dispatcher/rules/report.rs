@@ -41,7 +41,7 @@ impl<M> Dispatch<M> {
                 paused_types: gates.paused_types().to_vec(),
                 resumes: gates.resumes(),
                 last_skip: Some(declared.last_skip()),
-                runs_backfills: declared.backfills.coverage().is_some(),
+                runs_backfills: declared.subscription().has_record,
                 returning: counts.returning(*beat).map(str::to_owned),
                 is_move_limit_reached: counts.has_met_move_limit(*beat),
                 ..Report::default()

@@ -1,56 +1,123 @@
 //! The record of what the types have covered, as its triggers and statements keep it.
 
-use waljet_engine::database::{Backfill, CoverageChange, DeclaredType, TypeRange, TypeState};
-use waljet_engine::rules::Record;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::super::stream::Message;
+use waljet_engine::database::{
+    Backfill, BackfilledRows, CoverageChange, Declaration, SHELVED, Skip, Subscription, TypeRange, TypeState,
+};
+use waljet_engine::rules::{EventLocation, Record};
+use waljet_event::matches_pattern;
+
+use super::super::stream::{Message, Stream};
 use super::{Database, Row};
 
 impl Database {
+    pub(in super::super) fn subscription(&self) -> Subscription {
+        let (types, former_types, skips) = (self.types.clone(), self.former_types.clone(), self.skips.clone());
+        Subscription { types, former_types, skips, has_record: true, ..Subscription::default() }
+    }
+
+    /// Returns whether the position has passed an event that has no row, also none of a skipped event.
+    pub(in super::super) fn has_no_trace_of(&self, message: &Message) -> bool {
+        message.position.sequence <= self.position.sequence
+            && self.rows.values().all(|row| row.message.event != message.event)
+            && self.skipped.iter().all(|event| Some(*event) != message.event)
+    }
+
     /// A worker declares a type, which may exist already.
     pub(in super::super) fn declare(&mut self, pattern: &str, since: Option<i64>, starts_at_first: bool) {
-        let types = &mut self.coverage.types;
+        let types = &mut self.types;
         if let Err(index) = types.binary_search_by(|state| state.range.pattern.as_str().cmp(pattern)) {
             let backfill = starts_at_first.then(|| Backfill { holds_new_events: true, ..request(pattern, None) });
-            types.insert(index, TypeState { range: TypeRange::new(pattern, since), backfill, needs_check: false });
-            self.copy_types();
+            types.insert(index, TypeState { backfill, ..TypeState::new(pattern, since) });
         }
     }
 
     pub(in super::super) fn request_backfill(&mut self, pattern: &str, since: Option<i64>) {
-        for state in self.coverage.types.iter_mut().filter(|state| state.range.pattern == pattern) {
+        for state in self.types.iter_mut().filter(|state| state.range.pattern == pattern) {
             state.backfill.get_or_insert_with(|| request(pattern, since));
         }
     }
 
-    pub(in super::super) fn drop_type(&mut self, pattern: &str, now: i64) {
-        for state in self.coverage.types.extract_if(.., |state| state.range.pattern == pattern) {
-            self.coverage.former_types.push(TypeRange { dropped_at: Some(now), ..state.range });
-        }
-        self.copy_types();
+    /// An operator gives up all events of a type that the stream has.
+    pub(in super::super) fn skip(&mut self, pattern: &str, stream: &Stream) {
+        let (skip_id, to, history) = (stream.clock, stream.last.sequence, String::new());
+        let skip = Skip {
+            skip_id,
+            pattern: pattern.into(),
+            tenant: None,
+            to,
+            committed_by: stream.clock,
+            history,
+            is_finished: false,
+        };
+        self.former_types.extend(self.subscription().skipped_in_backfills(&skip));
+        self.types
+            .iter_mut()
+            .flat_map(|own| &mut own.backfill)
+            .for_each(|one| one.except.push(TypeRange::new(pattern, None)));
+        self.skips.push(skip);
+        self.finish_skip();
     }
 
-    pub(in super::super) fn change_coverage(&mut self, epoch: u64, change: CoverageChange<Message>, now: i64) {
+    pub(in super::super) fn drop_type(&mut self, pattern: &str, stream: &Stream) {
+        let rows = BackfilledRows::of(&self.subscription(), &[pattern.to_owned()]);
+        let Some(own) = self.types.extract_if(.., |own| own.range.pattern == pattern).next() else { return };
+        let ahead = stream.messages.iter().filter(|message| message.position.sequence > self.position.sequence);
+        let counts =
+            |message: &&Message| message.event.is_some() && own.range.since <= Some(message.position.stored_at);
+        let unread: Vec<_> = ahead.filter(counts).filter(|one| is_among(&rows, one)).map(|one| one.position).collect();
+        if !unread.is_empty() {
+            self.take_over();
+        }
+        let mut taken_back: BTreeSet<_> =
+            unread.iter().filter(|at| !self.done.contains(at)).map(|at| at.sequence).collect();
+        let gone = self.rows.iter().filter(|(_, row)| is_among(&rows, &row.message));
+        for (number, position) in gone.map(|(number, row)| (*number, row.message.position)).collect::<Vec<_>>() {
+            // The statement waits for a handler that has the row. Here, that handler fails.
+            self.open.retain(|open| open.location != EventLocation::Stored(number));
+            self.delete(number);
+            self.done.retain(|mark| unread.is_empty() || *mark != position);
+            taken_back.insert(position.sequence);
+        }
+        let mut cancelled = own.backfill.map(Box::new);
+        cancelled.iter_mut().for_each(|backfill| backfill.except.retain(|range| range.dropped_at.is_none()));
+        self.former_types.push(TypeRange { dropped_at: Some(stream.clock), cancelled, taken_back, ..own.range });
+    }
+
+    /// Makes a change, and reads the declaration.
+    pub(in super::super) fn change_coverage(
+        &mut self,
+        epoch: u64,
+        change: CoverageChange<Message>,
+        now: i64,
+    ) -> Declaration {
         match change {
             _ if epoch != self.epoch => {}
+            CoverageChange::Shelve(rows) => {
+                return Declaration { moved_keys: self.shelve(&rows), ..self.declaration() };
+            }
             CoverageChange::NoticeDrops { drops, read_to } => {
                 let read_to = self.done.iter().map(|mark| mark.sequence).fold(read_to, u64::max);
-                let is_meant = |range: &&mut TypeRange| drops.contains(&range.dropped_at.unwrap());
-                for range in self.coverage.former_types.iter_mut().filter(is_meant) {
+                let is_meant = |range: &&mut TypeRange| range.dropped_at.is_some_and(|at| drops.contains(&at));
+                for range in self.former_types.iter_mut().filter(is_meant) {
                     range.noticed.get_or_insert((now, read_to));
                 }
             }
             CoverageChange::Backfills { old, new, events } => {
-                if self.coverage.backfills().ne(&old) || new.iter().any(|one| one.to > Some(self.position.sequence)) {
-                    return;
+                if self.subscription().backfills().ne(&old)
+                    || new.iter().any(|one| one.to > Some(self.position.sequence))
+                {
+                    return self.declaration();
                 }
-                for TypeState { range, backfill, .. } in &mut self.coverage.types {
+                for TypeState { range, backfill, original_since, .. } in &mut self.types {
+                    *original_since = original_since.or(range.since.filter(|_| backfill.is_some()));
                     *backfill = new.iter().find(|one| one.wanted.pattern == range.pattern).cloned();
                     if let Some(Backfill { wanted, to: Some(_), .. }) = backfill {
                         range.since = range.since.min(wanted.since);
                     }
                 }
-                self.copy_types();
                 self.backfilled.push(events.iter().filter_map(|event| event.message.event).collect());
                 for event in events {
                     self.last_row += 1;
@@ -62,12 +129,34 @@ impl Database {
             }
             CoverageChange::Checked(_) | CoverageChange::CheckAgain(_) => unreachable!("the rules check no types"),
         }
+        self.declaration()
     }
 
-    fn copy_types(&mut self) {
-        let declared = |state: &TypeState| DeclaredType::new(&state.range.pattern, state.range.since);
-        self.types = self.coverage.types.iter().map(declared).collect();
+    fn shelve(&mut self, rows: &BackfilledRows) -> Vec<Arc<str>> {
+        let is_misplaced = |(number, row): &(&i64, &Row)| {
+            row.key.contains(SHELVED) != is_among(rows, &row.message)
+                && !self.is_claimed(EventLocation::Stored(**number))
+        };
+        let mut keys = Vec::new();
+        // The statement changes only some rows, in any order.
+        for number in self.rows.iter().rev().filter(is_misplaced).take(8).map(|(number, _)| *number).collect::<Vec<_>>()
+        {
+            let row = self.rows.get_mut(&number).unwrap();
+            let is_shelved = is_among(rows, &row.message);
+            let new: Arc<str> = (row.key.replace(SHELVED, "") + if is_shelved { SHELVED } else { "" }).into();
+            let old = std::mem::replace(&mut row.key, new.clone());
+            self.index.remove(&(old.clone(), number));
+            self.index.insert((new.clone(), number));
+            self.shelved += usize::from(is_shelved);
+            keys.extend([old, new]);
+        }
+        keys
     }
+}
+
+fn is_among(rows: &BackfilledRows, Message { kind, position, .. }: &Message) -> bool {
+    rows.types.iter().any(|(pattern, declared_at)| matches_pattern(pattern, kind) && position.stored_at < *declared_at)
+        && !rows.except.iter().any(|pattern| matches_pattern(pattern, kind))
 }
 
 fn request(pattern: &str, since: Option<i64>) -> Backfill {

@@ -1,6 +1,6 @@
 //! Limits that handlers share, bursts, and limits across releases.
 
-use waljet_engine::database::DeclaredType;
+use waljet_engine::database::TypeState;
 use waljet_engine::rules::Failure;
 
 use super::{Call, Service, handler, limited, ms, options, seconds};
@@ -28,7 +28,7 @@ fn a_password_reset_does_not_wait_for_the_newsletters_with_which_it_shares_a_rat
 fn a_shared_quota_outlasts_the_process_that_states_it_until_a_release_or_an_operator_removes_it() {
     for is_type_dropped in [false, true] {
         let mut service = Service::new(&options(&[sharing(handler("news"))]), |_| (ms(10), None));
-        service.database.types = ["news", "reset"].map(|kind| DeclaredType::new(kind, None)).into();
+        service.database.types = ["news", "reset"].map(|kind| TypeState::new(kind, None)).into();
         let quota = Quota { rate: "500/d".parse().ok(), burst: Some(5), ..Quota::default() };
         service.start_worker(8, &options(&[sharing(Handler { quota, ..handler("reset") })]));
         service.pass(seconds(2));

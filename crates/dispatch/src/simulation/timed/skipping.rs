@@ -22,7 +22,15 @@ fn a_skip_gives_up_a_backlog_wherever_it_waits_and_no_other_type_tenant_or_later
     service.publish("news", Some(2), [300_000]);
     let (pattern, tenant, to) = ("news".to_owned(), Some("1".to_owned()), service.stream.messages.len() as u64);
     let history = "somebody".to_owned();
-    service.database.skips.push(Skip { skip_id: 1, pattern, tenant, to, committed_by: 0, history, is_finished: false });
+    service.database.skips.push(Skip {
+        skip_id: 1,
+        pattern,
+        tenant,
+        to,
+        committed_by: service.stream.clock,
+        history,
+        is_finished: false,
+    });
     service.publish("news", Some(1), [400_000]);
     service.until(|service| service.status().report.last_skip == Some(1));
     let stored = service.most_stored;

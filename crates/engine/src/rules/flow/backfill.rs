@@ -24,6 +24,11 @@ impl<M> Flow<M> {
         true
     }
 
+    /// Returns the keys that have stored events.
+    pub fn stored_keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.held.keys()
+    }
+
     /// Returns whether an event of a key runs, or waits only for its turn.
     pub fn is_working_on(&self, key: &str) -> bool {
         self.lanes.contains_key(key) || self.held.get(key).is_some_and(|held| held.loading || held.is_in_backlog)

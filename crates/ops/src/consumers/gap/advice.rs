@@ -50,7 +50,8 @@ impl Advice<'_> {
             None => Cost { missed: None, repeated: None },
             Some(Damage::Removed(messages)) => Cost { missed: Some(messages), repeated: Some(0) },
             Some(Damage::WentBack { stored_again }) => {
-                let missed = self.comparison().filter(|rows| !rows.may_be_cleaned_up).map(|rows| rows.lost);
+                let missed =
+                    self.comparison().filter(|rows| !rows.may_be_cleaned_up).map(|rows| rows.lost + rows.in_doubt);
                 Cost { missed, repeated: (!self.waits_for_relay()).then_some(stored_again + self.finished_ahead) }
             }
         }
@@ -61,14 +62,14 @@ impl Advice<'_> {
         let Some(rows) = self.comparison() else { return Cost { missed: None, repeated: None } };
         let Cost { missed, repeated } = self.cost_without_replay();
         Cost {
-            missed: missed.map(|missed| missed.saturating_sub(rows.lost + rows.only_copied)),
+            missed: missed.map(|missed| missed.saturating_sub(rows.lost + rows.only_copied).max(rows.in_doubt)),
             repeated: repeated.map(|repeated| repeated + rows.needless + self.finished_ahead.min(rows.lost)),
         }
     }
 
     /// Returns whether the comparison shows that no replay brings all lost events back.
     pub(super) fn cannot_be_filled(&self) -> bool {
-        self.comparison().is_some() && self.cost_with_replay().missed != Some(0)
+        self.comparison().is_some_and(|rows| self.cost_with_replay().missed != Some(rows.in_doubt))
     }
 
     /// Returns whether a catch-up may still bring the lost events back.
@@ -78,7 +79,9 @@ impl Advice<'_> {
 
     /// Returns when the rows of the lost events were inserted; `None` if the outbox has none of them.
     pub(super) fn lost_rows(&self) -> Option<Span> {
-        self.comparison().map_or(Some(Span { first: self.start, last: now() }), |rows| rows.span)
+        let Some(rows) = self.comparison() else { return Some(Span { first: self.start, last: now() }) };
+        let last = rows.span.map_or(self.start, |span| span.last);
+        rows.doubt_since.map(|first| Span { first, last }).or(rows.span)
     }
 
     /// Says what an operator can do who has not decided yet. Only commands that are right have lines of their own.
@@ -94,6 +97,9 @@ impl Advice<'_> {
                  repeat this command",
                 CatchUp
             ),
+            (Outbox::Compared(Comparison { lost: 0, in_doubt: 1.., .. }), _) => {
+                hint!("if no transaction was open for so long, continue with:\n  {}", accept)
+            }
             (Outbox::Compared(Comparison { lost: 0, .. }), _) => {
                 let why = if self.cannot_be_filled() {
                     "the outbox has no row of an event that the stream lacks"
@@ -124,12 +130,13 @@ impl Advice<'_> {
                 accept_copies
             ),
         };
-        self.doubt().map(Hint::from).into_iter().chain([choice]).collect()
+        self.doubt().map(Hint::from).into_iter().chain(self.long_transactions(&run)).chain([choice]).collect()
     }
 
     /// Says whether the stream has the copies that an operator has named.
     pub(super) fn check_of(&self, replays: &[String]) -> Vec<Hint> {
         let mut remarks = Vec::from_iter(self.doubt().map(Hint::from));
+        remarks.extend(replays.first().and_then(|run| self.long_transactions(run)));
         match self.comparison() {
             Some(Comparison { without_copy: 0, lost, only_copied, .. }) => {
                 remarks.push(hint!("the stream has the copies of {} that it had lost", events(lost + only_copied)));
@@ -143,11 +150,25 @@ impl Advice<'_> {
         remarks
     }
 
+    /// Says that the gap may also have events whose rows are older than the consumer's position.
+    fn long_transactions(&self, run: &str) -> Option<Hint> {
+        let rows = self.comparison().filter(|rows| rows.in_doubt > 0)?;
+        let accept =
+            format!("consumers accept-gap {} --yes {}", shell_option("--replay", run), shell_operand(self.name));
+        Some(hint!(
+            "it is unknown whether the consumer has had {} with older rows: it has not if their transaction was open \
+             for over a minute. To include all such rows, which repeats those that it has had, run {}, and then {}",
+            at_most(Some(rows.in_doubt)),
+            self.replay_of(self.lost_rows(), run),
+            command(accept)
+        ))
+    }
+
     /// Says why a replay does not fill the gap, or why that is not known.
     fn doubt(&self) -> Option<String> {
         match (&self.loss.outbox, self.cost_with_replay().missed) {
             (Outbox::Unknown(why), _) => Some(format!("the outbox could not be compared with the stream: {why}")),
-            (Outbox::RelayHasGap, _) | (_, Some(0)) => None,
+            _ if !self.cannot_be_filled() => None,
             (_, Some(missed)) => Some(format!(
                 "no replay brings back {}: clean-up (retention.keep) or somebody else has removed their rows, unless \
                  the lost messages were copies or came from another publisher",
@@ -163,9 +184,13 @@ impl Advice<'_> {
 
     /// Returns the command that publishes the lost events, and as few others as possible.
     fn replay(&self, run: &str) -> Hint {
+        self.replay_of(self.comparison().and_then(|rows| rows.span), run)
+    }
+
+    fn replay_of(&self, rows: Option<Span>, run: &str) -> Hint {
         let text = |time| commit_time(time).unwrap_or_default();
         let run = shell_option("--run", run);
-        match self.comparison().and_then(|rows| rows.span) {
+        match rows {
             // In the WAL, the times would mean commits, which are later than the inserts.
             Some(Span { first, last }) => {
                 let until = Timestamp(last.0 + 1);

@@ -16,13 +16,14 @@ use waljet_pipeline::{DeadLetterState, IdDigest, Step};
 use waljet_postgres::{RowTime, ScanOptions, ScannedRow, TableScan};
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, checkpoint};
+use waljet_stream::reader::Stream;
 use waljet_stream::{Event, Message, Refused};
 
 use crate::consumers::given_up::Span;
 use crate::consumers::reading::{removed_after, stream_of};
 use crate::earlier;
 use crate::error::CONSUMER;
-use crate::streams::{StreamTimes, Streams};
+use crate::streams::Streams;
 
 /// How long the comparison with the outbox may take. A gap can be accepted without it.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -30,6 +31,9 @@ const LIMIT: Duration = Duration::from_secs(120);
 const BROKER_BEHIND: i64 = 15 * 60 * 1_000_000;
 /// The same, where a wrong guess would count rows as lost that the relay has yet to publish.
 const BROKER_SLIGHTLY_BEHIND: i64 = 1_000_000;
+
+/// So many microseconds before the consumer's position, rows are still looked at. The stream is read from there on.
+const LONGEST_TRANSACTION: i64 = 3_600_000_000;
 
 /// What a consumer has lost.
 #[derive(Debug)]
@@ -76,6 +80,10 @@ pub(super) struct Comparison {
     pub(super) needless: u64,
     /// Whether clean-up may have removed rows after the consumer's position.
     pub(super) may_be_cleaned_up: bool,
+    /// The most events with still earlier rows that the consumer may have lost. A row does not say when it was committed.
+    pub(super) in_doubt: u64,
+    /// When the first of those rows was inserted.
+    pub(super) doubt_since: Option<Timestamp>,
 }
 
 /// Returns when the stream stored the last message that a consumer has read.
@@ -116,7 +124,7 @@ struct Search<'a> {
     relay: &'a RelayOptions,
     consumer: &'a ConsumerRow,
     streams: &'a Streams,
-    stream: StreamTimes,
+    stream: Stream,
     damage: Damage,
     /// The consumer continues after this sequence.
     continues_after: u64,
@@ -139,7 +147,7 @@ impl<'a> Search<'a> {
     async fn open(relay: &'a RelayOptions, streams: &'a Streams, consumer: &'a ConsumerRow) -> Result<Self, Fault> {
         let stream = stream_of(streams, consumer, 0).await?;
         let position = consumer.position;
-        let gap = stream.gap(consumer.stream_created, consumer.stream_position()).await?;
+        let gap = stream.gap_in_bounds(consumer.stream_created, consumer.stream_position()).await?;
         if matches!(gap, Some(Gap::Recreated | Gap::WentBack)) {
             let read_at = consumer.stored_at.unwrap_or_default();
             let broker = streams.broker(&consumer.stream, consumer.subjects.clone()).await?;
@@ -158,7 +166,7 @@ impl<'a> Search<'a> {
             streams.broker(&consumer.stream, consumer.subjects.clone()).await?.lost_after(position).await;
         let without_rows = without_rows.map_err(|refused| refused.fault("look for the rows of events"))?;
         let without_rows: u64 = without_rows.iter().map(|(first, last)| last - first + 1).sum();
-        let in_front = stream.first.saturating_sub(position + 1);
+        let in_front = stream.bounds.first.saturating_sub(position + 1);
         let damage = Damage::Removed(in_front + without_rows + removed_after(streams, consumer).await?);
         Ok(Self { relay, consumer, streams, stream, damage, continues_after: position })
     }
@@ -172,16 +180,28 @@ impl<'a> Search<'a> {
             return Ok(Outbox::RelayHasGap);
         }
         // In the order in which an event moves, so that one that moves meanwhile does not count as lost.
-        let mut rows = self.rows(start(Some(self.consumer))).await?;
+        let mut rows = self.rows(self.horizon()).await?;
         let dead_letters = self.dead_letters().await?;
         let stored = self.stored(replays).await?;
         let is_lost = self.is_lost(&dead_letters, &stored);
-        let expired = self.stream.first.saturating_sub(self.consumer.position + 1) as usize;
-        let unexplained = expired.saturating_sub(rows.iter().filter(|row| is_lost(row)).count());
-        if matches!(self.damage, Damage::Removed(_)) && unexplained > 0 {
-            rows.extend(self.older_rows(unexplained, &is_lost).await?);
-        }
-        Ok(Outbox::Compared(self.compare(&rows, is_lost, &stored)))
+        let since = self.first_unread_row(&mut rows, &is_lost).await?;
+        let (rows, older) = rows.split_at(rows.partition_point(|(_, created_at)| *created_at >= since));
+        // The consumer has had an older event that the stream lacks, unless its transaction was open for long.
+        let doubtful =
+            older.iter().filter(|row| row.1 >= self.horizon() && is_lost(row) && !stored.copied.contains(&row.0));
+        let certain = rows.iter().filter(|row| is_lost(row) && Some(row.1) > read_at(self.consumer)).count() as u64;
+        let unexplained = match self.damage {
+            Damage::Removed(messages) => messages.saturating_sub(certain),
+            Damage::WentBack { .. } => u64::MAX,
+        };
+        let in_doubt = unexplained.min(doubtful.clone().count() as u64);
+        let doubt_since = doubtful.map(|(_, created_at)| *created_at).min().filter(|_| in_doubt > 0);
+        Ok(Outbox::Compared(Comparison { in_doubt, doubt_since, ..self.compare(rows, &is_lost, &stored) }))
+    }
+
+    /// Returns the time of the first row that is compared with the stream.
+    fn horizon(&self) -> Timestamp {
+        Timestamp(start(Some(self.consumer)).0 - LONGEST_TRANSACTION)
     }
 
     /// A relay that has not run since the loss has not stored its gap, but its checkpoint is ahead of the stream.
@@ -192,18 +212,20 @@ impl<'a> Search<'a> {
         Ok(is_ahead || waljet_relay::gap::pending(self.relay).await.is_some())
     }
 
-    /// Returns the rows before [`start`], as far back as it takes to find so many lost events.
+    /// Returns [`start`], or a time early enough for all expired events. It adds their rows, and sorts the newest first.
     ///
     /// A relay that was behind has stored its events long after their rows were inserted. So the broker's time of the
     /// consumer's position is later than rows that the consumer has not had.
-    async fn older_rows(&self, wanted: usize, is_lost: impl Fn(&Row) -> bool) -> Result<Vec<Row>, Fault> {
-        let start = start(Some(self.consumer));
-        let mut rows = self.rows(Timestamp(0)).await?;
-        rows.retain(|(_, created_at)| *created_at < start);
+    async fn first_unread_row(&self, rows: &mut Vec<Row>, is_lost: impl Fn(&Row) -> bool) -> Result<Timestamp, Fault> {
+        let (start, is_removed) = (start(Some(self.consumer)), matches!(self.damage, Damage::Removed(_)));
+        let expired =
+            if is_removed { self.stream.bounds.first.saturating_sub(self.consumer.position + 1) as usize } else { 0 };
+        if rows.iter().filter(|row| is_lost(row)).count() < expired {
+            rows.extend(self.rows(Timestamp(0)).await?.into_iter().filter(|(_, at)| *at < self.horizon()));
+        }
         rows.sort_unstable_by_key(|(_, created_at)| Reverse(*created_at));
-        let oldest = rows.iter().filter(|row| is_lost(row)).take(wanted).last().map(|(_, at)| earlier(*at));
-        rows.retain(|(_, created_at)| oldest.is_some_and(|oldest| *created_at >= oldest));
-        Ok(rows)
+        let oldest = rows.iter().filter(|row| is_lost(row)).take(expired).last().map(|(_, created_at)| *created_at);
+        Ok(oldest.filter(|oldest| *oldest < start).map_or(start, earlier))
     }
 
     /// Returns the rows that were inserted since a time.
@@ -246,8 +268,8 @@ impl<'a> Search<'a> {
 
     async fn stored(&self, replays: &[String]) -> Result<InStream, Fault> {
         let name = self.consumer.stream.as_str();
-        let search = self.streams.search(name, &self.relay.stream.subject_space).await?;
-        let first = self.stream.last_before(Timestamp(start(Some(self.consumer)).0 - BROKER_BEHIND)).await? + 1;
+        let search = self.streams.open(name, &self.relay.stream.subject_space).await?;
+        let first = self.stream.last_before(Timestamp(self.horizon().0 - BROKER_BEHIND)).await? + 1;
         let mut stored = InStream::default();
         let mut take = |message: Message| {
             let is_after_gap = message.position.sequence > self.continues_after;
@@ -263,7 +285,7 @@ impl<'a> Search<'a> {
                 }
             }
         };
-        search.read(first..search.sequences().end, &mut take).await?;
+        search.read(first..search.bounds.sequences().end, &mut take).await?;
         Ok(stored)
     }
 
@@ -276,7 +298,7 @@ impl<'a> Search<'a> {
         let InStream { events, last_commit, .. } = stored;
         // The relay has yet to publish later rows. An empty stream still knows the time of its last message.
         let published_until = last_commit.or(match self.damage {
-            Damage::Removed(_) => self.stream.last_at().map(|at| Timestamp(at.0 + BROKER_SLIGHTLY_BEHIND)),
+            Damage::Removed(_) => self.stream.bounds.last_at.map(|at| Timestamp(at.0 + BROKER_SLIGHTLY_BEHIND)),
             Damage::WentBack { .. } => None,
         });
         move |(id, created_at): &Row| {
@@ -307,6 +329,7 @@ impl<'a> Search<'a> {
             only_copied: copied.difference(&stored.events).count() as u64,
             needless: replayed.filter(|row| !is_lost(row) || may_be_read(row)).count() as u64,
             may_be_cleaned_up: !has_older_rows && (read_at.is_some() || self.relay.retention.mode.is_some()),
+            ..Comparison::default()
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use waljet_config::Config;
 use waljet_dispatch::backfill::backfill_command;
-use waljet_dispatch::store::DeclaredType;
+use waljet_dispatch::{Place, Subscription, Verdict};
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
 use waljet_fault::{Fault, Hint, hint};
@@ -11,7 +11,7 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
 
 use super::step::{Obstacle, Step, StepState};
-use super::{PassedOver, Verdict, Verdicts, other_stream};
+use super::{PassedOver, Reaction, Reactions, other_stream};
 use crate::Redaction;
 use crate::consumers::reading::{Reader, connect};
 use crate::consumers::{ConsumerState, GivenUp, given_up};
@@ -26,10 +26,8 @@ const MOST_NAMED: usize = 10;
 /// A consumer that keeps its position in a database.
 struct Consumer {
     state: ConsumerState,
-    /// The types of its workers; `None` for a service with the crate.
-    types: Option<Vec<DeclaredType>>,
-    /// The replays whose copies its workers get. A service with the crate names them in its code.
-    replays: Vec<String>,
+    /// A service with the crate names the replays that it accepts only in its code.
+    subscription: Subscription,
     /// The gaps after which it has continued without some events.
     given_up: Vec<GivenUp>,
 }
@@ -39,116 +37,116 @@ pub(super) async fn of_database(
     config: &Config,
     database: &ConnectOptions,
     events: &[Finding],
-) -> Result<Verdicts, Fault> {
+) -> Result<Reactions, Fault> {
     // These come first, because their fault names the privileges for a trace, and not only those for watching.
-    let (tables, mut verdicts) = (connect(database).await?, Vec::new());
+    let (tables, mut reactions) = (connect(database).await?, Vec::new());
     let rows = tables.consumers().await?;
     tables.check_declarations_readable().await?;
     let (states, fault) = Reader::new(database, Streams::new(config)).read().await;
     if states.is_empty() {
-        return fault.map_or(Ok(verdicts), Err);
+        return fault.map_or(Ok(reactions), Err);
     }
     let places: Vec<_> = events
         .iter()
         .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
         .collect();
-    let has_copies = events.iter().any(|found| found.stored().is_some_and(FoundMessage::is_copy));
     let has_missing = events.iter().any(|found| found.stored().is_none_or(FoundMessage::is_copy));
     let all_given_up = if has_missing { given_up::read(database).await? } else { Vec::new() };
     let (redaction, own) = (Redaction::of(config), config.relay.stream.stream.as_str());
     let stream = other_stream(events).unwrap_or(own);
     // A consumer has no stream until a dispatcher has served it, unless its workers name one.
     for state in states.into_iter().filter(|state| state.stream == stream || state.stream.is_empty() && stream == own) {
-        let progress = match rows.iter().find(|row| row.name == state.name) {
+        let row = rows.iter().find(|row| row.name == state.name);
+        // In this order, an event that a backfill stores meanwhile is not taken for a processed one.
+        let subscription = tables.subscription(&state.name, row).await?;
+        let progress = match row {
             Some(row) => tables.progress(row, &places).await?,
             None => vec![EventProgress::Ahead; events.len()],
         };
-        let types = if state.of_workers.is_some() { Some(tables.declared_types(&state.name).await?) } else { None };
-        let replays =
-            if types.is_some() && has_copies { tables.accepted_replays(&state.name).await? } else { Vec::new() };
         let given_up = all_given_up.iter().filter(|gap| gap.consumer == state.name).cloned().collect();
-        let consumer = Consumer { state, types, replays, given_up };
+        let consumer = Consumer { state, subscription, given_up };
         for (index, (found, progress)) in events.iter().zip(progress).enumerate() {
-            verdicts.extend(consumer.judge(found, progress, &redaction).map(|verdict| (index, verdict)));
+            reactions.extend(consumer.judge(found, progress, &redaction).map(|reaction| (index, reaction)));
         }
     }
-    Ok(verdicts)
+    Ok(reactions)
 }
 
 impl Consumer {
     /// `None` if neither the stream nor the consumer's database knows the event.
-    fn judge(&self, found: &Finding, progress: EventProgress, redaction: &Redaction) -> Option<Verdict> {
+    fn judge(&self, found: &Finding, progress: EventProgress, redaction: &Redaction) -> Option<Reaction> {
         let name = &self.state.name;
-        if let Some(gap) = self.gave_up(found).filter(|_| !matches!(progress, EventProgress::Open(_))) {
-            let step = Step::new(name, StepState::Unknown, format!("it may have given this event up: {gap}"));
-            return Some(Verdict::Wants(Step { database: Some(self.state.database.clone()), ..step }));
-        }
-        if !matches!(progress, EventProgress::Open(_))
-            && let Some(why) = self.mismatch(found.stored()?)
-        {
-            let full_type = found.stored()?.event.full_type();
-            let has_type = self.types.iter().flatten().any(|declared| matches_pattern(&declared.pattern, &full_type));
-            return Some(Verdict::PassesOver(PassedOver { part: Part::Consumer, name: name.clone(), why, has_type }));
-        }
-        let event = found.stored().map_or(&found.event, |stored| &stored.event);
-        let obstacle = self.obstacle(&event.full_type());
-        let ignored = event.replay().filter(|run| !self.replays.iter().any(|accepted| accepted == run));
-        let step = match (progress, ignored) {
-            // Its position may be that of another stream.
-            _ if self.state.gap.is_some() => Step { state: StepState::Unknown, ..Step::waiting(name, obstacle) },
+        let obstacle = self.obstacle(&found.stored().map_or(&found.event, |stored| &stored.event).full_type());
+        let step = match (progress, self.gave_up(found)) {
+            (EventProgress::Open(_), _) if self.state.gap.is_some() => at_gap(name, obstacle),
             (EventProgress::Open(row), _) => Step::open(name, row, "--consumer", obstacle, redaction),
-            (_, Some(run)) if self.types.is_some() => Step::ignores_copy(name, &run),
-            (_, Some(run)) => {
-                Step::new(name, StepState::Unknown, format!("it takes the copy only if its code names replay {run}"))
+            (_, Some(gap)) => Step::new(name, StepState::Unknown, format!("it may have given this event up: {gap}")),
+            (EventProgress::Ahead, None) => return Some(self.explain(found.stored()?, Place::Ahead, obstacle)),
+            (EventProgress::Done, None) => return Some(self.explain(found.stored()?, Place::Behind, obstacle)),
+        };
+        Some(self.wants(step))
+    }
+
+    /// Puts the verdict on an event without a row into words.
+    fn explain(
+        &self,
+        FoundMessage { position, event }: &FoundMessage,
+        place: Place,
+        obstacle: Option<Obstacle>,
+    ) -> Reaction {
+        let Self { state: ConsumerState { name, gap, of_workers, .. }, subscription, .. } = self;
+        let passes_over = |why: Hint, has_type| {
+            Reaction::PassesOver(PassedOver { part: Part::Consumer, name: name.clone(), why, has_type })
+        };
+        let unknown = |what: String| Step::new(name, StepState::Unknown, what);
+        let run = event.replay().unwrap_or_default();
+        self.wants(match subscription.verdict_on(event, *position, place) {
+            Verdict::OtherSubject => return passes_over(only("reads", &subscription.subjects).into(), false),
+            Verdict::OtherType => {
+                return passes_over(only("takes", &subscription.patterns().cloned().collect::<Vec<_>>()).into(), false);
             }
-            (EventProgress::Ahead, None) => {
+            Verdict::TooOld(own) => {
+                let (pattern, backfill) = (&own.range.pattern, backfill_command(name, &own.range.pattern, ""));
+                let why =
+                    hint!("its workers declared {pattern} only after the event; to get earlier ones: {}", backfill);
+                return passes_over(why, true);
+            }
+            Verdict::Dropped(range) if place == Place::Ahead => {
+                return passes_over(format!("{} was dropped before it came to the event", range.pattern).into(), true);
+            }
+            Verdict::Dropped(range) => unknown(format!(
+                "{} was dropped or skipped, and nothing records whether this event had its effect before that",
+                range.pattern
+            )),
+            _ if gap.is_some() => at_gap(name, obstacle),
+            Verdict::Ignored if of_workers.is_some() => Step::ignores_copy(name, &run),
+            Verdict::Ignored => unknown(format!("it takes the copy only if its code names replay {run}")),
+            Verdict::Skipped(_) => Step::new(name, StepState::Dead, "an operator has skipped it"),
+            Verdict::AwaitsBackfill { .. } => Step::waiting(name, obstacle),
+            Verdict::Wanted if place == Place::Behind => Step::new(name, StepState::Done, "processed"),
+            Verdict::Wanted => {
                 let unseen = || Obstacle::plain("not finished yet: a handler has it now, or it waits for its turn");
                 Step::waiting(name, Some(obstacle.unwrap_or_else(unseen)))
             }
-            (EventProgress::Done, None) if self.will_backfill(found) => Step::waiting(name, obstacle),
-            (EventProgress::Done, None) => Step::new(name, StepState::Done, "processed"),
-        };
-        Some(Verdict::Wants(Step { database: Some(self.state.database.clone()), ..step }))
+        })
     }
 
-    fn will_backfill(&self, found: &Finding) -> bool {
-        let Some(FoundMessage { position, event }) = found.stored() else { return false };
-        self.types.iter().flatten().any(|declared| declared.will_backfill(event, *position))
+    fn wants(&self, step: Step) -> Reaction {
+        Reaction::Wants(Step { database: Some(self.state.database.clone()), ..step })
     }
 
     /// Returns the gap at which it has continued without the events of that time, unless it gets the event anyway.
     fn gave_up(&self, found: &Finding) -> Option<&GivenUp> {
-        let is_accepted =
-            |copy: &FoundMessage| copy.event.replay().is_some_and(|run| self.replays.iter().any(|own| *own == run));
+        let is_accepted = |copy: &FoundMessage| {
+            copy.event.replay().is_some_and(|run| self.subscription.replays.iter().any(|own| *own == run))
+        };
         if found.message.is_some() || found.copies.iter().any(is_accepted) {
             return None;
         }
         let full_type = found.event.full_type();
-        self.types.as_ref()?.iter().find(|declared| matches_pattern(&declared.pattern, &full_type))?;
+        self.subscription.patterns().find(|pattern| matches_pattern(pattern, &full_type))?;
         let created_at = found.row.as_ref()?.row.created_at?;
         self.given_up.iter().find(|gap| gap.rows.is_some_and(|rows| rows.contains(created_at)))
-    }
-
-    /// Says why it does not want an event, if it does not.
-    fn mismatch(&self, FoundMessage { position, event }: &FoundMessage) -> Option<Hint> {
-        let subjects = &self.state.subjects;
-        if !subjects.is_empty() && !subjects.iter().any(|subject| covers(subject, event.subject())) {
-            return Some(only("reads", subjects).into());
-        }
-        let (types, full_type) = (self.types.as_ref()?, event.full_type());
-        let matching = types.iter().filter(|declared| matches_pattern(&declared.pattern, &full_type));
-        match matching.min_by_key(|declared| declared.since) {
-            None => {
-                Some(only("takes", &types.iter().map(|declared| declared.pattern.clone()).collect::<Vec<_>>()).into())
-            }
-            Some(declared @ DeclaredType { pattern, .. }) if !declared.applies_to(event, position.stored_at) => {
-                Some(hint!(
-                    "its workers declared {pattern} only after the event; to get earlier ones: {}",
-                    backfill_command(&self.state.name, pattern, "")
-                ))
-            }
-            Some(_) => None,
-        }
     }
 
     fn obstacle(&self, event_type: &str) -> Option<Obstacle> {
@@ -158,14 +156,19 @@ impl Consumer {
     }
 }
 
+/// The position of a consumer with a gap may be that of another stream.
+fn at_gap(name: &str, obstacle: Option<Obstacle>) -> Step {
+    Step { state: StepState::Unknown, ..Step::waiting(name, obstacle) }
+}
+
 /// Asks the durable consumers of the stream.
-pub(super) fn durable(stream: &DurableConsumers, events: &[Finding]) -> Verdicts {
+pub(super) fn durable(stream: &DurableConsumers, events: &[Finding]) -> Reactions {
     let stored = events.iter().enumerate().filter_map(|(index, found)| Some((index, found.stored()?)));
     let judge = |consumer: &DurableConsumer, FoundMessage { position, event }: &FoundMessage| {
         if consumer.subjects.iter().any(|subject| covers(subject, event.subject())) {
-            Verdict::Wants(durable_step(consumer, stream.last_sequence, position.sequence))
+            Reaction::Wants(durable_step(consumer, stream.last_sequence, position.sequence))
         } else {
-            Verdict::passes_over(Part::DurableConsumer, &consumer.name, only("reads", &consumer.subjects))
+            Reaction::passes_over(Part::DurableConsumer, &consumer.name, only("reads", &consumer.subjects))
         }
     };
     let each = |(index, stored)| stream.consumers.iter().map(move |consumer| (index, judge(consumer, stored)));

@@ -11,7 +11,7 @@ use waljet_postgres::consumers::EventProgress;
 
 use super::consumers::only;
 use super::step::{Obstacle, Step, StepState};
-use super::{MOST_PASSING, Thoroughness, Verdict, Verdicts};
+use super::{MOST_PASSING, Reaction, Reactions, Thoroughness};
 use crate::Redaction;
 use crate::overview::{Part, of_target};
 use crate::trace::finding::Finding;
@@ -28,7 +28,7 @@ struct Deliverer<'a> {
 }
 
 /// Asks all targets.
-pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoroughness) -> Result<Verdicts, Fault> {
+pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoroughness) -> Result<Reactions, Fault> {
     let (targets, options) = (Targets::new(&config.relay.source.connect), &config.deliver.options);
     if !targets.is_installed().await? {
         return Ok(Vec::new());
@@ -42,39 +42,39 @@ pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoro
         .iter()
         .map(|found| found.stored().map_or((&found.event, None), |stored| (&stored.event, Some(stored.position))))
         .collect();
-    let (mut verdicts, mut passing, mut with_logs) = (Verdicts::new(), vec![0; events.len()], Vec::new());
+    let (mut reactions, mut passing, mut with_logs) = (Reactions::new(), vec![0; events.len()], Vec::new());
     let each = |target: TargetRow, status: TargetStatus, answers: Vec<Result<EventProgress, Mismatch>>| {
         for (index, (found, answer)) in events.iter().zip(answers).enumerate() {
             let is_done = matches!(answer, Ok(EventProgress::Done)) && deliverer.ignored_run(found).is_none();
             if is_done && thoroughness == Thoroughness::OneEvent && with_logs.len() < MOST_LOGS {
-                with_logs.push((verdicts.len(), target.clone()));
+                with_logs.push((reactions.len(), target.clone()));
             }
-            let verdict = match answer {
-                Ok(progress) => deliverer.step(&status, found, progress).map(Verdict::Wants),
+            let reaction = match answer {
+                Ok(progress) => deliverer.step(&status, found, progress).map(Reaction::Wants),
                 Err(mismatch) => why_not(&target, mismatch).and_then(|why| {
                     passing[index] += 1;
                     // There can be thousands of targets.
-                    (passing[index] <= MOST_PASSING).then(|| Verdict::passes_over(Part::Target, &target.name, why))
+                    (passing[index] <= MOST_PASSING).then(|| Reaction::passes_over(Part::Target, &target.name, why))
                 }),
             };
-            verdicts.extend(verdict.map(|verdict| (index, verdict)));
+            reactions.extend(reaction.map(|reaction| (index, reaction)));
         }
     };
     targets.progress(options, &places, each).await?;
-    verdicts.extend(
-        passing.into_iter().map(|all: usize| Verdict::MorePassOver(all.saturating_sub(MOST_PASSING))).enumerate(),
+    reactions.extend(
+        passing.into_iter().map(|all: usize| Reaction::MorePassOver(all.saturating_sub(MOST_PASSING))).enumerate(),
     );
     let source = OnceCell::new();
     for (place, target) in with_logs {
-        let (index, verdict) = &mut verdicts[place];
+        let (index, reaction) = &mut reactions[place];
         let log = attempts(config, (&targets, &source), &target).await.unwrap_or_default();
         let last = log.iter().rfind(|attempt| attempt.is_of(events[*index].event.original_id()));
         if let Some(last) = last.filter(|attempt| attempt.reason.is_none()) {
             let step = Step::new(&target.name, StepState::Done, format!("accepted at {}", last.at));
-            *verdict = Verdict::Wants(Step { attempts: Some(last.attempt), ..step });
+            *reaction = Reaction::Wants(Step { attempts: Some(last.attempt), ..step });
         }
     }
-    Ok(verdicts)
+    Ok(reactions)
 }
 
 impl Deliverer<'_> {

@@ -11,9 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use waljet_engine::database::{Backfill, Coverage, CoverageChange, DeclaredType, Skip};
+use waljet_engine::database::{Backfill, CoverageChange, Subscription};
 use waljet_engine::rules::Flow;
-use waljet_event::patterns_overlap;
 
 use super::super::clock::{Beat, Clock};
 use super::intake::{Hold, Intake};
@@ -29,8 +28,9 @@ const MOST_EVENTS_IN_HOLD: usize = 1_000;
 
 #[derive(Debug)]
 pub(crate) struct Backfills<M> {
-    /// `None` if the tables are too old.
-    coverage: Option<Coverage>,
+    subscription: Arc<Subscription>,
+    /// Its backfills. They are asked for with each event, and there can be a thousand types.
+    unfinished: Vec<Backfill>,
     /// The boundaries of the requests, by their patterns.
     boundaries: BTreeMap<String, u64>,
     /// For each type that was added under this owner: the sequence up to which it had decided without that type. The
@@ -42,8 +42,8 @@ pub(crate) struct Backfills<M> {
     is_hold_over: bool,
     /// Whether earlier events that wait for the search keep the stream from being read. No batch waits for workers then.
     is_urgent: bool,
-    /// The patterns of the unfinished skips.
-    being_skipped: Vec<String>,
+    /// Whether events wait in the intake for the search.
+    holds_events: bool,
     /// The beat at which a change was last tried that may have to be repeated.
     last_try: Option<Beat>,
     /// Up to where the stream was read when the declaration arrived.
@@ -58,14 +58,15 @@ pub(crate) struct Backfills<M> {
 impl<M> Backfills<M> {
     pub(super) fn new() -> Self {
         Self {
-            coverage: None,
+            subscription: Arc::default(),
+            unfinished: Vec::new(),
             boundaries: BTreeMap::new(),
             known_after: BTreeMap::new(),
             began: 0,
             given: 0,
             is_hold_over: false,
             is_urgent: false,
-            being_skipped: Vec::new(),
+            holds_events: false,
             last_try: None,
             read_to: 0,
             batch: None,
@@ -75,14 +76,9 @@ impl<M> Backfills<M> {
         }
     }
 
-    /// Returns the coverage of the last declaration.
-    pub(crate) fn coverage(&self) -> Option<&Coverage> {
-        self.coverage.as_ref()
-    }
-
     /// Returns the unfinished backfills.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Backfill> {
-        self.coverage.iter().flat_map(Coverage::backfills)
+        self.unfinished.iter()
     }
 
     /// Returns whether [`Backfills::offer`] should get a batch.
@@ -98,21 +94,24 @@ impl<M> Backfills<M> {
     /// Takes a declaration, before the intake does. Returns the events that this has to hold back.
     pub(super) fn follow(
         &mut self,
-        (flow, intake): (&Flow<M>, &Intake<M>),
-        (types, coverage): (&[DeclaredType], Option<Coverage>),
+        flow: &Flow<M>,
+        intake: &Intake<M>,
+        new: &Arc<Subscription>,
         beat: Beat,
     ) -> Vec<Hold> {
-        for added in types.iter().filter(|declared| !intake.has_pattern(&declared.pattern)) {
-            self.known_after.insert(added.pattern.clone(), intake.decided_to(flow));
+        for added in new.patterns().filter(|pattern| !intake.has_pattern(pattern)) {
+            self.known_after.insert(added.clone(), intake.decided_to(flow));
         }
-        if self.coverage != coverage {
-            (self.coverage, self.last_try) = (coverage, None);
+        if self.subscription != *new {
+            (self.subscription, self.last_try) = (new.clone(), None);
+            self.unfinished = new.backfills().cloned().collect();
         }
+        self.holds_events = intake.holds_events();
         self.read_to = flow.last_read();
         self.to_adopt.extend(self.storing.drain(..));
 
         let known = std::mem::take(&mut self.boundaries);
-        for backfill in self.coverage.iter().flat_map(Coverage::backfills) {
+        for backfill in &self.unfinished {
             let pattern = &backfill.wanted.pattern;
             if backfill.to.is_some() {
                 self.known_after.remove(pattern);
@@ -121,7 +120,11 @@ impl<M> Backfills<M> {
             if !known.contains_key(pattern) {
                 (self.began, self.given, self.is_hold_over) = (beat, 0, false);
             }
-            self.boundaries.insert(pattern.clone(), known.get(pattern).copied().unwrap_or(intake.passed_to()));
+            // The events that a drop has taken back are like those that were passed over.
+            let taken_back =
+                new.former_types.iter().filter_map(|range| range.taken_back.range(..=self.read_to).next_back());
+            let boundary = taken_back.copied().fold(intake.passed_to(), u64::max);
+            self.boundaries.insert(pattern.clone(), known.get(pattern).copied().unwrap_or(boundary));
         }
         let is_in_the_way = intake.is_hold_in_the_way(flow);
         self.is_urgent = is_in_the_way && self.is_hold_over;
@@ -129,21 +132,15 @@ impl<M> Backfills<M> {
         self.all().filter_map(|backfill| self.hold_of(backfill)).collect()
     }
 
-    /// Takes the skips of the next declaration.
-    pub(in super::super) fn note_skips(&mut self, skips: &[Skip]) {
-        self.being_skipped = skips.iter().filter(|skip| !skip.is_finished).map(|skip| skip.pattern.clone()).collect();
+    /// Takes keys whose rows have changed without the flow.
+    pub(super) fn adopt(&mut self, keys: Vec<Arc<str>>) {
+        self.to_adopt.extend(keys);
     }
 
     fn hold_of(&self, backfill: &Backfill) -> Option<Hold> {
         let pattern = backfill.wanted.pattern.clone();
-        let before = if self.being_skipped.iter().any(|skipped| patterns_overlap(skipped, &pattern)) {
-            // A skip finds only the events that have reached the flow.
-            None
-        } else if backfill.holds_new_events && !self.is_hold_over {
-            Some(i64::MAX)
-        } else {
-            backfill.counted_since
-        };
+        let before =
+            if backfill.holds_new_events && !self.is_hold_over { Some(i64::MAX) } else { backfill.counted_since };
         let after = self.boundaries.get(&pattern).copied().or(backfill.to)?;
         Some(Hold { pattern, after, before, includes_unwanted: backfill.to.is_none() })
     }
@@ -162,18 +159,25 @@ impl<M> Backfills<M> {
     }
 
     /// Returns what the database has to do. Answer with the declaration.
-    pub(in super::super) fn next_change(&mut self, flow: &Flow<M>, beat: Beat) -> Option<CoverageChange<M>> {
+    pub(super) fn next_change(&mut self, flow: &Flow<M>, unserved: &[String], beat: Beat) -> Option<CoverageChange<M>> {
         if self.last_try != Some(beat)
             && let Some(change) = self.notice_drops().or_else(|| self.finish()).or_else(|| self.start(flow))
         {
             self.last_try = Some(beat);
             return Some(change);
         }
-        self.store_batch(flow)
+        if self.waits_for_handler(unserved) { None } else { self.store_batch(flow) }
+    }
+
+    /// Without their handlers, large backfills would only copy the stream into the database. They continue if events or
+    /// other types wait for them.
+    fn waits_for_handler(&self, unserved: &[String]) -> bool {
+        let can_wait = |pattern| unserved.contains(pattern) && self.subscription.sharer_of_backfill(pattern).is_none();
+        self.given > MOST_EVENTS_IN_HOLD && !self.holds_events && self.all().all(|one| can_wait(&one.wanted.pattern))
     }
 
     fn notice_drops(&self) -> Option<CoverageChange<M>> {
-        let drops = self.coverage()?.unnoticed_drops();
+        let drops = self.subscription.unnoticed_drops();
         (!drops.is_empty()).then_some(CoverageChange::NoticeDrops { drops, read_to: self.read_to })
     }
 
@@ -187,14 +191,14 @@ impl<M> Backfills<M> {
     /// The types of one release start together, so that their events keep their order.
     fn start(&self, flow: &Flow<M>) -> Option<CoverageChange<M>> {
         let boundary = self.boundaries.values().min().filter(|boundary| flow.done_to().sequence >= **boundary)?;
-        let mut coverage = self.coverage.clone()?;
-        for state in &mut coverage.types {
+        let mut started = Subscription::clone(&self.subscription);
+        for state in &mut started.types {
             state.range.known_after = self.known_after.get(&state.range.pattern).copied();
         }
         for request in self.all().filter(|request| self.boundaries.get(&request.wanted.pattern) == Some(boundary)) {
-            coverage.start_backfill(request, *boundary);
+            started.start_backfill(request, *boundary);
         }
-        Some(self.replace_by(coverage.backfills()))
+        Some(self.replace_by(started.backfills()))
     }
 
     fn replace_by<'a>(&self, new: impl Iterator<Item = &'a Backfill>) -> CoverageChange<M> {

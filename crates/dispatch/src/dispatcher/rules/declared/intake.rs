@@ -11,7 +11,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use waljet_engine::database::DeclaredType;
+use waljet_engine::database::{CommitTime, EventFacts, Place, Subscription, TypeRange, Verdict};
 use waljet_engine::rules::{Arrived, Flow, Read};
 use waljet_event::matches_pattern;
 
@@ -23,10 +23,10 @@ const MOST_BYTES: usize = 4 << 20;
 
 /// The events between the stream and their lanes.
 #[derive(Debug)]
-pub(super) struct Intake<M> {
-    types: Vec<DeclaredType>,
-    /// Their patterns, each with the time from which it counts.
-    index: PatternIndex<Option<i64>>,
+pub(in super::super) struct Intake<M> {
+    subscription: Arc<Subscription>,
+    /// The patterns of its types, each with its index among them.
+    index: PatternIndex<usize>,
     undecided: Line<M>,
     holds: Vec<Hold>,
     /// These come before the undecided events of their aggregates.
@@ -38,7 +38,7 @@ pub(super) struct Intake<M> {
     /// Whether an event of a declared type is among them.
     delays_an_event: bool,
     /// The type of an undecided event about which only a person can decide.
-    unsure: Option<DeclaredType>,
+    unsure: Option<TypeRange>,
 }
 
 /// The events of a type after a sequence, which wait for its backfill.
@@ -55,27 +55,36 @@ pub(super) struct Hold {
 /// Events that wait, each with the time of its commit.
 #[derive(Debug)]
 struct Line<M> {
-    events: Vec<(Arrived<M>, i64)>,
+    events: Vec<(Arrived<M>, CommitTime)>,
     keys: HashSet<Arc<str>>,
     bytes: usize,
 }
 
 impl<M> Intake<M> {
-    pub(super) fn new(types: Vec<DeclaredType>, holds: Vec<Hold>, passed_to: u64) -> Self {
-        let index = PatternIndex::new(types.iter().map(|declared| (&declared.pattern, declared.since)));
+    pub(super) fn new(subscription: Arc<Subscription>, holds: Vec<Hold>, passed_to: u64) -> Self {
+        let index = PatternIndex::new(subscription.patterns().zip(0..));
         let (undecided, held) = (Line::new(), Line::new());
-        Self { types, index, undecided, holds, held, passed_to, asked: 0, delays_an_event: false, unsure: None }
+        Self { subscription, index, undecided, holds, held, passed_to, asked: 0, delays_an_event: false, unsure: None }
     }
 
-    pub(super) fn types(&self) -> &[DeclaredType] {
-        &self.types
+    pub(super) fn subscription(&self) -> &Arc<Subscription> {
+        &self.subscription
+    }
+
+    pub(in super::super) fn verdict(&self, event: &EventFacts<'_>) -> Verdict<'_> {
+        let matching = || self.index.matching(event.kind).map(|index| &self.subscription.types[*index]);
+        self.subscription.verdict_among(matching, event)
+    }
+
+    pub(super) fn has_type_for(&self, kind: &str) -> bool {
+        self.index.matching(kind).next().is_some()
     }
 
     pub(super) fn has_pattern(&self, pattern: &str) -> bool {
         self.index.contains(pattern)
     }
 
-    pub(super) fn unsure_type(&self) -> Option<&DeclaredType> {
+    pub(in super::super) fn unsure_type(&self) -> Option<&TypeRange> {
         self.unsure.as_ref()
     }
 
@@ -93,13 +102,17 @@ impl<M> Intake<M> {
         self.undecided.events.is_empty() && self.held.events.is_empty()
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(in super::super) fn is_full(&self) -> bool {
         self.undecided.is_full() || self.held.is_full()
+    }
+
+    pub(super) fn holds_events(&self) -> bool {
+        !self.held.events.is_empty()
     }
 
     /// Returns whether held events may be the reason that nothing more is read.
     pub(super) fn is_hold_in_the_way(&self, flow: &Flow<M>) -> bool {
-        self.held.is_full() || (flow.is_full() && !self.held.events.is_empty())
+        self.held.is_full() || (flow.is_full() && self.holds_events())
     }
 
     /// Returns whether the types have to be read at once.
@@ -107,7 +120,7 @@ impl<M> Intake<M> {
         self.delays_an_event || self.undecided.is_full() || (flow.is_full() && !self.undecided.events.is_empty())
     }
 
-    pub(super) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) -> Read {
+    pub(in super::super) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: CommitTime) -> Read {
         let read = flow.admit(&arrived);
         if read == Read::New {
             self.enqueue_or_hold(flow, arrived, committed);
@@ -124,41 +137,47 @@ impl<M> Intake<M> {
     pub(super) fn decide(
         &mut self,
         flow: &mut Flow<M>,
-        types: Vec<DeclaredType>,
+        answer: Arc<Subscription>,
         holds: Vec<Hold>,
     ) -> BTreeSet<String> {
         // That the first types skip older events is what `start` has asked for.
-        let oldest = types.iter().map(|declared| declared.since).min();
+        let oldest = answer.types.iter().map(|own| own.range.since).min();
         let mut late = BTreeSet::new();
-        let Self { undecided, held, asked, .. } = std::mem::replace(self, Self::new(types, holds, self.passed_to));
+        let Self { undecided, held, asked, .. } = std::mem::replace(self, Self::new(answer, holds, self.passed_to));
         for (arrived, committed) in held.events {
             self.enqueue_or_hold(flow, arrived, committed);
         }
         for (index, (arrived, committed)) in undecided.events.into_iter().enumerate() {
-            let is_unwanted =
-                index < asked && !self.is_wanted(&arrived.kind, committed) && !self.is_held(&arrived, committed);
-            // An unwanted event can match a type only if it is older than that, which is rare.
-            let is_too_old = is_unwanted && self.index.matching(&arrived.kind).next().is_some();
-            let searched = if is_too_old { &self.types[..] } else { &[] };
-            let matching = || searched.iter().filter(|declared| matches_pattern(&declared.pattern, &arrived.kind));
-            if let Some(declared) = matching().find(|declared| declared.is_unsure) {
-                self.unsure = Some(declared.clone());
+            let event = EventFacts::of(&arrived, committed, Place::Ahead);
+            let verdict = self.verdict(&event);
+            let is_unwanted = !matches!(verdict, Verdict::Wanted | Verdict::Skipped(_));
+            if index >= asked || !is_unwanted || self.is_held(&event, verdict) {
                 self.enqueue_or_hold(flow, arrived, committed);
-            } else if is_unwanted {
-                let added = matching().filter(|declared| Some(declared.since) > oldest);
-                late.extend(added.map(|declared| declared.pattern.clone()));
-                self.passed_to = self.passed_to.max(arrived.position.sequence);
-                flow.pass_over(arrived.position);
+                continue;
+            }
+            // An unwanted event is older than all types that match it.
+            let matching = || self.index.matching(event.kind).map(|index| &self.subscription.types[*index]);
+            let unsure = matching().find(|own| own.is_unsure).map(|own| own.range.clone());
+            if unsure.is_some() {
+                self.unsure = unsure;
+                self.enqueue_or_hold(flow, arrived, committed);
             } else {
-                self.enqueue_or_hold(flow, arrived, committed);
+                late.extend(
+                    matching().filter(|own| Some(own.range.since) > oldest).map(|own| own.range.pattern.clone()),
+                );
+                self.passed_to = self.passed_to.max(event.sequence);
+                flow.pass_over(arrived.position);
             }
         }
         late
     }
 
-    fn enqueue_or_hold(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) {
-        let is_wanted = self.is_wanted(&arrived.kind, committed);
-        let is_held = self.is_held(&arrived, committed);
+    fn enqueue_or_hold(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: CommitTime) {
+        let event = EventFacts::of(&arrived, committed, Place::Ahead);
+        let (is_wanted, is_held) = match self.verdict(&event) {
+            Verdict::Skipped(skip) => return flow.skip(arrived, &skip.history),
+            verdict => (matches!(verdict, Verdict::Wanted), self.is_held(&event, verdict)),
+        };
         if self.undecided.is_ahead_of(&arrived) || !(is_wanted || is_held) {
             self.delays_an_event |= is_wanted;
             self.undecided.push(arrived, committed);
@@ -169,16 +188,12 @@ impl<M> Intake<M> {
         }
     }
 
-    fn is_held(&self, Arrived { position, kind, .. }: &Arrived<M>, committed: i64) -> bool {
-        let mut holds =
-            self.holds.iter().filter(|hold| hold.after < position.sequence && matches_pattern(&hold.pattern, kind));
-        holds.any(
-            |hold| if self.is_wanted(kind, committed) { Some(committed) < hold.before } else { hold.includes_unwanted },
-        )
-    }
-
-    pub(super) fn is_wanted(&self, kind: &str, committed: i64) -> bool {
-        self.index.matching(kind).any(|since| *since <= Some(committed))
+    fn is_held(&self, event: &EventFacts<'_>, verdict: Verdict<'_>) -> bool {
+        let applies = |hold: &&Hold| hold.after < event.sequence && matches_pattern(&hold.pattern, event.kind);
+        self.holds.iter().filter(applies).any(|hold| match verdict {
+            Verdict::Wanted => Some(event.time.at) < hold.before,
+            _ => hold.includes_unwanted,
+        })
     }
 
     /// Panics unless the keys and bytes are those of the waiting events.
@@ -206,7 +221,7 @@ impl<M> Line<M> {
         std::iter::once(&arrived.key).chain(&arrived.short_key).any(|key| self.keys.contains(key))
     }
 
-    fn push(&mut self, arrived: Arrived<M>, committed: i64) {
+    fn push(&mut self, arrived: Arrived<M>, committed: CommitTime) {
         self.keys.insert(arrived.key.clone());
         self.bytes += arrived.size;
         self.events.push((arrived, committed));

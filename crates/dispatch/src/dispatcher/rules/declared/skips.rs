@@ -24,12 +24,6 @@ impl Skips {
         Self { followed: last_of(&all), all, late: BTreeSet::new() }
     }
 
-    /// Returns the line for the history of an event, if it is skipped.
-    pub(super) fn history_of(&self, sequence: u64, kind: &str, tenant: Option<&str>, committed: i64) -> Option<&str> {
-        let skip = self.all.iter().find(|skip| committed <= skip.committed_by && skip.includes(sequence, kind, tenant));
-        skip.map(|skip| &*skip.history)
-    }
-
     /// Takes those of the declaration. Until one is finished, each call also gives up the events that ran at the last
     /// call, and have failed since.
     pub(super) fn follow<M>(&mut self, flow: &mut Flow<M>, all: Vec<Skip>) {

@@ -1,0 +1,48 @@
+//! A release that is withdrawn in the middle of its backfill, and comes again.
+
+use super::{Service, handler, ms, options, seconds};
+
+const AGGREGATES: usize = 500;
+const PAYMENTS: usize = 5 * AGGREGATES;
+
+#[test]
+fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
+    for (is_dropped, has_new_owner) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (old, new) = (options(&[handler("order")]), options(&[handler("order"), handler("paid")]));
+        let mut service = Service::new(&old, |_| (ms(10), None));
+        service.database.types.clear();
+        service.database.declare("order", None, false);
+        service.pass(seconds(2));
+        service.publish("paid", None, (0..AGGREGATES).cycle().take(PAYMENTS));
+        service.until(|service| service.database.position.sequence == PAYMENTS as u64);
+        let deploy = |service: &mut Service| {
+            service.stream.clock += 1;
+            service.database.declare("paid", Some(service.stream.clock), true);
+            service.start_worker(8, &new);
+        };
+
+        deploy(&mut service);
+        service.until(|service| service.database.effects.len() >= 50);
+        service.kill_worker(2);
+        let paid = service.database.effects.len();
+        service.publish("order", None, 0..AGGREGATES);
+        assert!(service.until(|service| service.database.effects.len() == paid + AGGREGATES) < seconds(20));
+        service.pass(seconds(10));
+        assert!((1..PAYMENTS - 1000).contains(&service.database.stored()), "{}", service.database.stored());
+        if is_dropped {
+            service.database.drop_type("paid", &service.stream);
+            assert_eq!(service.database.stored(), 0);
+        }
+        if has_new_owner {
+            service.kill_dispatcher();
+        }
+
+        deploy(&mut service);
+        service.until(|service| service.database.effects.len() >= PAYMENTS + AGGREGATES);
+        service.pass(seconds(5));
+        for aggregate in 0..AGGREGATES {
+            let payments = service.database.effects.iter().filter(|(of, number)| *of == aggregate && *number <= 5);
+            assert_eq!(payments.map(|(_, number)| *number).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
+        }
+    }
+}

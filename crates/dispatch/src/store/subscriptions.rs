@@ -1,0 +1,149 @@
+//! Reads which events consumers get, and changes their types and backfills.
+
+use serde_json::json;
+use tokio_postgres::Row;
+use waljet_engine::database::{Backfill, BackfilledRows, Layout, Skip, Subscription, TypeRange};
+use waljet_event::matches_pattern;
+use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
+use waljet_schema::LOCK;
+
+use super::{ConsumerRow, ConsumerTables, subjects, unreadable, with_hint};
+
+impl ConsumerTables {
+    /// Reads which events a consumer gets. Until a dispatcher has served it, it has no row.
+    pub async fn subscription(&self, name: &str, row: Option<&ConsumerRow>) -> Result<Subscription, Fault> {
+        let layout = self.layout().await?;
+        // A service with the crate gets all types. Its role may have no privilege for the tables of workers.
+        let is_readable = layout.readable().has("consumer_declaration", &["name"]);
+        let is_named = format!("d.name = {}", quote_literal(name));
+        if is_readable && let Some((_, declared)) = self.subscriptions_in(&layout, &is_named).await?.pop() {
+            return Ok(declared);
+        }
+        Ok(Subscription {
+            subjects: row.map(|row| row.subjects.clone()).unwrap_or_default(),
+            ..Subscription::of_types(["*"])
+        })
+    }
+
+    /// Reads those of all consumers of workers, each with its name, as far as a role may that only watches.
+    pub async fn watched_subscriptions(&self) -> Result<Vec<(String, Subscription)>, Fault> {
+        self.subscriptions_in(&self.layout().await?.readable(), "true").await
+    }
+
+    async fn subscriptions_in(&self, layout: &Layout, is_meant: &str) -> Result<Vec<(String, Subscription)>, Fault> {
+        let sql = format!(
+            "SELECT d.name, coalesce(c.subjects, '>') AS subjects, {} AS subscription
+            FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
+                LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
+            WHERE {is_meant} ORDER BY d.name",
+            Subscription::expression(layout, "true")
+        );
+        let read = |row: &Row| Ok((row.try_get("name")?, subjects(row)?, row.try_get::<_, String>("subscription")?));
+        let mut all = Vec::new();
+        for (name, subjects, json) in self.cached("read the declared types", &sql, read).await? {
+            all.push((name, Subscription { subjects, ..Subscription::decode(&json).map_err(unreadable)? }));
+        }
+        Ok(all)
+    }
+
+    /// Asks the dispatcher for backfills, each with the declared pattern that includes its type. A narrower type is
+    /// declared beside that pattern. Returns the number of new requests: a type can have only one.
+    pub async fn request_backfills(&self, name: &str, requests: &[(&str, Backfill)]) -> Result<usize, Fault> {
+        let sql = "
+            INSERT INTO waljet.consumer_type AS t
+                (name, pattern, since, original_since, counts_after, oldest_transaction, backfill)
+            SELECT name, request -> 1 ->> 'pattern', since, original_since, counts_after, oldest_transaction, request -> 1
+            FROM waljet.consumer_type, jsonb_array_elements($2::text::jsonb) request
+            WHERE name = $1 AND pattern = request ->> 0
+            ON CONFLICT (name, pattern) DO UPDATE SET backfill = excluded.backfill, needs_check = false, skipped = NULL
+            WHERE t.backfill IS NULL RETURNING 1";
+        Ok(self.query("request the backfill", sql, &[&name, &json!(requests).to_string()], |_| Ok(())).await?.len())
+    }
+
+    /// Keeps the unfinished backfills from giving the events of a skip.
+    pub(super) async fn skip_in_backfills(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<(), Fault> {
+        let subscription = self.subscription(&consumer.name, Some(consumer)).await?;
+        if subscription.backfills().next().is_none() {
+            return Ok(());
+        }
+        let sql = "
+            WITH noted AS (
+                UPDATE waljet.consumer_declaration SET former_types = former_types || $3::text::jsonb
+                WHERE name = $1 RETURNING name)
+            UPDATE waljet.consumer_type
+            SET backfill = jsonb_set(backfill, '{except}', coalesce(backfill -> 'except', '[]') || $2::text::jsonb)
+            WHERE name = (TABLE noted) AND backfill IS NOT NULL";
+        let all = json!(TypeRange { tenant: skip.tenant.clone(), ..TypeRange::new(&skip.pattern, None) }).to_string();
+        let unfound = json!(subscription.skipped_in_backfills(skip)).to_string();
+        self.query("note the skip", sql, &[&consumer.name, &all, &unfound], |_| Ok(())).await.map(drop)
+    }
+
+    /// Removes a declared type. The narrower ones count from its time on, if that is earlier: their events were wanted
+    /// since then.
+    ///
+    /// The unprocessed events of its backfills are taken back, so that a later backfill gives them again. `unread` are
+    /// the events of its backfills after the consumer's position, also the finished ones.
+    pub async fn drop_type(
+        &self,
+        (name, subscription): (&str, &Subscription),
+        pattern: &str,
+        unread: &[u64],
+    ) -> Result<(), Fault> {
+        let narrower = subscription.patterns().filter(|other| *other != pattern && matches_pattern(pattern, other));
+        let rows = BackfilledRows::of(subscription, &[pattern.to_owned()]);
+        let (name, narrower) =
+            (quote_literal(name), narrower.map(|other| quote_literal(other)).collect::<Vec<_>>().join(", "));
+        let own = format!("waljet.consumer_type WHERE name = {name} AND pattern = {}", quote_literal(pattern));
+        let original = if rows.types.is_empty() { "" } else { INHERIT_ORIGINAL_SINCE };
+        let mut sql = format!(
+            "WITH dropped AS (DELETE FROM {own} RETURNING *)
+            UPDATE waljet.consumer_type t SET since = d.since {original} FROM dropped d
+            WHERE t.name = {name} AND t.pattern = ANY (ARRAY[{narrower}]::text[])
+                AND (d.since IS NULL OR d.since < t.since)"
+        );
+        if !rows.types.is_empty() {
+            sql = taking_back(&name, (&own, &sql), &rows, unread);
+        }
+        self.session.execute("drop the type", &sql).await.map_err(|fault| with_hint(fault, self.session.role()))
+    }
+}
+
+/// What a narrower type inherits from a backfill still counts as the events of a backfill.
+const INHERIT_ORIGINAL_SINCE: &str = ", original_since = least(t.original_since, t.since, d.original_since)";
+
+/// Returns a transaction in which a statement drops the type in row `own`. A trigger adds that type to the former ones,
+/// and the last statement notes there which of its events have had no effect.
+///
+/// A handler deletes the row of its event, too, so an event is either processed or taken back. The owner may have the
+/// `unread` events in memory. So it is replaced if there are any, which makes its tickets invalid.
+fn taking_back(name: &str, (own, drop): (&str, &str), rows: &BackfilledRows, unread: &[u64]) -> String {
+    let id = format!("(SELECT id FROM waljet.consumer WHERE name = {name})");
+    let (is_backfilled, has_unread) = (rows.condition(), !unread.is_empty());
+    // The former types stand for themselves. Within `cancelled`, they would double the record with each drop.
+    format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '5s';
+        SELECT pg_advisory_xact_lock({LOCK}, {id}) WHERE {has_unread};
+        UPDATE waljet.consumer SET epoch = epoch + 1 WHERE id = {id} AND {has_unread};
+        UPDATE waljet.consumer_position SET backend = NULL WHERE consumer = {id} AND {has_unread};
+        SELECT FROM waljet.consumer_declaration WHERE name = {name} FOR NO KEY UPDATE;
+        SELECT set_config('waljet.cancelled', coalesce((
+            SELECT coalesce(jsonb_set(backfill, '{{except}}',
+                jsonb_path_query_array(backfill, '$.except[*] ? (@.dropped_at == null)')), 'null')::text
+            FROM {own} FOR UPDATE), ''), true);
+        {drop};
+        WITH unread (sequence) AS (SELECT unnest(ARRAY{unread:?}::bigint[])),
+        gone AS (
+            DELETE FROM waljet.consumer_event
+            WHERE consumer = {id} AND sequence IS NOT NULL AND ({is_backfilled} OR sequence IN (TABLE unread))
+            RETURNING sequence),
+        unmarked AS (DELETE FROM waljet.consumer_done WHERE consumer = {id} AND {has_unread} AND sequence IN (TABLE gone))
+        UPDATE waljet.consumer_declaration
+        SET former_types = jsonb_set(former_types, '{{-1}}', former_types -> -1 || jsonb_build_object(
+            'cancelled', current_setting('waljet.cancelled')::jsonb, 'taken_back', ARRAY(TABLE gone UNION (
+                SELECT sequence FROM unread, waljet.consumer_position WHERE consumer = {id} AND sequence > done_to
+                EXCEPT SELECT sequence FROM waljet.consumer_done WHERE consumer = {id}))))
+        WHERE name = {name} AND current_setting('waljet.cancelled') <> '';
+        COMMIT"
+    )
+}

@@ -1,0 +1,68 @@
+//! What the tables of consumers offer in one database, and what of it the role may read.
+//!
+//! A version number does not say that. Watchers have grants for single columns, and the script `SCHEMA` of an older
+//! crate leaves newer columns, but puts its own functions back.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use crate::sql::{Connection, SqlError};
+
+/// The expression for the version of the functions. It needs no privilege.
+pub(super) const VERSION: &str = "coalesce((SELECT substring(prosrc FROM '[0-9]+')::integer FROM pg_proc
+    WHERE proname = 'consumers_version' AND pronamespace = to_regnamespace('waljet') AND pronargs = 0), 0)";
+
+/// The columns and the functions of one database.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Layout {
+    /// The version of the functions. Each migration changes it.
+    pub(super) version: u32,
+    /// Whether the role may read each column, by names such as `consumer_type.since`.
+    columns: BTreeMap<String, bool>,
+}
+
+impl Layout {
+    /// Returns the query for its JSON.
+    pub fn query() -> String {
+        format!(
+            "SELECT jsonb_build_object('version', {VERSION}, 'columns', coalesce(jsonb_object_agg(
+                relname || '.' || attname, has_column_privilege(attrelid, attnum, 'SELECT') IS TRUE), '{{}}'))::text
+            FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+            WHERE relname LIKE 'consumer%' AND relnamespace = to_regnamespace('waljet') AND relkind <> 'i'"
+        )
+    }
+
+    pub(super) async fn read(db: &mut dyn Connection) -> Result<Self, SqlError> {
+        let row = db.rows(&Self::query(), &[]).await?.pop().ok_or_else(SqlError::unexpected)?;
+        serde_json::from_str(row.text(0).unwrap_or_default()).map_err(SqlError::of)
+    }
+
+    /// Leaves out the columns that the role may not read. That is for monitoring, which shows as much as it can. Any
+    /// other statement has to fail, so that it does not take a missing privilege for missing data.
+    #[must_use]
+    pub fn readable(&self) -> Self {
+        let columns = self.columns.clone().into_iter().filter(|(_, is_readable)| *is_readable).collect();
+        Self { columns, ..*self }
+    }
+
+    /// Returns whether a table has all these columns.
+    pub fn has(&self, table: &str, columns: &[&str]) -> bool {
+        columns.iter().all(|column| self.columns.contains_key(&format!("{table}.{column}")))
+    }
+
+    /// Returns the name of a column, or the expression that stands for it in tables without it.
+    pub fn column_or<'a>(&self, table: &str, column: &'a str, otherwise: &'a str) -> &'a str {
+        if self.has(table, &[column]) { column } else { otherwise }
+    }
+
+    /// Returns whether there are the columns for limits, pauses and `retry_for`.
+    pub fn has_limits(&self) -> bool {
+        self.has("consumer_event", &["retried_for"])
+    }
+
+    /// Returns whether there are those for named streams, bound roles and restores.
+    pub fn has_streams(&self) -> bool {
+        self.has("consumer_type", &["counts_after"])
+    }
+}

@@ -1,0 +1,202 @@
+//! All that decides which events a consumer gets, and how owners and commands read it.
+//!
+//! An event that was processed, skipped or discarded had a type that covered it, so none of those needs a record of its
+//! own. The consumer has passed over all others. Times are microseconds since 2000.
+
+use serde::{Deserialize, Serialize};
+use waljet_event::{matches_pattern, patterns_overlap};
+
+use super::layout::Layout;
+use super::skip::Skip;
+use super::type_range::{Backfill, TypeRange};
+
+/// What a consumer has asked for, now and in the past.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Subscription {
+    /// The subjects that it reads. An owner leaves them out, because NATS gives it no others.
+    pub subjects: Vec<String>,
+    /// Its declared types, in the order of their patterns.
+    pub types: Vec<TypeState>,
+    /// Those that were dropped, and the parts of backfills that were skipped.
+    pub former_types: Vec<TypeRange>,
+    /// Whether its tables are new enough to record those, and so to have backfills.
+    pub has_record: bool,
+    /// Set if the consumer is older than this record, or has read the stream itself. An earlier event is *in doubt*: an
+    /// unknown type or subject may have covered it.
+    pub recorded_since: Option<i64>,
+    /// What operators have given up.
+    pub skips: Vec<Skip>,
+    /// The runs of `waljet replay` whose copies it gets.
+    pub replays: Vec<String>,
+}
+
+/// A row of `waljet.consumer_type`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TypeState {
+    /// What it covers.
+    pub range: TypeRange,
+    /// From when it counted before its first backfill.
+    pub original_since: Option<i64>,
+    /// Whether it may count from an earlier time, because the database may have been restored.
+    pub is_unsure: bool,
+    /// Its unfinished backfill.
+    pub backfill: Option<Backfill>,
+    /// Whether the dispatcher has yet to look for [`SkippedEvents`].
+    pub needs_check: bool,
+}
+
+/// The first events of a type, which were committed shortly before its declaration and were passed over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkippedEvents {
+    /// When the first one was committed.
+    pub since: i64,
+    /// Whether that was before [`Subscription::recorded_since`].
+    pub is_in_doubt: bool,
+}
+
+/// How it is read. Its JSON has arrays, which are shorter than objects, and in which a missing value is an error.
+impl Subscription {
+    /// Returns the expression for the JSON of declaration `d`, whose position is `p`. The former types are included if
+    /// the SQL condition `with_former_types` holds.
+    pub fn expression(layout: &Layout, with_former_types: &str) -> String {
+        let of_type = |column, otherwise| layout.column_or("consumer_type", column, otherwise);
+        let of_declaration = |column, otherwise| layout.column_or("consumer_declaration", column, otherwise);
+        let micros = |time| format!("(extract(epoch FROM {time}::timestamptz - '2000-01-01 00:00+00') * 1e6)::bigint");
+        // If the database's clock was set back, new events look older than their type. So it counts from the position.
+        format!(
+            "json_build_array(ARRAY(
+                SELECT json_build_array(pattern, {since}, CASE WHEN since IS NOT NULL THEN {oldest_transaction} END,
+                    CASE WHEN since > clock_timestamp() THEN least({counts_after}, coalesce(p.done_to, 0))
+                        ELSE {counts_after} END,
+                    {original_since}, {unsure_until} = since IS TRUE, {backfill}, {needs_check})
+                FROM waljet.consumer_type WHERE name = d.name ORDER BY pattern),
+                CASE WHEN {with_former_types} THEN {former_types} ELSE '[]'::jsonb END,
+                {has_record}, {recorded_since}, accepted_gaps, {replays})::text",
+            since = micros("since"),
+            oldest_transaction = of_type("oldest_transaction", "NULL"),
+            counts_after = of_type("counts_after", "NULL"),
+            original_since = micros(of_type("original_since", "NULL")),
+            unsure_until = of_type("unsure_until", "NULL"),
+            backfill = of_type("backfill", "NULL"),
+            needs_check = of_type("needs_check", "false"),
+            former_types = of_declaration("former_types", "'[]'"),
+            has_record = layout.has("consumer_type", &["backfill"]),
+            recorded_since = micros(of_declaration("recorded_since", "NULL")),
+            replays = of_declaration("replays", "'[]'::json"),
+        )
+    }
+
+    /// Reads the result of [`Subscription::expression`].
+    pub fn decode(json: &str) -> Result<Self, serde_json::Error> {
+        let (rows, former_types, has_record, recorded_since, gaps, replays): (Vec<_>, _, _, _, Vec<_>, _) =
+            serde_json::from_str(json)?;
+        let mut types = Vec::with_capacity(rows.len());
+        for (pattern, since, oldest_transaction, counts_after, original_since, is_unsure, backfill, needs_check) in rows
+        {
+            let range = TypeRange { pattern, since, oldest_transaction, counts_after, ..TypeRange::default() };
+            types.push(TypeState { range, original_since, is_unsure, backfill, needs_check });
+        }
+        let skips = Skip::among(&gaps);
+        Ok(Self { subjects: Vec::new(), types, former_types, has_record, recorded_since, skips, replays })
+    }
+}
+
+impl Subscription {
+    /// Returns one that gets all events of these types.
+    pub fn of_types<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Self {
+        Self { types: patterns.into_iter().map(|pattern| TypeState::new(pattern, None)).collect(), ..Self::default() }
+    }
+
+    /// Returns the declared types and patterns.
+    pub fn patterns(&self) -> impl Iterator<Item = &String> {
+        self.types.iter().map(|own| &own.range.pattern)
+    }
+
+    /// Returns the unfinished backfills.
+    pub fn backfills(&self) -> impl Iterator<Item = &Backfill> {
+        self.types.iter().filter_map(|state| state.backfill.as_ref())
+    }
+
+    /// Returns the times of the drops that no owner has noticed yet.
+    pub fn unnoticed_drops(&self) -> Vec<i64> {
+        self.former_types.iter().filter(|range| range.noticed.is_none()).filter_map(|range| range.dropped_at).collect()
+    }
+
+    /// Returns another type that may miss events if the backfill of a pattern were cancelled. The first types of a
+    /// consumer have had all their events.
+    pub fn sharer_of_backfill(&self, pattern: &str) -> Option<&String> {
+        self.backfills().find(|backfill| backfill.wanted.pattern == pattern)?;
+        let first = self.types.iter().map(TypeState::declared_at).min()?;
+        let later = self.types.iter().filter(|other| other.declared_at() > first).map(|other| &other.range.pattern);
+        later.filter(|other| *other != pattern).find(|other| patterns_overlap(other, pattern))
+    }
+
+    /// Returns the events that a skip takes from the unfinished backfills. They get no rows, so they are recorded like
+    /// those of a type that was dropped before the backfill's own began to count.
+    pub fn skipped_in_backfills(&self, skip: &Skip) -> Vec<TypeRange> {
+        let rest = |own: &TypeState| {
+            let (backfill, pattern) = (own.backfill.as_ref()?, &own.range.pattern);
+            let mut pairs = [(pattern, &skip.pattern), (&skip.pattern, pattern)].into_iter();
+            let (_, narrower) = pairs.find(|(wider, narrower)| matches_pattern(wider, narrower))?;
+            Some(TypeRange {
+                tenant: skip.tenant.clone(),
+                known_after: Some(backfill.after),
+                dropped_at: backfill.counted_since.or(own.range.since),
+                noticed: Some((0, 0)),
+                ..TypeRange::new(narrower, self.earliest(backfill.wanted.since))
+            })
+        };
+        self.types.iter().filter_map(rest).collect()
+    }
+
+    /// Returns the time from which a backfill gives events, if it was asked for this one. `None` is the beginning.
+    pub fn earliest(&self, asked: Option<i64>) -> Option<i64> {
+        match self.recorded_since {
+            Some(recorded) => asked.or(Some(recorded)),
+            // The first types of a consumer have a time only with `start="new"`, which excludes all earlier events.
+            None => asked.max(self.ranges().map(|range| range.since).min().flatten()),
+        }
+    }
+
+    /// Starts the backfill of a type. The type covers all its events from now on, so no other backfill gives them again.
+    pub fn start_backfill(&mut self, request: &Backfill, to: u64) {
+        let pattern = &request.wanted.pattern;
+        let since = self.earliest(request.wanted.since);
+        let covered = self.ranges().filter(|range| patterns_overlap(&range.pattern, pattern));
+        let except = covered.chain(&request.except).cloned().collect();
+        let Some(state) = self.types.iter_mut().find(|state| state.range.pattern == *pattern) else { return };
+        let range = &mut state.range;
+        let may_have_events = range.known_after.take().is_some() || since < range.since;
+        let counted_since = range.since;
+        range.since = range.since.min(since);
+        state.backfill = Some(Backfill {
+            wanted: TypeRange { since, counts_after: None, ..range.clone() },
+            except,
+            holds_new_events: request.holds_new_events,
+            counted_since,
+            after: if may_have_events { 0 } else { to },
+            to: Some(to),
+        });
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = &TypeRange> {
+        self.types.iter().map(|state| &state.range).chain(&self.former_types)
+    }
+}
+
+impl TypeState {
+    /// Returns a type that counts from a certain time.
+    pub fn new(pattern: impl Into<String>, since: Option<i64>) -> Self {
+        Self { range: TypeRange::new(pattern, since), ..Self::default() }
+    }
+
+    /// Returns from when it counts without its backfills.
+    pub fn declared_at(&self) -> Option<i64> {
+        self.original_since.or(self.range.since)
+    }
+
+    /// Returns the same time, but only if a backfill was ever asked for.
+    pub fn backfilled_until(&self) -> Option<i64> {
+        self.original_since.or(self.range.since.filter(|_| self.backfill.is_some()))
+    }
+}
