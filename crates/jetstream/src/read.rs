@@ -3,14 +3,11 @@
 pub(crate) mod durable;
 pub(crate) mod expiry;
 pub(crate) mod find;
-pub(crate) mod follow;
 pub(crate) mod readback;
 pub(crate) mod removed;
 pub(crate) mod scan;
-pub(crate) mod search;
 pub(crate) mod seek;
 pub(crate) mod tail;
-pub(crate) mod times;
 
 use std::sync::Arc;
 

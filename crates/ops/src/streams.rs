@@ -3,9 +3,6 @@
 //! The built-in NATS server of `waljet serve` has only the newest events, and only its own machine can reach it. So all
 //! that it cannot give comes from the [`Archive`] in PostgreSQL. No caller has to know where a message came from.
 
-mod search;
-mod times;
-
 use std::sync::Arc;
 
 use tokio::sync::OnceCell;
@@ -16,9 +13,6 @@ use waljet_jetstream::{Client, DurableConsumer, NatsOptions};
 use waljet_job::now;
 use waljet_stream::reader::{Access, Stream};
 use waljet_stream::{Archive, Broker, Journal, Requests};
-
-pub(crate) use self::search::StreamSearch;
-pub(crate) use self::times::StreamTimes;
 
 /// The streams of an installation. It connects when it is first used.
 #[derive(Clone, Debug)]
@@ -119,13 +113,9 @@ impl Streams {
         requests.with_journal(self.journal.clone()).with_archive(self.archive.clone())
     }
 
-    fn archive_of(&self, name: &str) -> Option<Arc<dyn Archive>> {
-        self.archive.clone().filter(|archive| archive.stream() == name)
-    }
-
     /// Returns the archive of a stream for which there is no other source.
     fn only_archive(&self, name: &str) -> Result<Arc<dyn Archive>, Fault> {
-        self.archive_of(name).ok_or_else(|| {
+        self.archive.clone().filter(|archive| archive.stream() == name).ok_or_else(|| {
             let what =
                 format!("waljet serve has no stream {name:?}: its built-in NATS server keeps only its own events");
             Fault::new(STREAM_MISSING, what)

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use futures_util::future::BoxFuture;
-use waljet_event::{Timestamp, headers, pasted};
+use waljet_event::{Lsn, Position, Timestamp, headers, pasted};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_pipeline::IdDigest;
@@ -14,7 +14,39 @@ use waljet_stream::reader::{Bounds, Detail, Stream};
 use crate::connect::stored::StoredHeaders;
 use crate::error::EVENT_NOT_FOUND;
 use crate::read::readback::DISORDER;
-use crate::read::seek::{SeekResult, SeekTarget};
+
+/// The position to search for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SeekTarget {
+    /// Events that were committed at this LSN or position or later, and those of later histories.
+    Lsn(Bound),
+    /// Events that were committed at this time or later.
+    Time(Timestamp),
+}
+
+/// The result of a search.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SeekResult {
+    /// The sequence to start at: all events before it are before the searched position.
+    pub sequence: u64,
+    /// The position of the event at that sequence; `None` if the searched position is after the last event.
+    pub position: Option<Position>,
+    /// When that event was committed.
+    pub commit_time: Option<Timestamp>,
+    /// The first sequence that the stream still has.
+    pub first_sequence: u64,
+    /// The last sequence of the stream.
+    pub last_sequence: u64,
+    /// How many messages between the two were removed.
+    pub deleted: u64,
+    /// The earliest commit LSN of all events at or past the sequence: later messages may contain events that were
+    /// committed earlier.
+    pub first_commit: Option<Lsn>,
+    /// Whether events that the stream no longer has may be at or past the searched position, too.
+    pub may_lack_earlier: bool,
+    /// Whether the searched LSN is higher than that of each event.
+    pub is_beyond_stream: bool,
+}
 
 /// Finds the first event at or past a position. It may be cancelled.
 ///

@@ -1,25 +1,24 @@
-//! Finds the sequence for a position in the database's history or for an event id, and lets a consumer start there.
+//! Lets a durable consumer start at a sequence, and reads which events a catch-up finds in the stream.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::ControlFlow;
 
 use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use waljet_event::{History, Lsn, Position, Timestamp};
+use waljet_event::{Position, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_word};
 use waljet_pipeline::IdDigest;
-use waljet_pipeline::locate::{Bound, Locator, Sample};
 use waljet_stream::places;
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::Api;
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
-use crate::read::readback::{DISORDER, read_back};
+use crate::read::readback::read_back;
 use crate::read::scan::Scan;
 use crate::read::tail::info_and_tail;
 
@@ -29,168 +28,6 @@ const CONSUMER_MISSING: u64 = 10014;
 const ATTEMPTS: u32 = 3;
 /// The first version that can move a consumer.
 const RESET_SINCE: Version = (2, 14, 0);
-
-/// The position to search for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SeekTarget {
-    /// Events that were committed at this LSN or position or later, and those of later histories.
-    Lsn(Bound),
-    /// Events that were committed at this time or later.
-    Time(Timestamp),
-}
-
-/// The result of a search.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SeekResult {
-    /// The sequence to start at: all events before it are before the searched position.
-    pub sequence: u64,
-    /// The position of the event at that sequence; `None` if the searched position is after the last event.
-    pub position: Option<Position>,
-    /// When that event was committed.
-    pub commit_time: Option<Timestamp>,
-    /// The first sequence that the stream still has.
-    pub first_sequence: u64,
-    /// The last sequence of the stream.
-    pub last_sequence: u64,
-    /// How many messages between the two were removed.
-    pub deleted: u64,
-    /// The earliest commit LSN of all events at or past the sequence: later messages may contain events that were
-    /// committed earlier.
-    pub first_commit: Option<Lsn>,
-    /// Whether events that the stream no longer has may be at or past the searched position, too.
-    pub may_lack_earlier: bool,
-    /// Whether the searched LSN is higher than that of each event.
-    pub is_beyond_stream: bool,
-}
-
-impl SeekResult {
-    /// Returns the result for a position after the last event.
-    fn at_end(StreamInfo { state, .. }: &StreamInfo) -> Self {
-        Self {
-            sequence: state.last_seq + 1,
-            first_sequence: state.first_seq,
-            last_sequence: state.last_seq,
-            deleted: state.num_deleted,
-            ..Self::default()
-        }
-    }
-}
-
-/// Finds the first event at or past a position.
-///
-/// # Errors
-///
-/// An LSN fits several histories, a position fits none, or any fault of a request.
-///
-/// # Cancel safety
-///
-/// May be cancelled.
-pub async fn seek(
-    client: &Client,
-    nats: &NatsOptions,
-    stream: &str,
-    space: &str,
-    place: SeekTarget,
-) -> Result<SeekResult, Fault> {
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-    let (info, tail) = info_and_tail(&api, stream, space).await?;
-    let Some(last) = tail.position else { return Ok(SeekResult::at_end(&info)) };
-    let mut scan = Scan::new(&api, stream, space, &info);
-    let all = info.state.first_seq.max(1)..=tail.sequence;
-    let bound = match place {
-        SeekTarget::Lsn(bound) => bound,
-        SeekTarget::Time(time) => {
-            let before = |message: &StoredHeaders| message.commit_time.is_some_and(|found| found < time);
-            return search(&mut scan, &info, all, &before, None).await;
-        }
-    };
-    // Of each history, the first event, the last one and those around the bound are enough to locate it.
-    let (mut locator, mut results, mut from) = (Locator::new(bound), Vec::new(), *all.start());
-    while let Some(first) = first_event(&mut scan, from..=tail.sequence).await? {
-        let history = first.position.history;
-        let start = if history == last.history { tail.sequence } else { first.sequence };
-        let end = last_of(&mut scan, start..=tail.sequence, first).await?;
-        let before = |message: &StoredHeaders| {
-            message.position.is_some_and(|found| found.history != history || bound.is_after(&found))
-        };
-        locator.add(first);
-        results.push(
-            search(&mut scan, &info, first.sequence..=end.sequence, &before, Some((&mut locator, history))).await?,
-        );
-        locator.add(end);
-        from = end.sequence.max(start) + 1;
-    }
-    let Some(next) = locator.locate()?.next else { return Ok(SeekResult::at_end(&info)) };
-    match results.into_iter().find(|found| found.sequence == next) {
-        Some(found) => Ok(found),
-        None => search(&mut scan, &info, next..=tail.sequence, &|_| false, None).await,
-    }
-}
-
-fn sample(sequence: u64, position: Position, commit_time: Option<Timestamp>) -> Sample {
-    Sample { sequence, position, commit_time: commit_time.unwrap_or_default() }
-}
-
-async fn first_event(scan: &mut Scan<'_>, range: RangeInclusive<u64>) -> Result<Option<Sample>, Fault> {
-    let mut first = None;
-    scan.read(range, &mut |message| {
-        first = message.position.map(|position| sample(message.sequence, position, message.commit_time));
-        if first.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })
-    .await?;
-    Ok(first)
-}
-
-/// Finds the last event that has the history of `first`, in a range that begins with such events.
-async fn last_of(scan: &mut Scan<'_>, range: RangeInclusive<u64>, first: Sample) -> Result<Sample, Fault> {
-    let is_own =
-        |message: &StoredHeaders| message.position.is_some_and(|found| found.history == first.position.history);
-    let (low, mut last) = (scan.in_front(range.clone(), is_own).await?, first);
-    scan.read(low..=*range.end(), &mut |message| {
-        match message.position {
-            Some(position) if is_own(message) => last = sample(message.sequence, position, message.commit_time),
-            Some(_) => return ControlFlow::Break(()),
-            None => {}
-        }
-        ControlFlow::Continue(())
-    })
-    .await?;
-    Ok(last)
-}
-
-/// Finds the first event of a range that is not `before` the searched position. The observer gets the events of its
-/// history that are read for that.
-async fn search(
-    scan: &mut Scan<'_>,
-    info: &StreamInfo,
-    range: RangeInclusive<u64>,
-    before: &(dyn Fn(&StoredHeaders) -> bool + Sync),
-    mut observer: Option<(&mut Locator, History)>,
-) -> Result<SeekResult, Fault> {
-    let mut found = SeekResult::at_end(info);
-    let low = scan.in_front(range.clone(), before).await?.saturating_sub(DISORDER as u64).max(*range.start());
-    scan.read(low..=*range.end(), &mut |message| {
-        if let (Some((locator, history)), Some(position)) = (&mut observer, message.position)
-            && position.history == *history
-        {
-            locator.add(sample(message.sequence, position, message.commit_time));
-        }
-        let Some(position) = message.position.filter(|_| !before(message)) else { return ControlFlow::Continue(()) };
-        let first_commit = found.first_commit.map_or(position.commit_lsn, |first| first.min(position.commit_lsn));
-        found.first_commit = Some(first_commit);
-        if found.position.is_none() {
-            let (sequence, commit_time) = (message.sequence, message.commit_time);
-            found = SeekResult { sequence, position: Some(position), commit_time, ..found };
-        }
-        if message.sequence < found.sequence + DISORDER as u64 {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    })
-    .await?;
-    Ok(found)
-}
 
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.
 pub async fn ids_since(
