@@ -1,6 +1,6 @@
 # A part of ./test: the tests of the libraries with what a new project gets today, in place of the locked versions.
 #
-# It works in a copy, so the checkout keeps its lock files and its installed packages.
+# Each stage works in a copy, so the checkout keeps its lock files and its installed packages.
 
 # Prisma 8 is another package. The packages of Prisma 7 stay with that version, and those in `projects` with Prisma 6.
 drivers_of_node='@nats-io/transport-node @types/pg drizzle-orm knex kysely pg'
@@ -14,10 +14,6 @@ newest() {
     done
     use_servers
     use_program release
-    copy=$work/newest
-    mkdir "$copy"
-    git ls-files -z --cached --others --exclude-standard | tar -c --null -T - --ignore-failed-read | tar -x -C "$copy"
-    [ -e "$copy/test" ] || die "--newest needs a clone of git, and GNU tar"
     for part; do
         stage "the newest packages: $part" "newest_$part"
     done
@@ -28,11 +24,8 @@ newest_python() {
     # The cache would keep the versions of the first run.
     export XDG_CACHE_HOME="$work/cache"
     requirements=clients/conformance/requirements.txt
-    mv "$requirements" "$work/locked"
-    # A stage is a subshell. The later ones drive their workers with the locked packages.
-    trap 'mv "$work/locked" "$requirements"' EXIT
     # Linters and the rivals of benchmarks would hold other packages back.
-    sed -E '/^(confluent-kafka|django-stubs|mypy|pgqueuer|ruff)==/d; s/==.*//' "$work/locked" >"$requirements"
+    sed -i -E '/^(confluent-kafka|django-stubs|mypy|pgqueuer|ruff)==/d; s/==.*//' "$requirements"
     environment=$(clients/conformance/environment) && "$environment/bin/python" -m pip freeze || return
     pytest -q --numprocesses="$cores" python/tests conformance/test_fastapi.py conformance/test_sentry.py || failed=1
     adapters 'psycopg or sqlalchemy or django' && [ -z "${failed:-}" ]
@@ -41,7 +34,7 @@ newest_python() {
 newest_typescript() {
     enter_copy && use_newest_runtime nodejs || return
     # shellcheck disable=SC2086 # several words
-    upgrade_in clients/typescript $drivers_of_node postgres drizzle-kit zod @opentelemetry/api @opentelemetry/sdk-trace-node \
+    upgrade_in clients/typescript $drivers_of_node postgres drizzle-kit zod @opentelemetry/api@1 @opentelemetry/sdk-trace-node \
         @prisma/orm-postgres prisma@7 @prisma/client@7 @prisma/adapter-pg@7 @prisma/driver-adapter-utils@7 || return
     typescript test || failed=1
     typescript slow || failed=1
@@ -68,7 +61,11 @@ newest_go() {
 }
 
 # It ends with 77 where the suite cannot run, before anything new is fetched.
-enter_copy() { clients/conformance/run --version && cd "$copy" || return; }
+enter_copy() {
+    clients/conformance/run --version && mkdir "$stage/copy" || return
+    git ls-files -z --cached --others --exclude-standard | tar -c --null -T - --ignore-failed-read | tar -x -C "$stage/copy" &&
+        cd "$stage/copy" || return
+}
 
 # use_newest_runtime python | nodejs: without micromamba, the machine's own one decides which releases can be had.
 use_newest_runtime() {
