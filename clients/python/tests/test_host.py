@@ -1,5 +1,6 @@
 """A service keeps its driver and its tests with SQLite, and can repeat the steps of a release."""
 
+import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -7,6 +8,7 @@ from contextlib import closing
 import psycopg
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 import waljet
@@ -68,3 +70,14 @@ def test_a_release_can_run_in_a_new_database_on_several_machines_and_again(url: 
         tx.execute(waljet.schema())
     assert states[0]
     assert states == [release(3)] * 3
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_create_all_marks_a_new_outbox_as_a_migration_does(empty_url: str, driver: str) -> None:
+    async def create() -> str:
+        engine = create_async_engine(empty_url.replace("://", f"+{driver}://"), poolclass=sa.NullPool)
+        async with engine.begin() as connection:
+            await connection.run_sync(outbox_table(sa.MetaData()).metadata.create_all)
+            return await connection.scalar(sa.text("SELECT obj_description('outbox_seq_seq'::regclass, 'pg_class')"))
+
+    assert asyncio.run(create()).startswith("[waljet.created: ")

@@ -8,6 +8,8 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.dialects.postgresql.base import ischema_names
 
+from ._schema import schema
+
 
 class XID8(sa.types.UserDefinedType[int]):
     cache_ok = True
@@ -33,7 +35,7 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
         server_default = {"server_default": sa.text(default)} if default else {}
         return sa.Column(name, kind, *more, nullable=null, comment=comment, **server_default)  # type: ignore[arg-type]
 
-    return sa.Table(
+    table = sa.Table(
         "outbox",
         metadata,
         column("id", sa.Uuid, "The event id: the same event never has two.", default="gen_random_uuid()"),
@@ -53,3 +55,7 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
         comment="Events, written with the changes that they tell of; relayed from the WAL.",
         schema=None if metadata.schema is None else "public",
     )
+    # As after a migration, the first `waljet serve` publishes the rows from this mark on.
+    mark = schema().split("$mark$")[1].replace("%", "%%")
+    sa.event.listen(table, "after_create", sa.DDL(f"DO $mark${mark}$mark$").execute_if(dialect="postgresql"))
+    return table
