@@ -6,7 +6,7 @@ use waljet_deliver::AfterDeadLetter;
 use waljet_deliver::error::TABLES;
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint, shell_operand, shell_option};
+use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_job::halt;
 use waljet_postgres::SqlSession;
 
