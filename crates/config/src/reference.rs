@@ -73,8 +73,8 @@ variables it has followed, so a new installation never depends on `127.0.0.1:422
 
 ## How to read the tables
 
-- Write durations like `\"250ms\"`, `\"5s\"`, `\"1m30s\"`, `\"2h\"` or `\"7d\"`. Write sizes like `\"512KiB\"`, `\"8MiB\"` or `\"1GiB\"`, or as a number of
-  bytes. Paths are relative to the folder in which waljet was started.
+- Write durations like `\"250ms\"`, `\"5s\"`, `\"1m30s\"`, `\"2h\"` or `\"7d\"`. Write sizes like `\"512KiB\"`, `\"512Mi\"` or `\"1.5gb\"`, or as a number of
+  bytes. A unit with an `i` is a power of 1024, and any other a power of 1000. Paths are relative to the folder in which waljet was started.
 - In a variable, write a list with commas, as in `order.*, user.*`, or as in TOML: `[\"order.*\", \"user.*\"]`. Only the second form can have an
   item with a comma.
 - *or file* means that you can keep the value in a file. Add `_file` to the key, as in `nats.password_file`, and give the file's path. A

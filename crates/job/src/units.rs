@@ -7,19 +7,8 @@ use waljet_event::Timestamp;
 /// Units of time, largest first, in milliseconds.
 const TIME: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
-/// Units of size; the binary ones, largest first, are those that sizes are printed in.
-const SIZE: [(&str, u64); 10] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("kB", 1000),
-    ("KB", 1000),
-    ("B", 1),
-];
+/// The units that sizes are printed in, largest first.
+const SIZE: [(&str, u64); 4] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
 /// Reads one or more numbers with units, such as `5s`, `250ms` or `1h30m`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
@@ -55,27 +44,31 @@ pub fn format_duration(duration: Duration) -> String {
     text
 }
 
-/// Reads a number of bytes, with or without a unit: `8MiB`, `512kB`, `1048576`.
+/// Reads a number of bytes as tools print it: `8MiB`, `512Mi`, `1gb`, `1.5 GiB`, `1048576`. A unit with an `i` is a
+/// power of 1024, and any other a power of 1000.
 pub fn parse_bytes(text: &str) -> Option<u64> {
-    let (number, unit) = split_number(text.trim())?;
-    match unit.trim() {
-        "" => Some(number),
-        unit => SIZE.iter().find(|(name, _)| *name == unit).and_then(|(_, factor)| number.checked_mul(*factor)),
-    }
+    let text = text.trim().to_ascii_lowercase();
+    let (whole, rest) = split_number(&text)?;
+    let unit = rest.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
+    let fraction: f64 = format!("0{}", rest.strip_suffix(unit)?).parse().ok()?;
+    let unit = unit.strip_suffix("bytes").or(unit.strip_suffix('b')).unwrap_or(unit).trim_start();
+    let factor = match (unit, unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024))) {
+        // In some countries, `1.000` is a thousand.
+        ("", _) => return (!rest.contains('.')).then_some(whole),
+        (_, (prefix, base)) => base.pow(1 + ["k", "m", "g", "t"].iter().position(|known| *known == prefix)? as u32),
+    };
+    whole.checked_mul(factor)?.checked_add((fraction * factor as f64).round() as u64)
 }
 
 /// Prints a size in the largest binary unit that divides it, so that [`parse_bytes`] reads it back.
 pub fn format_bytes(bytes: u64) -> String {
-    let unit = SIZE
-        .iter()
-        .filter(|(name, _)| name.ends_with("iB"))
-        .find(|(_, factor)| bytes >= *factor && bytes.is_multiple_of(*factor));
+    let unit = SIZE.iter().find(|(_, factor)| bytes >= *factor && bytes.is_multiple_of(*factor));
     unit.map_or_else(|| format!("{bytes}B"), |(name, factor)| format!("{}{name}", bytes / factor))
 }
 
 /// Prints a size for a person to read: one decimal, rounded, `1.4 GiB`.
 pub fn human_bytes(bytes: u64) -> String {
-    let unit = SIZE.iter().filter(|(name, _)| name.ends_with("iB")).find(|(_, factor)| bytes >= *factor);
+    let unit = SIZE.iter().find(|(_, factor)| bytes >= *factor);
     unit.map_or_else(|| format!("{bytes} B"), |(name, factor)| format!("{:.1} {name}", bytes as f64 / *factor as f64))
 }
 
@@ -92,7 +85,7 @@ fn split_number(text: &str) -> Option<(u64, &str)> {
 ///
 /// It is neither.
 pub fn parse_time(text: &str) -> Result<Timestamp, String> {
-    if let Ok(time) = text.parse::<jiff::Timestamp>() {
+    if let Ok(time) = text.trim().parse::<jiff::Timestamp>() {
         return Ok(Timestamp::from_unix_micros(time.as_microsecond()));
     }
     let ago = text.strip_suffix("ago").map_or(text, str::trim_end);
@@ -125,7 +118,7 @@ mod tests {
 
     #[test]
     fn text_that_is_no_duration_is_refused() {
-        for text in ["", "5", "s", "-5s", "5 parsecs", "1.5s", "99999999999999999999s", "18446744073709551615d"] {
+        for text in ["", "5", "s", "-5s", "5 parsecs", "1M", "1.5s", "99999999999999999999s", "18446744073709551615d"] {
             assert_eq!(parse_duration(text), None, "{text}");
         }
     }
@@ -138,6 +131,13 @@ mod tests {
             ("512", 512, "512B"),
             ("64 KiB", 65_536, "64KiB"),
             ("0", 0, "0B"),
+            ("512Mi", 512 << 20, "512MiB"),
+            ("8mib\r", 8 << 20, "8MiB"),
+            ("1gb", 1_000_000_000, "1000000000B"),
+            ("2M", 2_000_000, "2000000B"),
+            ("1.5 GiB", 3 << 29, "1536MiB"),
+            ("1.05kB", 1050, "1050B"),
+            ("8192 bytes", 8192, "8KiB"),
         ] {
             assert_eq!(parse_bytes(text), Some(bytes), "{text}");
             assert_eq!(format_bytes(bytes), shown);
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn text_that_is_no_size_is_refused() {
-        for text in ["", "MiB", "-1", "8 apples", "8mib", "1.5GiB", "18446744073709551615KiB"] {
+        for text in ["", "MiB", "-1", "8 apples", "8iB", "1.000", "1.2.3GB", "1,5GB", "18446744073709551615KiB"] {
             assert_eq!(parse_bytes(text), None, "{text}");
         }
     }
