@@ -194,7 +194,8 @@ pub(super) const KEYS: &[Key] = &[
         "park",
         "What happens to the later events of a dead letter's aggregate. `park`: they wait until the dead letter is \
          retried or discarded, which keeps their order. `pass`: they are published. `halt`: the relay makes no dead \
-         letters, and stops at an event that it cannot publish.",
+         letters, and stops at an event that it cannot publish. It applies to the relay and to webhooks, but not to \
+         workers, which have the option `on_dead`.",
     ),
     key(
         "dead_letter.max_events",

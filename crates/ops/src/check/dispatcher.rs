@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use waljet_config::Config;
+use waljet_deliver::AfterDeadLetter;
 use waljet_dispatch::error::{POOLER, TABLES};
 use waljet_fault::{Check, Fault};
 use waljet_postgres::{Duty, check_dispatcher, check_journal_reader, dispatcher_grants};
@@ -30,6 +31,10 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
         if is_used {
             checks.extend(Box::pin(check_journal_reader(database, &dispatcher_grants())).await.unwrap_or_default());
         }
+    }
+    if !checks.is_empty() && config.deliver.options.limits.after_dead_letter == AfterDeadLetter::Pass {
+        let what = "dead_letter.order = \"pass\" applies to the relay and to webhooks, but not to workers";
+        checks.push(Check::warning("dead letters", what, "give the worker or its handler the option on_dead=\"pass\""));
     }
     checks
 }
