@@ -38,5 +38,6 @@ pub(super) const RUN_EXAMPLE: &str = "\
 Example:
   export DATABASE_URL=postgres://postgres:PASSWORD@localhost:5432/shop
   export NATS_URL=nats://localhost:4222
-  waljet init --slot my_slot
-  waljet run --slot my_slot";
+  export WALJET_POSTGRES__SLOT=my_slot
+  waljet init
+  waljet run";
