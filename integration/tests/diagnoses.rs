@@ -121,7 +121,9 @@ async fn check_warns_of_a_second_slot_for_the_same_table_and_stream() -> Result<
     rig.relay()?.terminate(LIMIT)?;
     assert!(!good(&rig).await?.contains(WARNING));
     rig.set("postgres.slot", "second")?;
-    found_warning(&rig, WARNING, "pg_drop_replication_slot('waljet')").await?;
+    found_warning(&rig, WARNING, "--slot waljet").await?;
+    sql_on(&rig, "SELECT pg_create_logical_replication_slot('second', 'pgoutput')").await?;
+    found_warning(&rig, WARNING, "pg_drop_replication_slot('second')").await?;
     rig.set("nats.stream", "SHADOW")?;
     assert!(!run_cli(&rig, &["check"]).await?.out.contains(WARNING));
     Ok(())

@@ -6,7 +6,9 @@ mod child_tables;
 mod choice;
 mod existing_slot;
 mod hints;
+mod roles;
 mod subscribers;
+mod unnamed_slot;
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::sql_on;

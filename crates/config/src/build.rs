@@ -164,6 +164,7 @@ pub(super) fn build(values: &Effective) -> Config {
         deliver,
         admin_listen: values.text_if("admin.listen").filter(|listen| listen != "off"),
         admin_token: values.token("admin.token"),
+        redacts_all: false,
         admin_is_open: false,
         log: Log { format: values.text("log.format"), level: values.text("log.level") },
     }

@@ -95,6 +95,8 @@ pub struct Config {
     pub servers: Servers,
     /// `[dead_letter]`: the names whose values are never shown.
     pub redact: Vec<String>,
+    /// Whether no value is shown, since the database may have other such names. No key sets this.
+    pub redacts_all: bool,
     /// `consumers.databases`.
     pub consumer_databases: Vec<ConnectOptions>,
     /// `[dispatch]`.
@@ -123,6 +125,18 @@ impl Config {
     /// Returns whether the admin endpoint allows actions to anybody, with or without a token.
     pub fn allows_actions(&self) -> bool {
         self.admin_is_open || self.admin_token.is_some()
+    }
+
+    /// Prepares all databases for a command that [only reads](ConnectOptions::use_for_reading).
+    pub fn use_for_reading(&mut self) {
+        let (outbox, readers) = (&mut self.relay.source.connect, &mut self.dispatch.options);
+        outbox.use_for_reading();
+        self.consumer_databases.iter_mut().chain(&mut readers.databases).for_each(ConnectOptions::use_for_reading);
+        if !self.dispatch.names_databases {
+            readers.databases = vec![outbox.direct()];
+        }
+        readers.journal = readers.journal.as_ref().map(|_| outbox.clone());
+        readers.archive = waljet_relay::journal::archive(&self.relay);
     }
 }
 

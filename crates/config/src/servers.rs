@@ -50,6 +50,8 @@ pub struct Servers {
     pub is_store_elsewhere: bool,
     /// The key with which that process names further databases of consumers, if the command lacks it.
     pub withheld: Option<&'static str>,
+    /// Whether the user has set `postgres.slot`.
+    pub names_slot: bool,
 }
 
 impl Servers {
@@ -66,6 +68,7 @@ impl Servers {
             found: values.found.clone(),
             is_store_elsewhere: false,
             withheld: None,
+            names_slot: values.is_given("postgres.slot"),
         }
     }
 }

@@ -16,6 +16,7 @@ use self::standing::Facts;
 pub use self::standing::{Applicant, Standing};
 use crate::consumers::database_name;
 use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
+use crate::servers::OtherSlots;
 
 /// Returns what the configured database is to an applicant who may use it.
 ///
@@ -23,7 +24,11 @@ use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
 ///
 /// The [`refusal`], or any fault of the connection.
 pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
-    admit_to(&Installation::inspect(&config.relay.source).await?, config, applicant).await
+    let installation = Installation::inspect(&config.relay.source).await?;
+    if applicant == Applicant::Serve {
+        name_other_slots(&installation, config).await;
+    }
+    admit_to(&installation, config, applicant).await
 }
 
 /// Admits the relay of `waljet run`, and notes that in the database, so that a failover cannot make it ask.
@@ -34,6 +39,7 @@ pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fa
 pub async fn admit_run(config: &Config) -> Result<Standing, Fault> {
     let installation = Installation::inspect(&config.relay.source).await?;
     let standing = admit_to(&installation, config, Applicant::Other).await?;
+    name_other_slots(&installation, config).await;
     // A relay that cannot write the note works nevertheless, and gets the warning.
     Ok(match (installation.note_run().await, standing) {
         (Ok(()), Standing::OwnForNow(_)) => Standing::Own,
@@ -127,6 +133,13 @@ pub fn hint_for_dev() -> Hint {
 pub(crate) fn unfinished_restore(database: &str) -> Fault {
     let what = format!("the restore of {database} is not finished: primary keys are missing in schema waljet");
     Fault::acting(DATABASE_IN_USE, Action::Retry, what).hint("let the restore finish, or repeat it if it has failed")
+}
+
+/// Warns a relay that may be about to create a second slot.
+async fn name_other_slots(installation: &Installation, config: &Config) {
+    if let Some(others) = Box::pin(OtherSlots::find(installation, config)).await {
+        tracing::warn!("{}", others.warning().plain());
+    }
 }
 
 async fn admit_to(installation: &Installation, config: &Config, applicant: Applicant) -> Result<Standing, Fault> {

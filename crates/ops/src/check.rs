@@ -112,8 +112,10 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
                 Err(fault) => preflight.postgres.push(Check::warning("slot", fault.summary(), "repeat the command")),
             }
         }
-        Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
-        let of_dispatcher = dispatcher::check(config, duties.dispatch).await;
+        let only_reads = Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
+        // Such a role runs no other part either.
+        preflight.deliver.retain(|_| !only_reads);
+        let of_dispatcher = if only_reads { Vec::new() } else { dispatcher::check(config, duties.dispatch).await };
         let has_readers = delivers || !of_dispatcher.is_empty();
         preflight.postgres.extend(of_dispatcher);
         preflight.postgres.extend(Box::pin(streams::of_consumers(config, duties.dispatch)).await);

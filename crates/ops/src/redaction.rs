@@ -29,17 +29,19 @@ const LEVELS: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub struct Redaction {
     names: Names,
+    /// Whether any name may be listed, in settings that could not be read.
+    hides_all: bool,
 }
 
 impl Redaction {
     /// Takes the names from the configuration.
     pub fn of(config: &Config) -> Self {
-        Self { names: Names::new(config.redact.iter().map(String::as_str)) }
+        Self { names: Names::new(config.redact.iter().map(String::as_str)), hides_all: config.redacts_all }
     }
 
     /// Returns whether the value of a column is hidden. Only its own name counts: `id` does not hide `tenant_id`.
     pub(crate) fn hides(&self, name: &str) -> bool {
-        self.names.has_exactly(name)
+        self.hides_all || self.names.has_exactly(name)
     }
 
     /// Shows the value of a column.
@@ -64,7 +66,7 @@ impl Redaction {
 
     /// Shows an error or an answer, which may be JSON.
     pub fn text<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        self.within(text, LEVELS)
+        if self.hides_all { HIDDEN.into() } else { self.within(text, LEVELS) }
     }
 
     /// Shows any payload as a value of a report: JSON as it is, and anything else as a string.

@@ -5,8 +5,9 @@
 
 mod built_in;
 mod database;
+mod installation;
 mod nats;
-mod source;
+mod slot;
 
 use waljet_config::database_url::exported;
 use waljet_config::secret::printable_urls;
@@ -14,8 +15,8 @@ use waljet_config::{Config, Inputs, Kept, NATS_URL, has_pghost_beside_url};
 use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, halt};
 
-pub use self::built_in::with_settings_of_serve;
-pub use self::source::with_source_of_serve;
+pub use self::installation::{OfServe, with_source_of_serve};
+pub(crate) use self::slot::OtherSlots;
 use crate::error::TWO_SERVERS;
 
 /// Reads the configuration of a command.

@@ -139,6 +139,7 @@ async fn gaps_of_its_time(config: &Config, finding: &Finding) -> Vec<String> {
 /// Reports the event that has the wanted id.
 async fn one(config: &Config, id: &str, mut results: Results) -> Outcome<Trace> {
     let redaction = Redaction::of(config);
+    warn_of_checkpoint(&mut results);
     let timer = results.take_timer();
     let finding = results.take_finding().unwrap_or_else(|| Finding::of_timer(id, timer.as_ref()));
     let state = match finding.state(results.is_whole()) {
@@ -168,7 +169,8 @@ async fn one(config: &Config, id: &str, mut results: Results) -> Outcome<Trace> 
 }
 
 /// Reports all events that were found.
-async fn all(config: &Config, results: Results) -> Outcome<Listing> {
+async fn all(config: &Config, mut results: Results) -> Outcome<Listing> {
+    warn_of_checkpoint(&mut results);
     let (redaction, is_whole) = (Redaction::of(config), results.is_whole());
     let Results { findings, timers, searched, mut warnings, refusal, .. } = results;
     warnings.extend(refusal.as_ref().map(outbox_unread));
@@ -185,6 +187,13 @@ async fn all(config: &Config, results: Results) -> Outcome<Listing> {
     let (is_empty, remarks) = (events.is_empty() && timers.is_empty(), remarks(&followed.unread, &warnings));
     let listing = Listing { events, timers, relay, searched, unread: followed.unread, warnings };
     Outcome::of(listing).remarks(remarks).shows_fault(is_empty)
+}
+
+/// Without the checkpoint, an event that waits for the relay looks like a missing one.
+fn warn_of_checkpoint(results: &mut Results) {
+    let matters = results.findings.all.iter().any(|found| found.row.is_some() && found.message.is_none());
+    let unread = results.outbox.as_ref().and_then(|outbox| outbox.unread.as_ref()).filter(|_| matters);
+    results.warnings.extend(unread.map(|fault| hint!("a missing event may still be pending: {}", why_unread(fault))));
 }
 
 fn outbox_unread(fault: &Fault) -> Hint {

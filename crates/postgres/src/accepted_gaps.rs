@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::text;
 use crate::connect::options::ConnectOptions;
 use crate::options::TableName;
 use crate::sql::quote_literal;
@@ -13,19 +13,18 @@ use crate::sql::quote_literal;
 pub fn accepted_gaps(database: &ConnectOptions) -> BoxFuture<'_, Result<Vec<(String, String)>, Fault>> {
     Box::pin(async move {
         let context = "read the accepted gaps of consumers";
-        let control = Control::connect(database).await?;
         let may_read = format!(
-            "SELECT count(*) = 2 AS may_read FROM pg_attribute WHERE attrelid = {} \
+            "SELECT FROM pg_attribute WHERE attrelid = {} \
              AND attname IN ('name', 'accepted_gaps') AND has_column_privilege(attrelid, attnum, 'SELECT')",
             TableName::new("waljet", "consumer_declaration").oid()
         );
-        if !flag(&control.row(context, &may_read).await?, "may_read") {
+        if database.rows(context, &may_read).await?.len() < 2 {
             return Ok(Vec::new());
         }
         let sql = "SELECT d.name, g.gap \
             FROM waljet.consumer_declaration d, unnest(d.accepted_gaps) WITH ORDINALITY g (gap, place) \
             ORDER BY d.name, g.place";
-        let rows = control.rows(context, sql).await?;
+        let rows = database.rows(context, sql).await?;
         Ok(rows.iter().map(|row| (text(row, "name").to_owned(), text(row, "gap").to_owned())).collect())
     })
 }
@@ -53,16 +52,15 @@ pub fn notes_of_given_up<'a>(
 ) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
     Box::pin(async move {
         let (context, table) = ("read which events were given up", TableName::new("waljet", table));
-        let control = Control::connect(database).await?;
         let may_read = format!(
             "SELECT FROM pg_attribute WHERE attrelid = {} AND attname = 'given_up' \
              AND has_column_privilege(attrelid, attnum, 'SELECT')",
             table.oid()
         );
-        if control.rows(context, &may_read).await?.is_empty() {
+        if database.rows(context, &may_read).await?.is_empty() {
             return Ok(Vec::new());
         }
         let sql = format!("SELECT jsonb_array_elements(given_up) AS note FROM {}", table.quoted());
-        Ok(control.rows(context, &sql).await?.iter().map(|row| text(row, "note").to_owned()).collect())
+        Ok(database.rows(context, &sql).await?.iter().map(|row| text(row, "note").to_owned()).collect())
     })
 }

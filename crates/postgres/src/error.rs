@@ -439,6 +439,23 @@ pub(crate) fn hint_grant(fault: Fault, privileges: &str, table: &str, role: &str
     hint_for(PRIVILEGE, fault, format!("GRANT {privileges} ON {table} TO {};", quote_ident(role)))
 }
 
+/// Adds the grant for tables of schema `waljet` to a refusal. `tables` is SQL.
+pub(crate) fn hint_own_tables(fault: Fault, privileges: &str, tables: &str, role: &str) -> Fault {
+    let role = quote_ident(role);
+    let grants = format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT {privileges} ON {tables} TO {role};");
+    fault.hint(grants).asking_for(waljet_fault::Remedy::Grant)
+}
+
+/// Returns the fault of a role that lacks some of these privileges on tables of schema `waljet`.
+pub(crate) fn not_granted(code: Code, privileges: &[&str], tables: &str, role: &str) -> Fault {
+    let verb = if privileges == READ { "read" } else { "read and write" };
+    let fault = Fault::new(code, format!("the role {role:?} may not {verb} {tables}"));
+    hint_own_tables(fault, &privileges.join(", "), tables, role)
+}
+
+/// The privileges of a command that only reads.
+pub(crate) const READ: &[&str] = &["SELECT"];
+
 /// Returns the fault for a failed read or write.
 pub(crate) fn lost(context: &str, error: io::Error) -> Fault {
     Fault::new(CONNECTION_LOST, format!("could not {context}")).cause(error)

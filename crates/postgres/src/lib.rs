@@ -76,7 +76,7 @@ pub use setup::{existing_slot, presence, provision, publication, risks, slot, st
 pub use source::catch_up_lock::CatchUpLock;
 pub use source::polling::PolledDatabase;
 pub use source::repair_lock::RepairLock;
-pub use source::replay::{ReplaySource, end_of_wal, provoke_checkpoint, publication_of, server_time, slots_of_stream};
+pub use source::replay::{ReplaySource, end_of_wal, provoke_checkpoint, publication_of, server_time};
 pub use source::replay_lock::{HeldReplayLock, ReplayLock};
 pub use source::replication::ReplicationSource;
 pub use source::replication::watch::{PublicationState, SourceState};

@@ -9,7 +9,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::{Columns, OutboxTable};
 
 use crate::connect::options::ConnectOptions;
-use crate::error::CONNECT_OPTIONS;
+use crate::error::{CONNECT_OPTIONS, PRIVILEGE, hint_for};
 use crate::sql::{quote_ident, quote_literal};
 
 /// The longest time between two standby statuses if there is nothing to confirm. waljet uses a quarter of
@@ -192,6 +192,13 @@ impl TableName {
             quote_literal(&self.schema),
             quote_literal(&self.name)
         )
+    }
+
+    /// Adds the grants for reading the table, if a fault is a refusal.
+    pub(crate) fn hint_select(&self, fault: Fault, role: &str) -> Fault {
+        let (table, schema, role) = (self.quoted(), quote_ident(&self.schema), quote_ident(role));
+        let grants = format!("GRANT SELECT ON {table} TO {role}; GRANT USAGE ON SCHEMA {schema} TO {role};");
+        hint_for(PRIVILEGE, fault, grants)
     }
 }
 

@@ -196,8 +196,7 @@ impl Timers {
     }
 
     async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        let control = self.turn().await?;
-        control.rows(context, sql).await.inspect(|_| control.keep())
+        self.turn().await?.finish(context, sql).await
     }
 
     async fn row(&self, context: &str, sql: &str) -> Result<SimpleQueryRow, Fault> {

@@ -8,11 +8,12 @@ use waljet_pipeline::error::{CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHE
 use waljet_pipeline::gap::{self, SlotView};
 use waljet_pipeline::{BrokerView, Checkpoint, Checkpoints, compare_stream, database_went_back, pending_gap};
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
+use waljet_postgres::installation::Relays;
 use waljet_postgres::{SharedControl, SqlSession};
 
 use crate::broker::Broker;
 use crate::checkpoint::{self, Store};
-use crate::{Call, RelayOptions};
+use crate::{Call, CheckpointStore, RelayOptions};
 
 /// Changes the fault of a lost slot, or of the lost checkpoint of a polling relay, into a gap if the stream holds an
 /// event of this relay. If all events have expired, the checkpoint shows that the slot was read.
@@ -63,6 +64,24 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         fault.set_advice(advice);
         fault.remedy = remedy;
     }
+    if (fault.code, fault.action) == (SLOT_MISSING, Action::Gap)
+        && let Some(Fault { message, advice, .. }) = wrong_slot(config).await
+    {
+        fault.message = message;
+        fault.set_advice(advice);
+    }
+}
+
+/// Explains a missing slot that was never that of the stream's relay. It looks lost, but a repair would create a second one.
+pub fn wrong_slot(config: &RelayOptions) -> Call<'_, Option<Fault>> {
+    Box::pin(async move {
+        let (slot, stream) = (&config.source.slot, &config.stream.stream);
+        let Relays { own, others } = Relays::read(&config.source, stream).await.ok()?;
+        let other =
+            &others.first().filter(|_| own.is_none() && config.checkpoint.store == CheckpointStore::Postgres)?.slot;
+        let what = format!("no relay has used slot {slot:?}: that of stream {stream:?} has slot {other:?}");
+        Some(Fault::acting(SLOT_MISSING, Action::Halt, what).hint(format!("repeat the command with --slot {other}")))
+    })
 }
 
 /// Names the repair in the fault of a slot that lacks WAL. The source only knows that the slot is useless.

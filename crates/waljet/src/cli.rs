@@ -32,9 +32,10 @@ mod trace;
 mod verify;
 mod wait;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -45,8 +46,8 @@ use waljet_fault::{Fault, Invocation, Runner};
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_ops::servers::{Access, Choice, with_settings_of_serve, with_source_of_serve};
-use waljet_ops::{Caller, Effect, Outcome, runner, served};
+use waljet_ops::servers::{Access, Choice, OfServe};
+use waljet_ops::{Caller, Effect, Outcome, runner};
 
 use crate::progress::Terminal;
 use crate::render::{data, print};
@@ -103,19 +104,15 @@ pub(crate) struct Global {
     /// What runs the relay, as far as that is known by now.
     #[arg(skip)]
     runner: Cell<Runner>,
-}
-
-/// What a command needs of a `waljet serve` that does not run in its folder.
-#[derive(Clone, Copy, Debug, Default)]
-enum OfServe {
-    #[default]
-    Nothing,
-    /// How it reads the outbox.
-    Source,
-    /// The settings with which the events are found in the database.
-    Settings,
-    /// Its NATS server, for the command with this name.
-    Store(&'static str),
+    /// Whether the command needs no more than `SELECT` in PostgreSQL.
+    #[arg(skip)]
+    only_reads: bool,
+    /// Whether it takes the slot of the database's only relay, if none is named.
+    #[arg(skip)]
+    finds_slot: bool,
+    /// The slot and the publication that hints name, once the database was asked.
+    #[arg(skip)]
+    names: OnceCell<(Option<String>, Option<String>)>,
 }
 
 /// How the log is written.
@@ -148,7 +145,8 @@ impl Global {
     /// Returns what the commands in hints have to repeat.
     pub(crate) fn invocation(&self) -> Invocation {
         let config = self.config.as_ref().map(|file| file.to_string_lossy().into_owned());
-        Invocation { runner: self.runner.get(), config, slot: self.slot.clone(), publication: self.publication.clone() }
+        let (slot, publication) = self.names.get().cloned().unwrap_or((self.slot.clone(), self.publication.clone()));
+        Invocation { runner: self.runner.get(), config, slot, publication }
     }
 
     fn terminal(&self) -> Terminal {
@@ -173,32 +171,21 @@ impl Global {
     /// Makes the final choice of the servers.
     fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
         wait(choice.settle(self.access, &load, &self.terminal()))?;
-        let Choice { config, inputs } = &choice;
-        let find_runner = async {
-            if self.needs_runner {
-                self.runner.set(runner::find(config).await.unwrap_or_default());
-            }
-        };
-        let find_serve = async {
-            match self.needs_of_serve {
-                OfServe::Nothing => None,
-                OfServe::Source => with_source_of_serve(config, inputs).await,
-                // The server that the user names may be the built-in one.
-                OfServe::Store(_) if choice.names_nats() => with_source_of_serve(config, inputs).await,
-                OfServe::Settings | OfServe::Store(_) => with_settings_of_serve(&choice, &self.terminal()).await,
-            }
-        };
         let runtime = runtime()?;
-        let ((), of_serve) = runtime.block_on(async { tokio::join!(find_runner, find_serve) });
+        let is_served = runtime.block_on(choice.follow(self.needs_of_serve, self.finds_slot, &self.terminal()));
+        if matches!(is_served, Ok(true)) && (self.needs_runner || choice.config.servers.is_store_elsewhere) {
+            self.runner.set(Runner::Serve { has_command: false });
+        } else if self.needs_runner && is_served.is_ok() {
+            self.runner.set(runtime.block_on(runner::find(&choice.config)).unwrap_or_default());
+        }
         // A DNS lookup that hangs must not delay the command.
         runtime.shutdown_background();
-        if let Some(Choice { config, .. }) = of_serve.as_ref().filter(|found| found.config.servers.is_store_elsewhere) {
-            self.runner.set(Runner::Serve { has_command: false });
-            if let OfServe::Store(name) = self.needs_of_serve {
-                return wait(served::require_store(config, name)).map(|()| choice);
-            }
+        is_served?;
+        let Invocation { slot, publication, .. } = choice.inputs.invocation.clone();
+        self.names.get_or_init(|| (slot, publication));
+        if self.only_reads {
+            choice.config.use_for_reading();
         }
-        let mut choice = of_serve.unwrap_or(choice);
         choice.config.relay.invocation = self.invocation();
         Ok(choice)
     }
@@ -376,7 +363,8 @@ impl Command {
 
     fn needs_of_serve(&self) -> OfServe {
         match self {
-            Self::Status(_) | Self::Trace(_) | Self::Wait(_) | Self::DeadLetters(_) => OfServe::Settings,
+            Self::Status(_) => OfServe::Status,
+            Self::Trace(_) | Self::Wait(_) | Self::DeadLetters(_) => OfServe::Settings,
             Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) | Self::Repair(_) => OfServe::Settings,
             Self::Init(_) | Self::Check(_) | Self::Slot(_) => OfServe::Source,
             Self::Retention(args) if args.yes => OfServe::Store("retention --yes"),
@@ -388,6 +376,17 @@ impl Command {
             Self::Replay(_) => OfServe::Source,
             Self::Verify(_) => OfServe::Store("verify"),
             _ => OfServe::Nothing,
+        }
+    }
+
+    fn only_reads(&self) -> bool {
+        match self {
+            // It tests the privileges of the relay.
+            Self::Check(_) => false,
+            Self::Wait(_) | Self::Verify(_) | Self::Seek(_) | Self::Timers(timers::Command::List { .. }) => true,
+            Self::Retention(args) => !args.yes,
+            Self::Replay(args) => !args.yes,
+            _ => self.access() == Access::Reads,
         }
     }
 
@@ -415,6 +414,8 @@ impl Command {
 /// Runs the command.
 pub(crate) fn dispatch(cli: &mut Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
+    cli.global.only_reads = cli.command.only_reads();
+    cli.global.finds_slot = cli.global.only_reads || matches!(cli.command, Command::Check(_) | Command::Replay(_));
     cli.global.needs_runner = cli.command.needs_runner();
     cli.global.needs_of_serve = cli.command.needs_of_serve();
     cli.global.runner.set(cli.command.runner());
@@ -464,6 +465,11 @@ fn effect(yes: bool) -> Effect {
 
 fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 15m".to_owned())
+}
+
+/// Reads a value that another tool has printed or saved: psql adds spaces, and Windows a CR and a byte order mark.
+fn pasted<T: FromStr>(text: &str) -> Result<T, T::Err> {
+    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}').parse()
 }
 
 /// Names the user of this process for a history.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{CliOutput, LIMIT, found, good, insert, newest, run_cli, run_cli_with, sql_on};
+use waljet_integration::{CliOutput, LIMIT, PrintedFault, found, good, insert, newest, run_cli, run_cli_with, sql_on};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::shop::{dispatcher, url};
@@ -105,7 +105,8 @@ async fn what_a_role_may_not_read_names_its_grant_and_is_not_green() -> Result<(
     until_metric(&rig, "waljet_consumer_wait_cause", "cause=\"no worker\"} 1").await?;
     let refused = run_cli(&rig, &["dead-letters", "list", "--consumer", "billing"]).await?;
     ensure!(refused.code == 1, "a watcher has read events: {}", refused.out);
-    follow(&rig, &refused.err).await?;
+    PrintedFault::find(&refused.err, "postgres-privilege")?.hints(&["GRANT SELECT ON"]).fix(&rig).await?;
+    ensure!(run_as(&rig, "waljet", "dead-letters list --consumer billing").await?.code == 0);
     ensure!(run_as(&rig, "waljet", &trace).await?.out.contains("billing"));
 
     sql_on(&rig, &as_owner(&rig, "init --consumer --print --watcher printed").await?).await?;

@@ -4,7 +4,7 @@ use waljet_config::Config;
 use waljet_fault::{Check, Code, Fault, Finding, Remedy};
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_UNAVAILABLE};
 use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::{Duty, Holders, check_access, deliverer_grants, dispatcher_grants};
+use waljet_postgres::{Duty, Holders, SqlSession, check_access, deliverer_grants, dispatcher_grants};
 use waljet_relay::RelayOptions;
 
 use crate::init::{Parts, grants_of_relay};
@@ -15,6 +15,11 @@ const NOT_GRANTED: [Code; 3] = [PRIVILEGE, CHECKPOINT_MISSING, DEAD_LETTERS_UNAV
 
 /// The checks that then advise to grant the privileges for timers, or to poll.
 const ADVICE_FOR_A_RELAY: [&str; 2] = ["timers", "source"];
+
+/// The condition that the role may look at the relay, and has nothing else of one.
+const ONLY_READS: &str = "has_table_privilege('waljet.checkpoint', 'SELECT') \
+    AND NOT has_table_privilege('waljet.checkpoint', 'INSERT, UPDATE') \
+    AND NOT (SELECT rolreplication FROM pg_roles WHERE rolname = current_user)";
 
 /// Whether the role of `postgres.url` runs the other parts.
 pub(super) struct Duties {
@@ -35,22 +40,28 @@ impl Duties {
     }
 }
 
-/// If the role is that of a separate dispatcher or deliverer, replaces the advice to give it the privileges of a relay
-/// by one fault that names the relay's role.
-pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<Check>) {
+/// If the role is that of a reader, or of a separate dispatcher or deliverer, replaces the advice to give it the
+/// privileges of a relay by one fault that asks for the relay's role. Returns whether it is that of a reader.
+pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<Check>) -> bool {
     let is_refusal =
         |check: &Check| matches!(&check.finding, Finding::Fault(fault) if NOT_GRANTED.contains(&fault.code));
-    let Some(first) = checks.iter().position(is_refusal) else { return };
-    let Some(of_relay) = other_role_of_relay(relay).await else { return };
-    let role = relay.source.connect.user();
+    let Some(first) = checks.iter().position(is_refusal) else { return false };
+    let (connect, of_relay) = (&relay.source.connect, other_role_of_relay(relay).await);
+    let only_reads = async { SqlSession::connect(connect).await?.holds("read the privileges", ONLY_READS).await };
+    let (purpose, name) = match &of_relay {
+        Some(name) => ("is that of a dispatcher or a deliverer", format!(" {name:?}")),
+        None if only_reads.await.unwrap_or(false) => ("may only read", String::new()),
+        None => return false,
+    };
     let later = checks.split_off(first);
-    let what = format!("role {role:?} is that of a dispatcher or a deliverer, so the relay cannot be checked with it");
-    let hint = format!("to check the relay, connect with its role {of_relay:?}");
+    let what = format!("role {:?} {purpose}, so the relay cannot be checked with it", connect.user());
+    let hint = format!("to check the relay, connect with its role{name}");
     checks.push(Check::fault("role", Fault::new(PRIVILEGE, what).hint(hint)));
     let is_for_a_relay = |check: &Check| {
         is_refusal(check) || check.remedy == Remedy::Grant || ADVICE_FOR_A_RELAY.contains(&&*check.name)
     };
     checks.extend(later.into_iter().filter(|check| !is_for_a_relay(check)));
+    of_relay.is_none()
 }
 
 /// Returns the role that can run the relay, if the connected one cannot, and is set up for another part.

@@ -5,21 +5,17 @@ use waljet_fault::{Fault, hint};
 use waljet_job::halt;
 use waljet_pipeline::Checkpoint;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_MISSING};
-use waljet_postgres::{publication_of, slots_of_stream};
-use waljet_relay::RelayOptions;
+use waljet_postgres::publication_of;
+use waljet_relay::{RelayOptions, gap};
 
 /// Fails if the checkpoints show that an object which `damage` calls missing was never that of this stream's relay.
 pub(super) async fn check(relay: &RelayOptions, stored: Option<&Checkpoint>, damage: &[Fault]) -> Result<(), Fault> {
-    let (slot, stream) = (&relay.source.slot, &relay.stream.stream);
+    let slot = &relay.source.slot;
     let lacks = |code| damage.iter().any(|fault| fault.code == code);
-    // The database has no table of checkpoints if they are stored in NATS.
     if lacks(SLOT_MISSING)
-        && stored.is_none()
-        && let Some(other) = slots_of_stream(&relay.source.connect, stream).await.unwrap_or_default().first()
+        && let Some(fault) = gap::wrong_slot(relay).await
     {
-        let what = format!("no relay has used slot {slot:?}: that of stream {stream:?} has slot {other:?}");
-        let named = command("repair").with_slot(other, None);
-        return Err(halt(SLOT_MISSING, what).hint(hint!("use the flags of your service: {}", named)));
+        return Err(fault);
     }
     if lacks(PUBLICATION_MISSING)
         && let Some(fingerprint) = stored.and_then(|stored| stored.publication.as_ref())

@@ -1,78 +1,46 @@
 //! Gives a command the settings of a `waljet serve` with the built-in NATS server, if it does not run beside that.
 
-use std::time::Duration;
-
-use futures_util::future::LocalBoxFuture;
-use tokio::time::timeout;
-use waljet_config::{Config, Inputs, StoredSettings};
-use waljet_fault::{Fault, hint};
-use waljet_job::Reporter;
+use waljet_config::{Inputs, StoredSettings};
+use waljet_fault::Fault;
+use waljet_job::halt;
 use waljet_postgres::installation::{BuiltIn, Installation};
 
-use super::{Choice, source};
-use crate::served;
+use super::Choice;
+use crate::error::SERVE;
 
-/// The command itself reports a database that does not answer. Without a NATS server, it depends on this answer.
-const LIMIT: Duration = Duration::from_secs(10);
-
-/// Returns the configuration for such an installation, or else the one [for its source](source::with_source_of_serve).
-pub fn with_settings_of_serve<'a>(
-    choice: &'a Choice,
-    reporter: &'a dyn Reporter,
-) -> LocalBoxFuture<'a, Option<Choice>> {
-    Box::pin(async move {
-        let Choice { config, inputs } = choice;
-        if config.servers.process.is_some() {
-            return None;
-        }
-        let (names_nats, names_slot) = (choice.names_nats(), waljet_config::read(inputs).0.is_given("postgres.slot"));
-        let limit = if names_nats { source::LIMIT } else { LIMIT };
-        let mut found = timeout(limit, Box::pin(find(config, names_slot))).await.ok()?.ok()??;
-        // While no process runs, the installation may be moving to the named server.
-        found.retain(|found| found.runs() || !names_nats);
-        let chosen = match found.as_slice() {
-            [] => None,
-            [only] => adopt(only, inputs, reporter),
-            several => {
-                let slots: Vec<&str> = several.iter().map(|found| &*found.slot).collect();
-                reporter.warn(&hint!("waljet serve uses this database with the slots {slots:?}; name one with --slot"));
-                None
-            }
-        };
-        let Choice { config, inputs } = chosen.as_ref().unwrap_or(choice);
-        if let Some(Fault { message, advice: hint, .. }) = served::unseen_consumers(config) {
-            reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
-        }
-        if chosen.is_some() && found.iter().all(|found| found.settings.is_some()) {
-            return chosen;
-        }
-        source::with_source_of_serve(config, inputs).await.or(chosen)
-    })
-}
-
-/// Returns the installations that the command may mean. `None` if `waljet serve` has never used the database.
-async fn find(config: &Config, names_slot: bool) -> Result<Option<Vec<BuiltIn>>, Fault> {
-    let installation = Installation::inspect(&config.relay.source).await?;
-    if installation.place().await?.is_none() {
-        return Ok(None);
+/// Returns the configuration for such an installation. `None` if the database is known to have none for this command.
+pub(super) async fn settings(choice: &Choice, installation: &Installation) -> Result<Option<Choice>, Fault> {
+    let (config, names_nats) = (&choice.config, choice.names_nats());
+    let all = match installation.built_in().await {
+        Err(_) if names_nats && matches!(installation.runs_built_in().await, Ok(false)) => return Ok(None),
+        all => all?,
+    };
+    let (mut found, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|found| found.slot == config.relay.source.slot);
+    if found.is_empty() && !others.is_empty() && !config.servers.names_slot {
+        let own = installation.relays(&config.relay.source, &config.relay.stream.stream).await?.own;
+        found.extend(others.into_iter().filter(|_| own.is_none()));
     }
-    let (own, others): (Vec<_>, Vec<_>) =
-        installation.built_in().await?.into_iter().partition(|found| found.slot == config.relay.source.slot);
-    let means_own = names_slot || !own.is_empty() || others.is_empty() || installation.has_checkpoint().await?;
-    Ok(Some(if means_own { own } else { others }))
+    // While no process runs, the installation may be moving to the named server.
+    found.retain(|found| found.runs() || !names_nats);
+    if found.len() > 1 {
+        let slots: Vec<&str> = found.iter().map(|found| &*found.slot).collect();
+        let what = format!("waljet serve uses this database with the slots {slots:?}");
+        return Err(halt(SERVE, what).hint("name one with --slot"));
+    }
+    found.first().map(|only| adopt(only, &choice.inputs)).transpose()
 }
 
-fn adopt(found: &BuiltIn, inputs: &Inputs, reporter: &dyn Reporter) -> Option<Choice> {
-    let stored: Option<StoredSettings> = found.settings.as_ref().and_then(|json| serde_json::from_str(json).ok());
-    let mut inputs = Inputs { stored: Some(stored.unwrap_or_default()), ..inputs.clone() };
+fn adopt(found: &BuiltIn, inputs: &Inputs) -> Result<Choice, Fault> {
+    let unusable = |why: String| {
+        halt(SERVE, format!("the settings of waljet serve cannot be used with yours: {why}"))
+            .hint("run this command with only DATABASE_URL, and with the version of waljet that the process has")
+    };
+    let stored = serde_json::from_str::<StoredSettings>(found.settings.as_deref().unwrap_or("{}"));
+    let mut inputs = Inputs { stored: Some(stored.map_err(|error| unusable(error.to_string()))?), ..inputs.clone() };
     inputs.flags.retain(|(key, ..)| *key != "postgres.slot");
     inputs.flags.push(("postgres.slot", "of waljet serve", found.slot.clone()));
-    match waljet_config::load(&inputs) {
-        Ok(config) => Some(Choice { inputs, config }),
-        Err(faults) => {
-            let why = faults.first().map(Fault::summary).unwrap_or_default();
-            reporter.warn(&hint!("the settings of waljet serve are not used, since they do not fit yours: {why}"));
-            None
-        }
-    }
+    let config =
+        waljet_config::load(&inputs).map_err(|faults| unusable(faults.iter().take(1).map(Fault::summary).collect()))?;
+    Ok(Choice { inputs, config })
 }

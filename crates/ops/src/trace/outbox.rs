@@ -15,6 +15,8 @@ use super::found_message::FoundMessage;
 pub(super) struct Outbox {
     search: RowSearch,
     tables: Vec<(SearchedTable, EventIds)>,
+    /// Why it cannot tell the rows that the relay has passed from those that wait.
+    pub(super) unread: Option<Fault>,
 }
 
 /// A row, and the id of its event.
@@ -38,12 +40,13 @@ pub(super) struct AggregateRows {
 impl Outbox {
     /// Connects. The search of a table ends after `limit`.
     pub(super) async fn open(relay: &RelayOptions, limit: Duration) -> Result<Self, Fault> {
-        let stored = checkpoint::load(relay).await.ok().flatten().and_then(|checkpoint| checkpoint.visible);
+        let checkpoint = checkpoint::load(relay).await;
+        let stored = checkpoint.as_ref().ok().and_then(|checkpoint| checkpoint.as_ref()?.visible.clone());
         let (search, mut tables) = (RowSearch::connect(&relay.source.connect, limit).await?, Vec::new());
         for (table, name) in relay.tables() {
             tables.push((search.table(name, &table.columns, stored.as_ref()).await?, relay.outbox.event_ids(table)));
         }
-        Ok(Self { search, tables })
+        Ok(Self { search, tables, unread: checkpoint.err() })
     }
 
     /// Finds a row by the id of its event, or by its own.

@@ -27,7 +27,8 @@ pub(crate) type Place<C> = Arc<Mutex<Option<C>>>;
 #[derive(Debug)]
 pub(crate) struct Common<C> {
     current: std::sync::Mutex<Place<C>>,
-    runtime: Handle,
+    /// `None` in a command, which has one runtime at a time.
+    runtime: Option<Handle>,
     /// How long the last login has taken, in milliseconds.
     login_time: AtomicU64,
 }
@@ -35,7 +36,12 @@ pub(crate) struct Common<C> {
 impl<C> Common<C> {
     /// The current runtime has to outlive all parts that use the connection.
     pub(crate) fn new() -> Self {
-        Self { current: std::sync::Mutex::default(), runtime: Handle::current(), login_time: AtomicU64::new(0) }
+        Self { runtime: Some(Handle::current()), ..Self::of_command() }
+    }
+
+    /// Its connection ends with the runtime that opens it.
+    pub(crate) fn of_command() -> Self {
+        Self { current: std::sync::Mutex::default(), runtime: None, login_time: AtomicU64::new(0) }
     }
 
     /// Opens a connection whose socket and task belong to the runtime of [`new`](Self::new). Each part has a runtime of
@@ -43,7 +49,7 @@ impl<C> Common<C> {
     pub(crate) async fn open<T>(&self, open: impl Future<Output = T>) -> T {
         let (mut open, began) = (pin!(open), Instant::now());
         let opened = poll_fn(|context| {
-            let _entered = self.runtime.enter();
+            let _entered = self.runtime.as_ref().map(Handle::enter);
             open.as_mut().poll(context)
         })
         .await;
@@ -70,7 +76,9 @@ impl<C> Common<C> {
 
     fn patience(&self) -> Duration {
         let login = Duration::from_millis(self.login_time.load(Ordering::Relaxed));
-        (login * PATIENCE_IN_LOGINS).clamp(PATIENCE, LONGEST_PATIENCE)
+        // A command has no lease to renew, and its database is often far away.
+        let least = if self.runtime.is_some() { PATIENCE } else { LONGEST_PATIENCE };
+        (login * PATIENCE_IN_LOGINS).clamp(least, LONGEST_PATIENCE)
     }
 
     fn current(&self) -> std::sync::MutexGuard<'_, Place<C>> {

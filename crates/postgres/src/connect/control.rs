@@ -47,6 +47,8 @@ pub(crate) struct Control {
     client: Client,
     /// The role.
     pub(crate) role: String,
+    /// Whether it belongs to a command that only reads.
+    only_reads: bool,
     /// Whether a new connection may have more rights: row-level security is only checked at the start of a session.
     is_outdated: AtomicBool,
     /// The address of the server. The replication connection uses the same one.
@@ -235,6 +237,7 @@ impl Control {
         let mut control = Self {
             client,
             role: login.user,
+            only_reads: options.only_reads,
             is_outdated: AtomicBool::new(false),
             endpoint,
             version: 0,
@@ -450,6 +453,10 @@ impl Control {
         if fault.code == ROW_SECURITY {
             self.is_outdated.store(true, Ordering::Relaxed);
             return fault.hint(see_all_rows(&self.role));
+        }
+        // Only the text of the error names the table. Callers who know it give a narrower grant.
+        if fault.code == error::PRIVILEGE && self.only_reads {
+            return error::hint_own_tables(fault, "SELECT", "ALL TABLES IN SCHEMA waljet", &self.role);
         }
         if ServerError::is_behind(&fault, pooled::SERVER_REPLACED) {
             self.is_outdated.store(true, Ordering::Relaxed);

@@ -67,6 +67,8 @@ pub struct ConnectOptions {
     /// Whether the address is known to lead to the server itself. Then the sessions of a polling relay keep their
     /// settings and prepared statements, too.
     pub is_known_direct: bool,
+    /// Whether the sessions are those of a command that only reads. It needs no more than `SELECT`.
+    pub(crate) only_reads: bool,
     /// What each new session for SQL has to pass.
     pub fence: Option<Fence>,
     /// The connection that all clones of these options use for short requests; `None` if each part has its own.
@@ -210,6 +212,7 @@ impl ConnectOptions {
             ssl_negotiation: SslNegotiation::Postgres,
             channel_binding: ChannelBinding::Prefer,
             pooled: false,
+            only_reads: false,
             is_known_direct: false,
             fence: None,
             common: None,

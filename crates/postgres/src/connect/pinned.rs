@@ -44,17 +44,22 @@ enum Locked<'a> {
 }
 
 impl PinnedSession {
-    /// Connects.
+    /// Connects, except in a command that [only reads](ConnectOptions::use_for_reading).
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
-        let control = Control::connect(options).await?;
-        Ok(Self { role: control.role.clone(), connection: Connection::Own(Box::new(Mutex::new(control))) })
+        if options.only_reads { Self::common(options).await } else { Self::own(options).await }
     }
 
     /// Uses the [common connection](ConnectOptions::use_common_connection), and connects only if there is none.
     pub async fn sharing(options: &ConnectOptions) -> Result<Self, Fault> {
-        if !options.has_common_connection() {
-            return Self::connect(options).await;
-        }
+        if options.has_common_connection() { Self::common(options).await } else { Self::own(options).await }
+    }
+
+    async fn own(options: &ConnectOptions) -> Result<Self, Fault> {
+        let control = Control::connect(options).await?;
+        Ok(Self { role: control.role.clone(), connection: Connection::Own(Box::new(Mutex::new(control))) })
+    }
+
+    async fn common(options: &ConnectOptions) -> Result<Self, Fault> {
         let common = Reopening::common(options);
         let control = common.turn(Control::connect(options)).await?;
         let (role, started) = (control.role.clone(), control.started.clone());

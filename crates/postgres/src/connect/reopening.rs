@@ -11,6 +11,7 @@ use waljet_fault::Fault;
 use crate::connect::common::{Common, Place};
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::server_error::ServerError;
 
 /// A connection for one request at a time.
 #[derive(Debug)]
@@ -42,6 +43,13 @@ impl ConnectOptions {
         self.common = Some(Arc::new(Common::<Control>::new()));
     }
 
+    /// Prepares the options for a command that only reads. All later clones share one connection, and neither require
+    /// nor advise a privilege to write.
+    pub fn use_for_reading(&mut self) {
+        self.only_reads = true;
+        self.common = Some(Arc::new(Common::<Control>::of_command()));
+    }
+
     /// Returns whether the process should keep as few connections open as it can.
     #[must_use]
     pub fn has_common_connection(&self) -> bool {
@@ -59,8 +67,7 @@ impl ConnectOptions {
 
     /// Runs statements in one [`turn`](Self::turn), and returns their rows. `context` is a verb and its object.
     pub(crate) async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        let control = self.turn().await?;
-        control.rows(context, sql).await.inspect(|_| control.keep())
+        self.turn().await?.finish(context, sql).await
     }
 }
 
@@ -77,6 +84,11 @@ impl Reopening {
             return Self::default();
         };
         Self { order: Mutex::default(), kept: Kept::Common(common) }
+    }
+
+    /// Uses the connection of a command that only reads. In a process, these requests would hold up the other parts.
+    pub(crate) fn common_for_reading(options: &ConnectOptions) -> Self {
+        if options.only_reads { Self::common(options) } else { Self::default() }
     }
 
     /// Waits until no other request uses the connection. `open` runs only if there is none, or it is closed.
@@ -109,6 +121,16 @@ impl Turn<'_> {
     /// Takes the connection away.
     pub(crate) fn into_control(self) -> Control {
         self.control
+    }
+
+    /// Ends the request with statements that leave no transaction open, and returns their rows.
+    pub(crate) async fn finish(self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+        let rows = self.rows(context, sql).await;
+        // A search for a pasted text often gets this answer, which says nothing against the connection.
+        if rows.as_ref().err().is_none_or(ServerError::is_no_such_value) {
+            self.keep();
+        }
+        rows
     }
 
     /// Leaves the connection open for the next request.

@@ -1,11 +1,13 @@
 //! Reads what the leader of `waljet serve` has stored for commands on other machines.
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use waljet_fault::Fault;
 
 use super::Installation;
 use super::places::RUN;
 use super::served::{SHARED_STORE, is_current};
+use crate::error::{PRIVILEGE, hint_own_tables, protocol};
 
 /// An installation whose present or last leader has a built-in NATS server.
 #[derive(Clone, Debug, Deserialize)]
@@ -44,7 +46,8 @@ impl BuiltIn {
 impl Installation {
     /// Reads the installations with a built-in NATS server, of all slots.
     pub async fn built_in(&self) -> Result<Vec<BuiltIn>, Fault> {
-        if !self.has("installation") {
+        // So a role needs no privilege for this where `waljet serve` has never run.
+        if !self.has("installation") || !self.control.has_had_rows("installation").await? {
             return Ok(Vec::new());
         }
         // Through `to_json`, the columns that older tables lack are NULL.
@@ -60,8 +63,30 @@ impl Installation {
                     AND (runs OR NOT EXISTS (SELECT FROM waljet.installation WHERE slot = '{RUN}' || i.slot))) found",
             is_current()
         );
-        let tables = ["installation", "store_lease"];
-        let found = self.control.value_as_owner("read the state of waljet serve", &tables, &sql).await?;
-        Ok(found.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+        self.list("read the settings and the state of waljet serve", &["installation", "store_lease"], &sql).await
+    }
+
+    /// Runs a query for an array of JSON on these tables of schema `waljet`. A refusal names the grant for them.
+    pub(super) async fn list<T: DeserializeOwned>(
+        &self,
+        what: &str,
+        tables: &[&str],
+        sql: &str,
+    ) -> Result<Vec<T>, Fault> {
+        match self.control.value_as_owner(what, tables, sql).await {
+            Err(fault) if fault.code == PRIVILEGE => Err(hint_own_tables(
+                fault,
+                "SELECT",
+                &format!("waljet.{}", tables.join(", waljet.")),
+                &self.control.role,
+            )),
+            found => serde_json::from_str(found?.as_deref().unwrap_or("[]")).map_err(protocol),
+        }
+    }
+
+    /// Returns whether any process with a built-in NATS server runs. Dispatcher and deliverer may read that, too.
+    pub async fn runs_built_in(&self) -> Result<bool, Fault> {
+        let sql = format!("SELECT slot FROM waljet.store_lease WHERE store <> '{SHARED_STORE}' AND {}", is_current());
+        Ok(self.control.value_as_owner("look for waljet serve", &["store_lease"], &sql).await?.is_some())
     }
 }

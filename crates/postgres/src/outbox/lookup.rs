@@ -289,7 +289,7 @@ impl Table {
         rows.retain(|row| reads == Reads::Rows || is_id(row));
         if !rows.iter().all(|row| flag(row, "is_granted")) {
             let fault = Fault::new(error::PRIVILEGE, format!("the role {:?} may not read table {name}", control.role));
-            return Err(error::hint_grant(fault, "SELECT", &name.quoted(), &control.role));
+            return Err(name.hint_select(fault, &control.role));
         }
         let no_id = || Fault::new(COLUMN_MISSING, format!("table {name} has no column for the id of an event"));
         let index = rows.iter().position(is_id).ok_or_else(no_id)?;

@@ -215,7 +215,7 @@ impl TableScan {
     }
 
     fn failed(&self, context: &str, error: tokio_postgres::Error) -> Fault {
-        error::hint_grant(self.control.failed(context, error), "SELECT", &self.table.quoted(), &self.role)
+        self.table.hint_select(self.control.failed(context, error), &self.role)
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::{Timestamp, pasted};
 use waljet_fault::{Fault, QUERY_CANCELED};
@@ -10,8 +9,8 @@ use waljet_pipeline::{Columns, Visible, constant};
 
 use crate::connect::control::{Control, optional, text};
 use crate::connect::options::ConnectOptions;
+use crate::connect::reopening::Reopening;
 use crate::connect::server_error::ServerError;
-use crate::error::hint_grant;
 use crate::options::TableName;
 use crate::outbox::row::{created_at, micros};
 use crate::outbox::writer;
@@ -22,7 +21,11 @@ const LONGEST_NAME: usize = 2000;
 
 /// A session that searches outbox tables. Closed when dropped.
 #[derive(Debug)]
-pub struct RowSearch(Control);
+pub struct RowSearch {
+    options: ConnectOptions,
+    connection: Reopening,
+    limit: Duration,
+}
 
 /// An outbox table, with those of its optional columns that exist.
 #[derive(Debug)]
@@ -62,14 +65,10 @@ pub struct RowNames {
 /// the type of its column finds no row.
 impl RowSearch {
     /// Connects. The server ends each search after `limit`.
-    pub fn connect(options: &ConnectOptions, limit: Duration) -> BoxFuture<'_, Result<Self, Fault>> {
-        Box::pin(async move {
-            let (control, limit) = (Control::connect(options).await?, limit.as_millis().to_string());
-            // A search must not take several cores from the services.
-            let settings = [("statement_timeout", &*limit), ("max_parallel_workers_per_gather", "0"), ("jit", "off")];
-            control.set(&settings).await?;
-            Ok(Self(control))
-        })
+    pub async fn connect(options: &ConnectOptions, limit: Duration) -> Result<Self, Fault> {
+        let connection = Reopening::common_for_reading(options);
+        connection.turn(Control::connect(options)).await?.keep();
+        Ok(Self { options: options.clone(), connection, limit })
     }
 
     /// Looks at the columns of a table. `stored` has the transactions whose events are certainly stored.
@@ -80,7 +79,7 @@ impl RowSearch {
         stored: Option<&Visible>,
     ) -> Result<SearchedTable, Fault> {
         let sql = format!("SELECT attname FROM pg_attribute WHERE attrelid = {} AND NOT attisdropped", name.oid());
-        let found = self.0.rows(&format!("read the columns of {name}"), &sql).await?;
+        let found = self.query(&format!("read the columns of {name}"), &sql).await?;
         let exists = |column: &mut String| found.iter().any(|row| text(row, "attname") == column);
         let mut columns = columns.clone();
         for column in [&mut columns.sequence, &mut columns.xid, &mut columns.created_at] {
@@ -134,9 +133,8 @@ impl RowSearch {
         // `coalesce` gives a domain its base type.
         let bytes = format!(
             "CASE WHEN pg_typeof(coalesce({0}, NULL)) = 'bytea'::regtype THEN {0}::text::bytea \
-             ELSE convert_to({0}::text, '{1}') END",
-            quote_ident(column),
-            self.0.encoding
+             ELSE convert_to({0}::text, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END) END",
+            quote_ident(column)
         );
         let hex = self.value(table, id, &format!("encode(substr({bytes}, 1, {most_bytes}), 'hex')")).await?;
         let byte = |digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
@@ -149,10 +147,17 @@ impl RowSearch {
     }
 
     async fn rows(&self, table: &SearchedTable, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        match self.0.rows(&format!("look for events in {}", table.name), sql).await {
+        match self.query(&format!("look for events in {}", table.name), sql).await {
             Err(fault) if ServerError::is_no_such_value(&fault) => Ok(Vec::new()),
-            rows => rows.map_err(|fault| hint_grant(fault, "SELECT", &table.name.quoted(), &self.0.role)),
+            rows => rows.map_err(|fault| table.name.hint_select(fault, self.options.user())),
         }
+    }
+
+    async fn query(&self, context: &str, query: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+        // A search must not take several cores from the services.
+        let one_core = "SET LOCAL max_parallel_workers_per_gather = 0; SET LOCAL jit = off";
+        let sql = format!("{one_core}; SET LOCAL statement_timeout = {}; {query}", self.limit.as_millis());
+        self.connection.turn(Control::connect(&self.options)).await?.finish(context, &sql).await
     }
 }
 

@@ -5,7 +5,7 @@ pub(crate) mod objects;
 mod sequence;
 
 use futures_util::future::BoxFuture;
-use waljet_fault::Remedy::Init;
+use waljet_fault::Remedy::{Grant, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
@@ -34,7 +34,8 @@ pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
         let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
         return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init).cause(fault);
     }
-    if fault.code == PRIVILEGE { fault.hint(own_grants(role)) } else { fault }
+    // A command that only reads has its grant already.
+    if fault.code == PRIVILEGE && fault.remedy != Grant { fault.hint(own_grants(role)) } else { fault }
 }
 
 fn own_grants(role: &str) -> String {

@@ -169,19 +169,6 @@ pub fn provoke_checkpoint(options: &SourceOptions) -> BoxFuture<'_, Result<Lsn, 
     })
 }
 
-/// Returns the slots whose relays publish to a stream, according to their checkpoints.
-pub fn slots_of_stream<'a>(connect: &'a ConnectOptions, stream: &'a str) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
-    Box::pin(async move {
-        // A relay's first checkpoint has no stream yet. A name with a slash belongs to the count of dead letters.
-        let sql = format!(
-            "SELECT slot FROM waljet.checkpoint WHERE slot NOT LIKE '%/%' AND coalesce(stream = {}, true) ORDER BY 1",
-            quote_literal(stream)
-        );
-        let rows = Control::connect(connect).await?.rows("look for the relay of the stream", &sql).await?;
-        rows.iter().map(|row| parsed(row, "slot")).collect()
-    })
-}
-
 /// Returns the name of the publication whose fingerprint a checkpoint has.
 pub fn publication_of<'a>(
     options: &'a SourceOptions,

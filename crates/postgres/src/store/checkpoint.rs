@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Check, Fault, Remedy, hint};
+use waljet_fault::{Action, Check, Fault, hint};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::{
     Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back, store_check,
@@ -19,7 +19,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::quote_literal;
 
 /// The table, which `migrations/0003` creates.
 pub const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
@@ -183,14 +183,9 @@ impl CheckpointTable {
     }
 
     fn not_granted(&self) -> Fault {
-        let role = self.connect.user();
-        let what = format!("the role {role:?} may not read and write {CHECKPOINT_TABLE}");
-        let role = quote_ident(role);
-        Fault::acting(CHECKPOINT_MISSING, Action::Halt, what)
-            .hint(format!(
-                "GRANT USAGE ON SCHEMA waljet TO {role}; GRANT SELECT, INSERT, UPDATE ON {CHECKPOINT_TABLE} TO {role};"
-            ))
-            .asking_for(Remedy::Grant)
+        let privileges = if self.connect.only_reads { error::READ } else { &["SELECT", "INSERT", "UPDATE"] };
+        let fault = error::not_granted(CHECKPOINT_MISSING, privileges, CHECKPOINT_TABLE, self.connect.user());
+        Fault { action: Action::Halt, ..fault }
     }
 
     fn statement(&self, checkpoint: &Checkpoint, replace: Replace) -> String {
@@ -253,6 +248,10 @@ impl Checkpoints for CheckpointTable {
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
+        if self.connect.only_reads {
+            let control = self.connect.turn().await?;
+            return self.read(&control).await.inspect(|_| control.keep());
+        }
         // Use a new connection, because the old one may lead to a server that was replaced.
         let control = Arc::new(self.control.connect(&self.connect).await?);
         self.control.put_unused(Arc::clone(&control));

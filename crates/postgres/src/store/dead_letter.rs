@@ -16,7 +16,7 @@ use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
-use waljet_fault::{Check, Fault, Remedy, hint};
+use waljet_fault::{Check, Fault, hint};
 use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
 use waljet_pipeline::{IdDigest, StreamMark, store_check};
@@ -25,15 +25,15 @@ use crate::connect::control::{Control, flag};
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::server_error::ServerError;
-use crate::error::ROW_SECURITY;
-use crate::sql::{quote_ident, quote_literal};
+use crate::error::{READ, ROW_SECURITY, not_granted};
+use crate::sql::quote_literal;
 
 /// The table, which `migrations/0004` creates.
 pub const DEAD_LETTER_TABLE: &str = "waljet.dead_letter";
 
-/// The privileges that a relay needs.
-const GRANTS: &str =
-    "SELECT, INSERT, UPDATE, DELETE ON waljet.dead_letter, waljet.dead_letter_payload, waljet.dead_letter_relay";
+/// All tables, and the privileges that a relay needs for them.
+const TABLES: &str = "waljet.dead_letter, waljet.dead_letter_payload, waljet.dead_letter_relay";
+const PRIVILEGES: [&str; 4] = ["SELECT", "INSERT", "UPDATE", "DELETE"];
 
 /// The columns that [`row::place`] reads.
 const PLACE: &str = "commit_lsn::text, ordinal::text, (extract(epoch FROM commit_time) * 1000000)::bigint";
@@ -86,7 +86,7 @@ impl DeadLetterTable {
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: impl Into<String>) -> Self {
         let token = std::iter::repeat_with(fastrand::alphanumeric).take(TOKEN_LENGTH).collect();
-        Self { connect, slot: slot.into(), token, connection: Reopening::default() }
+        Self { connection: Reopening::common_for_reading(&connect), connect, slot: slot.into(), token }
     }
 
     /// Checks that the tables can be used.
@@ -114,8 +114,7 @@ impl DeadLetterTable {
         let row = control.row("count the dead letters", &sql).await.map_err(|fault| self.explain(fault))?;
         let granted =
             |table| move |privilege| format!("has_table_privilege('{DEAD_LETTER_TABLE}{table}', '{privilege}')");
-        let all = ["SELECT", "INSERT", "UPDATE", "DELETE"];
-        let needed = ["", "_payload"].into_iter().flat_map(|table| all.map(granted(table)));
+        let needed = ["", "_payload"].into_iter().flat_map(|table| PRIVILEGES.map(granted(table)));
         let privileges =
             needed.chain(["SELECT", "INSERT", "UPDATE"].map(granted("_relay"))).collect::<Vec<_>>().join(" AND ");
         let granted = control.row("check the privileges", &format!("SELECT {privileges} AS granted")).await?;
@@ -143,16 +142,15 @@ impl DeadLetterTable {
     /// This is not [`DEAD_LETTERS_MISSING`]: there may be open dead letters, and later events of their ordering keys
     /// must not be published.
     fn not_granted(&self) -> Fault {
-        let role = self.connect.user();
-        let what = format!("the role {role:?} may not read and write {DEAD_LETTER_TABLE}");
-        let role = quote_ident(role);
-        Fault::new(DEAD_LETTERS_UNAVAILABLE, what)
-            .hint(format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT {GRANTS} TO {role};"))
-            .asking_for(Remedy::Grant)
+        let privileges = if self.connect.only_reads { READ } else { &PRIVILEGES };
+        not_granted(DEAD_LETTERS_UNAVAILABLE, privileges, TABLES, self.connect.user())
     }
 
     async fn connect(&self) -> Result<Control, Fault> {
         let control = Control::connect(&self.connect).await?;
+        if self.connect.only_reads {
+            return Ok(control);
+        }
         if control.standby {
             return Err(read_only());
         }
@@ -226,14 +224,8 @@ impl DeadLetterTable {
         if fault.code != DEAD_LETTERS_UNAVAILABLE {
             return fault;
         }
-        let sql = "SELECT pg_relation_size(c.oid) = 0 AS empty FROM pg_class c \
-                   JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'dead_letter'";
-        let empty = async {
-            let control = Control::connect(&self.connect).await?;
-            control.row("read the dead letters", sql).await
-        };
-        match empty.await {
-            Ok(row) if flag(&row, "empty") => Fault { code: DEAD_LETTERS_MISSING, ..fault },
+        match async { Control::connect(&self.connect).await?.has_had_rows("dead_letter").await }.await {
+            Ok(false) => Fault { code: DEAD_LETTERS_MISSING, ..fault },
             _ => fault,
         }
     }

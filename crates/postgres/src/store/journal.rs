@@ -23,8 +23,8 @@ use crate::connect::control::{Control, SharedControl, flag, optional, parsed, te
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
 use crate::connect::server_error::ServerError;
-use crate::error;
-use crate::sql::{bytea, quote_ident, quote_literal, timestamptz};
+use crate::error::{self, READ};
+use crate::sql::{bytea, quote_literal, timestamptz};
 
 /// The tables in schema `waljet`, which `migrations/0030` creates.
 pub(crate) const JOURNAL_TABLES: [&str; 2] = ["journal", "journal_page"];
@@ -52,6 +52,8 @@ pub struct JournalTable {
     shared: Option<SharedConnection>,
     own: Reopening,
     reads_as_owner: bool,
+    /// What its role must be allowed to do.
+    privileges: &'static [&'static str],
     /// Whether the table had the columns of version 5 when it was last looked for.
     is_upgraded: AtomicBool,
 }
@@ -71,12 +73,19 @@ impl JournalTable {
     pub fn new(connect: ConnectOptions, slot: &str, shared: Option<SharedConnection>) -> Self {
         Self {
             own: Reopening::common(&connect),
+            privileges: if connect.only_reads { READ } else { &JOURNAL_PRIVILEGES },
             connect,
             slot: quote_literal(slot),
             shared,
             reads_as_owner: false,
             is_upgraded: AtomicBool::new(false),
         }
+    }
+
+    /// Lets it do with `SELECT`, for a reader of the stream.
+    #[must_use]
+    pub fn only_reading(self) -> Self {
+        Self { privileges: READ, ..self }
     }
 
     /// Lets it read its head and its missing pages as the owner of the tables, for a caller that may be a superuser.
@@ -176,15 +185,13 @@ impl JournalTable {
     }
 
     async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        let control = self.own.turn(Control::connect(&self.connect)).await?;
-        let rows = control.rows(context, sql).await?;
-        control.keep();
-        Ok(rows)
+        self.own.turn(Control::connect(&self.connect)).await?.finish(context, sql).await
     }
 
     /// Asks the catalogue whether the tables can be used. A failed statement would be in the server's log each time.
     async fn check_access(&self) -> Result<(), Fault> {
-        let granted = JOURNAL_PRIVILEGES.map(|privilege| format!("has_table_privilege(c.oid, '{privilege}')"));
+        let granted =
+            Vec::from_iter(self.privileges.iter().map(|name| format!("has_table_privilege(c.oid, '{name}')")));
         let sql = format!(
             "SELECT has_schema_privilege(n.oid, 'USAGE') AND {} AS is_granted, pg_is_in_recovery() AS is_standby, \
              EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'holes') AS is_upgraded \
@@ -197,7 +204,7 @@ impl JournalTable {
         self.is_upgraded.store(tables.iter().any(|table| flag(table, "is_upgraded")), Ordering::Relaxed);
         if tables.len() < JOURNAL_TABLES.len() {
             Err(not_created())
-        } else if tables.iter().any(|table| flag(table, "is_standby")) {
+        } else if self.privileges != READ && tables.iter().any(|table| flag(table, "is_standby")) {
             let what = "the server is a standby, and the journal cannot be written there";
             Err(Fault::acting(JOURNAL, Action::Halt, what)
                 .hint("connect to the primary, and drop the slot on the standby"))
@@ -209,13 +216,10 @@ impl JournalTable {
     }
 
     fn not_granted(&self) -> Fault {
-        let role = self.connect.user();
-        let what = format!("the role {role:?} may not read and write waljet.journal and waljet.journal_page");
-        Fault::acting(JOURNAL, Action::Halt, what).hint(format!(
-            "GRANT USAGE ON SCHEMA waljet TO {role}; GRANT {} ON waljet.journal, waljet.journal_page TO {role};",
-            JOURNAL_PRIVILEGES.join(", "),
-            role = quote_ident(role),
-        ))
+        // The head is read together with the checkpoint, for which a relay has a grant of its own.
+        let checkpoint = if self.privileges == READ { ", waljet.checkpoint" } else { "" };
+        let tables = format!("waljet.journal, waljet.journal_page{checkpoint}");
+        Fault { action: Action::Halt, ..error::not_granted(JOURNAL, self.privileges, &tables, self.connect.user()) }
     }
 }
 

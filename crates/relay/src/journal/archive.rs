@@ -62,7 +62,7 @@ impl OutboxArchive {
     /// Connects to nothing.
     #[must_use]
     pub fn new(config: &RelayOptions) -> Self {
-        let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None);
+        let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None).only_reading();
         Self { database: Arc::new(Database { config: config.clone(), journal }), requests: Mutex::default() }
     }
 

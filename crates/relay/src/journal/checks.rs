@@ -23,7 +23,7 @@ const MEASURED_BYTES: usize = 64 << 20;
 pub(crate) async fn check_access(config: &RelayOptions) -> Option<Check> {
     let fault = table(config, None)?.head().await.err().filter(|fault| fault.action == Action::Halt)?;
     let message = format!("{}: if NATS loses messages, the relay cannot refill the stream", fault.message);
-    Some(Check::warning(NAME, message, fault.advice.unwrap_or_default()))
+    Some(Check::warning(NAME, message, fault.advice.unwrap_or_default()).asking_for(fault.remedy))
 }
 
 /// Says whether the relay has a journal, and what a refill could not bring back. A server that does not answer is

@@ -9,12 +9,13 @@ use waljet_jetstream::ModeChoice;
 use waljet_job::halt;
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints};
+use waljet_postgres::installation::Relays;
 use waljet_postgres::{
     HeldReplayLock, PolledDatabase, PolledTable, ReplayLock, SharedControl, SqlSession, provoke_checkpoint,
-    publication_of, slots_of_stream,
+    publication_of,
 };
 
-use crate::checkpoint::{self, Store};
+use crate::checkpoint::Store;
 use crate::error::REPLAY;
 use crate::source::is_read;
 use crate::{CheckpointStore, RelayOptions};
@@ -36,18 +37,19 @@ pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOp
         return Ok(relay);
     }
     // A replay from the table also works for a role that may not read the checkpoints.
-    let slots = slots_of_stream(&relay.source.connect, &relay.stream.stream).await.unwrap_or_default();
-    match &slots[..] {
-        _ if slots.contains(&relay.source.slot) => {}
-        [slot] if relay.source.slot == DEFAULT_SLOT => relay.source.slot.clone_from(slot),
-        [_, _, ..] if relay.source.slot == DEFAULT_SLOT && has_lsns => {
+    let Relays { own, others } = Relays::read(&relay.source, &relay.stream.stream).await.unwrap_or_default();
+    let found = match (own, &others[..]) {
+        (Some(own), _) => own,
+        (None, [only]) if relay.source.slot == DEFAULT_SLOT => only.clone(),
+        (None, [_, _, ..]) if relay.source.slot == DEFAULT_SLOT && has_lsns => {
             let what = format!("the relays of several slots publish to stream {:?}", relay.stream.stream);
-            let flags: Vec<String> = slots.iter().map(|slot| shell_option("--slot", slot)).collect();
+            let flags: Vec<String> = others.iter().map(|other| shell_option("--slot", &other.slot)).collect();
             return Err(halt(REPLAY, what).hint(format!("add {}", flags.join(" or "))));
         }
         _ => return Ok(relay),
-    }
-    match checkpoint::load(&relay).await.ok().flatten().and_then(|stored| stored.publication) {
+    };
+    relay.source.slot = found.slot;
+    match found.publication {
         _ if relay.polls() => {}
         Some(fingerprint) if fingerprint == POLLED => {
             let tables = relay.outbox.tables.iter().map(PolledTable::of).collect();

@@ -257,7 +257,8 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
 
 /// Returns the configuration and the consumers. With `--database`, the configuration needs no database of its own.
 pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consumers::Consumers), Failure> {
-    let database = url.map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
+    let mut database = url.map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
+    database.iter_mut().filter(|_| global.only_reads).for_each(|database| database.use_for_reading());
     let mut inputs = global.inputs();
     let choice = read_quietly(inputs.clone()).or_else(|failure| {
         inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));

@@ -19,10 +19,10 @@ use crate::render::{data, lines, printed, word};
     .args(["from_lsn", "to_lsn", "since", "until", "ids", "aggregates"]))]
 pub(crate) struct Replay {
     /// Select events committed at this LSN or later; also takes a whole `Waljet-Position`
-    #[arg(long, value_name = "LSN")]
+    #[arg(long, value_name = "LSN", value_parser = super::pasted::<Bound>)]
     from_lsn: Option<Bound>,
     /// Select events committed before this LSN or `Waljet-Position`
-    #[arg(long, value_name = "LSN")]
+    #[arg(long, value_name = "LSN", value_parser = super::pasted::<Bound>)]
     to_lsn: Option<Bound>,
     /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. A replay from the table
     /// compares with the row's `created_at` column

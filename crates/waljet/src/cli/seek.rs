@@ -15,7 +15,7 @@ use crate::render::{command, lines, word};
 #[command(group = ArgGroup::new("place").required(true).args(["lsn", "time", "event"]))]
 pub(crate) struct Seek {
     /// Find the first event that was committed at this LSN or later; also takes a whole `Waljet-Position`
-    #[arg(long, value_name = "LSN")]
+    #[arg(long, value_name = "LSN", value_parser = super::pasted::<Bound>)]
     lsn: Option<Bound>,
     /// Find the first event that was committed at this time or later: RFC 3339, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = time)]

@@ -49,7 +49,7 @@ pub(crate) enum Command {
     /// Move the slot's confirmed position forward: events before it are never published
     Advance {
         /// The new position, such as 16/B374D848
-        #[arg(long, value_name = "LSN")]
+        #[arg(long, value_name = "LSN", value_parser = super::pasted::<Lsn>)]
         to: Lsn,
         /// Move the slot; without this flag, a dry run counts the events that would be lost
         #[arg(long)]

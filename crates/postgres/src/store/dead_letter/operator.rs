@@ -26,7 +26,8 @@ impl DeadLetterTable {
             let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE slot = $1{filter} ORDER BY number");
             let transaction = session.transaction().await?;
             // The reader of the list may be slow.
-            transaction.batch_execute("SET LOCAL idle_in_transaction_session_timeout = 0").await?;
+            let unlimited = "SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL statement_timeout = 0";
+            transaction.batch_execute(unlimited).await?;
             let mut rows = Box::pin(transaction.query_raw(&sql, [&self.slot]).await?);
             while let Some(row) = rows.next().await {
                 each(record(&row?));
@@ -41,6 +42,7 @@ impl DeadLetterTable {
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         let read = async |session: &mut Control| {
             let transaction = session.transaction().await?;
+            transaction.batch_execute("SET LOCAL statement_timeout = 0").await?;
             let number = row::signed(number);
             let payload = payloads(&transaction, &[number]).await?.remove(&number);
             transaction.commit().await?;

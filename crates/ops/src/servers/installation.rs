@@ -1,0 +1,123 @@
+//! Completes the configuration of a command with what its database says about the installation, in one session.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use waljet_config::{Config, Inputs, StoredSettings};
+use waljet_fault::{Action, Fault, hint};
+use waljet_job::{Failure, Job, Reporter};
+use waljet_postgres::error::{SILENT, UNREACHABLE};
+use waljet_postgres::installation::Installation;
+use waljet_relay::Call;
+
+use super::{Choice, built_in, slot};
+use crate::problem::why_unread;
+use crate::{running_relay, served};
+
+/// How long the login may take. The command itself reports a database that does not answer.
+const LIMIT: Duration = Duration::from_secs(2);
+/// The same for a command that has no NATS server, and so depends on the answer.
+const LIMIT_WITHOUT_NATS: Duration = Duration::from_secs(10);
+
+/// What a command needs of a `waljet serve` that does not run in its folder.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OfServe {
+    /// It does not ask the database.
+    #[default]
+    Nothing,
+    /// How it reads the outbox.
+    Source,
+    /// The settings with which the events are found in the database.
+    Settings,
+    /// The same, unless the process itself answers.
+    Status,
+    /// Its NATS server, for the command with this name.
+    Store(&'static str),
+}
+
+impl Choice {
+    /// Takes the stored settings, the slot and the source of the installation. Returns whether `waljet serve` runs that.
+    pub fn follow<'a>(&'a mut self, needs: OfServe, reads: bool, reporter: &'a dyn Reporter) -> Job<'a, bool> {
+        Box::pin(async move {
+            if needs == OfServe::Nothing || self.config.servers.process.is_some() {
+                return Ok(false);
+            }
+            let names_nats = self.names_nats();
+            // The server that the user names may be the built-in one.
+            let needs = if names_nats && matches!(needs, OfServe::Store(_)) { OfServe::Source } else { needs };
+            let depends = needs != OfServe::Source && !names_nats;
+            let installation = match inspect(&self.config, if depends { LIMIT_WITHOUT_NATS } else { LIMIT }).await {
+                Ok(installation) => installation,
+                // The next login may work. Nothing shows that the default server is wrong, which `waljet run` may use.
+                Err(fault) if depends && fault.action == Action::Retry && fault.code != UNREACHABLE => {
+                    self.hide_values(&fault, reporter);
+                    return Ok(false);
+                }
+                Err(_) => return Ok(false),
+            };
+            let stored =
+                if needs == OfServe::Source { Ok(None) } else { built_in::settings(self, &installation).await };
+            match (stored, needs) {
+                (Ok(None), _) => {}
+                (Ok(Some(stored)), OfServe::Store(name)) => served::require_store(&stored.config, name).await?,
+                (Ok(Some(stored)), _) => *self = stored,
+                (Err(fault), _) => return self.do_without(fault, (needs, reads), reporter).await.map(|()| true),
+            }
+            if let Some(Fault { message, advice: hint, .. }) = served::unseen_consumers(&self.config) {
+                reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
+            }
+            // Without these, the command names what it misses.
+            let _ = slot::follow(self, &installation, reads, reporter).await;
+            let Ok(Some(place)) = installation.place().await else { return Ok(false) };
+            let _ = slot::follow_polling(self, &installation).await;
+            Ok(place.is_of_slot || self.config.servers.is_store_elsewhere)
+        })
+    }
+
+    /// Stops a command whose answer depends on stored settings that it could not get. Other commands continue, but not
+    /// with the default NATS server.
+    async fn do_without(
+        &mut self,
+        fault: Fault,
+        call: (OfServe, bool),
+        reporter: &dyn Reporter,
+    ) -> Result<(), Failure> {
+        if !self.names_nats() {
+            match call {
+                (OfServe::Settings, false) => {}
+                (OfServe::Status, _) if running_relay::status(&self.config).await.is_ok() => {}
+                _ => return Err(fault.into()),
+            }
+            self.inputs.stored = Some(StoredSettings::default());
+            self.config = waljet_config::load(&self.inputs).map_err(Failure::usage)?;
+        }
+        self.hide_values(&fault, reporter);
+        Ok(())
+    }
+
+    fn hide_values(&mut self, fault: &Fault, reporter: &dyn Reporter) {
+        // The command's own list would replace the stored one anyway.
+        self.config.redacts_all = !waljet_config::read(&self.inputs).0.is_given("dead_letter.redact");
+        let effect = if self.config.redacts_all { ", so the values of events are hidden" } else { "" };
+        reporter.warn(&hint!("the settings in the database are not known{effect}: {}", why_unread(fault)));
+    }
+}
+
+/// Returns the configuration that polls, if `waljet serve` has chosen that and the user has named no source.
+pub fn with_source_of_serve<'a>(config: &'a Config, inputs: &'a Inputs) -> Call<'a, Option<Choice>> {
+    Box::pin(async move {
+        if config.relay.polls() || config.servers.process.is_some() {
+            return None;
+        }
+        let installation = inspect(config, LIMIT).await.ok()?;
+        installation.place().await.ok()??;
+        let mut choice = Choice { inputs: inputs.clone(), config: config.clone() };
+        slot::follow_polling(&mut choice, &installation).await.ok()?;
+        choice.config.relay.polls().then_some(choice)
+    })
+}
+
+async fn inspect(config: &Config, limit: Duration) -> Result<Installation, Fault> {
+    let late = |_| Fault::new(SILENT, format!("the database has not answered within {limit:?}"));
+    timeout(limit, Box::pin(Installation::inspect(&config.relay.source))).await.map_err(late)?
+}

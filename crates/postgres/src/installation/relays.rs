@@ -1,0 +1,74 @@
+//! Finds the relays of a database, for a command that may have been given another slot than its relay.
+
+use serde::Deserialize;
+use waljet_fault::Fault;
+use waljet_pipeline::poll::POLLED;
+
+use super::Installation;
+use crate::options::SourceOptions;
+use crate::sql::quote_literal;
+
+/// A relay, as its checkpoint shows it.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Relay {
+    /// Its `postgres.slot`.
+    pub slot: String,
+    /// The fingerprint of its publication, or [`POLLED`].
+    pub publication: Option<String>,
+    /// Whether that publication has only other tables than the configured ones.
+    pub has_other_tables: bool,
+    /// Whether its slot is being read. `None` if it has no slot.
+    pub is_active: Option<bool>,
+}
+
+/// The relays that matter to one configuration.
+#[derive(Clone, Debug, Default)]
+pub struct Relays {
+    /// That of the configured slot.
+    pub own: Option<Relay>,
+    /// The others that publish to the configured stream.
+    pub others: Vec<Relay>,
+}
+
+impl Relay {
+    /// Returns whether it polls the outbox.
+    #[must_use]
+    pub fn polls(&self) -> bool {
+        self.publication.as_deref() == Some(POLLED)
+    }
+}
+
+impl Relays {
+    /// Reads the checkpoints over a connection of its own.
+    pub async fn read(source: &SourceOptions, stream: &str) -> Result<Self, Fault> {
+        Installation::inspect(source).await?.relays(source, stream).await
+    }
+}
+
+impl Installation {
+    /// Reads the checkpoints.
+    pub async fn relays(&self, source: &SourceOptions, stream: &str) -> Result<Relays, Fault> {
+        if !self.has("checkpoint") {
+            return Ok(Relays::default());
+        }
+        let tables: String = source.tables.iter().map(|table| format!(", {}", table.name.oid())).collect();
+        let [slot, stream] = [source.slot.as_str(), stream].map(quote_literal);
+        // A fingerprint has a word for each table, which begins with the table's object id. A relay's first checkpoint
+        // has no stream yet. A name with a slash belongs to the count of dead letters.
+        let sql = format!(
+            "SELECT json_agg(found ORDER BY slot) FROM (SELECT slot, publication, active AS is_active,
+                (publication !~ format('^({POLLED})?$|(^| )(%s):', concat_ws('|', 0{tables}))) IS TRUE AS has_other_tables
+            FROM waljet.checkpoint LEFT JOIN pg_replication_slots ON slot_name = slot AND database = current_database()
+            WHERE slot = {slot} OR slot NOT LIKE '%/%' AND coalesce(stream = {stream}, true)) found"
+        );
+        let all: Vec<Relay> = self.list("look for the relays", &["checkpoint"], &sql).await?;
+        let (mut own, others): (Vec<_>, _) = all.into_iter().partition(|relay| relay.slot == source.slot);
+        Ok(Relays { own: own.pop(), others })
+    }
+
+    /// Lists the slots that a relay could read. It needs no privilege, but they may belong to other programs.
+    pub async fn usable_slots(&self) -> Result<Vec<String>, Fault> {
+        let is_usable = "plugin = 'pgoutput' AND NOT temporary AND database = current_database()";
+        self.texts(&[], &format!("SELECT slot_name FROM pg_replication_slots WHERE {is_usable} ORDER BY 1")).await
+    }
+}
