@@ -36,6 +36,7 @@ newest_typescript() {
     # shellcheck disable=SC2086 # several words
     upgrade_in clients/typescript $drivers_of_node postgres drizzle-kit zod @opentelemetry/api@1 @opentelemetry/sdk-trace-node \
         @prisma/orm-postgres prisma@7 @prisma/client@7 @prisma/adapter-pg@7 @prisma/driver-adapter-utils@7 || return
+    clients/typescript/run ready || return
     typescript test || failed=1
     typescript slow || failed=1
     adapters '[pg or drizzle or kysely or knex or postgres4 or prisma and not prisma6' && [ -z "${failed:-}" ]

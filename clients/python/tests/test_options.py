@@ -127,7 +127,7 @@ def test_a_limit_that_looks_like_a_rate_gets_one_warning(warned) -> None:
     for name in SHARED["limits"]["accepted"]:
         worker_with(handler={"limit": name})
         assert not warned()
-    for name in ["10/sec", "5 per minute", *(example["text"] for example in SHARED["limits"]["warned"])]:
+    for name in (example["text"] for example in SHARED["limits"]["warned"]):
         for _ in range(2):
             worker_with(handler={"limit": name})
         assert f"limit is {name!r}" in warned()

@@ -36,9 +36,11 @@ export function database<Tables>(
   }
   const plugins = [...db.getExecutor().plugins];
   const use = <T>(client: PoolClient, work: (tx: Transaction<Tables>) => Promise<T>) => {
+    // From version 0.29 on, Kysely opens a connection with these to cancel a query.
+    const control = { options: pool.options, Client: Reflect.get(pool, "Client") };
     // Kysely releases its connection when it is done, but this one stays with the worker until the commit.
     const lent = { query: client.query, release() {} } as PostgresPoolClient;
-    const dialect = new PostgresDialect({ pool: { connect: async () => lent, async end() {} }, cursor });
+    const dialect = new PostgresDialect({ pool: { ...control, connect: async () => lent, async end() {} }, cursor });
     const own = new Kysely<Tables>({ dialect, plugins, log });
     return own.connection().execute((connected) => work(transactionOn(connected.getExecutor(), dialect)));
   };
@@ -53,8 +55,12 @@ function transactionOn<Tables>(executor: QueryExecutor, dialect: PostgresDialect
   return new Transaction({ executor, dialect, driver: dialect.createDriver(), config: { dialect } });
 }
 
+/** Kysely 0.29 has added these methods of a connection. They send no statement of the handler. */
+const CANCELLING = ["collectSessionInfo", "cancelQuery", "killSession"];
+
 function guardedExecutor(executor: QueryExecutor, guard: Guard): QueryExecutor {
   const guarded = (connection: DatabaseConnection): DatabaseConnection => ({
+    ...Object.fromEntries(CANCELLING.map((name) => [name, Reflect.get(connection, name)?.bind(connection)])),
     executeQuery: (query) => guard.send(query.sql, () => connection.executeQuery(query)),
     streamQuery(query, chunkSize) {
       const refusal = guard.refusal(query.sql);

@@ -5,6 +5,7 @@ import { readdirSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { join } from "node:path";
 import { test } from "node:test";
+import { isModuleNamespaceObject } from "node:util/types";
 import { PACKAGE, run } from "./servers.js";
 
 const require = createRequire(import.meta.url);
@@ -18,8 +19,9 @@ test("require and import give the same objects, so that a Rejected of either is 
 });
 
 test("a loader that cannot require an ES module gets the same names in CommonJS", async () => {
-  // Postgres.js 4 is itself only an ES module.
-  const names = MODULES.filter((name) => name !== "waljet/postgres");
+  // Postgres.js 4 is itself only an ES module, and so is Kysely from 0.29 on.
+  const without = ["waljet/postgres", ...(isModuleNamespaceObject(require("kysely")) ? ["waljet/kysely"] : [])];
+  const names = MODULES.filter((name) => !without.includes(name));
   const script = `console.log(JSON.stringify(process.argv.slice(1).map((name) => Object.keys(require(name)).sort())))`;
   const args = ["--no-experimental-require-module", "--input-type=commonjs", "--eval", script, ...names];
   const expected = await Promise.all(names.map(async (name) => Object.keys(await import(name))));

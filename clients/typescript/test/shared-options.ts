@@ -152,7 +152,7 @@ test("a limit that looks like a rate gets a warning", (t) => {
   const warning = watchWarnings(t);
   for (const limit of SHARED.limits.accepted) workerWith("handler", { limit });
   assert.equal(warning(), "");
-  for (const limit of ["10/sec", "5 per minute", ...texts(SHARED.limits.warned ?? [])]) {
+  for (const limit of texts(SHARED.limits.warned ?? assert.fail("examples are missing"))) {
     workerWith("handler", { limit });
     assert.match(warning(), RegExp(`'${limit}'.* set option rate`));
   }
