@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.independent, pytest.mark.slow]
 MAX_STORE = "WALJET_SERVE__MAX_STORE"
 # With the least value, each event evicts the earlier ones.
 TINY = "5MiB"
-KEEP_ALL = 'serve.max_store = "all"'
+KEEP_ALL = "set serve.max_store ="
 MIB = 1 << 20
 
 
@@ -178,9 +178,16 @@ def test_a_client_of_nats_that_misses_evicted_events_is_told_how_to_get_all(eith
     assert KEEP_ALL not in shop.waljet("status", beside=serve)
 
 
-@pytest.mark.parametrize("store", ["256MiB", pytest.param(TINY, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("store", "first", "last"),
+    [
+        ("256MiB", 11, 18),
+        pytest.param("256MiB", 1, 20, marks=pytest.mark.long),
+        pytest.param(TINY, 11, 18, marks=pytest.mark.long),
+    ],
+)
 def test_rows_that_are_deleted_while_a_target_is_down_show_in_status_resend_and_replay(
-    either: Installation, store: str
+    either: Installation, store: str, first: int, last: int
 ) -> None:
     shop = either
     shop.variables[MAX_STORE] = store
@@ -191,17 +198,20 @@ def test_rows_that_are_deleted_while_a_target_is_down_show_in_status_resend_and_
     wait_for_checkpoint(shop, 20)
     shop.wait_for_rows("waljet.target_status WHERE waiting = 20", 1)
     assert serve.stop() == 0
-    shop.sql("DELETE FROM outbox WHERE seq BETWEEN 11 AND 18")
+    shop.sql("DELETE FROM outbox WHERE seq BETWEEN %s AND %s", [first, last])
     shop.target.is_down = False
     serve = without_workers(shop)
     shop.waljet("targets", "resume", "acme")
     shop.wait_for_rows("waljet.target_status WHERE waiting = 0", 1)
-    assert len(set(shop.target.versions())) == 12
+    # An event that has failed may have a copy in the database.
+    deleted, lost = last + 1 - first, 20 - len(set(shop.target.versions()))
+    assert 8 <= lost <= deleted
 
-    assert "target acme has lost 8 events" in shop.waljet("status")
+    assert f"target acme has lost {lost} events" in shop.waljet("status")
     shop.waljet("targets", "accept-gap", "--yes")
     assert "has lost" not in shop.waljet("status")
-    assert '"missing": 8' in shop.waljet("targets", "resend", "acme", "--since", "1h", "--json", beside=serve)
+    resend = ("targets", "resend", "acme", "--since", "1h", "--json")
+    assert f'"missing": {deleted}' in shop.waljet(*resend, beside=serve, code=3 if deleted == 20 else 0)
     for flag, value in ("--since", "1h"), ("--from-lsn", "0/0"):
         assert "not included" in shop.waljet("replay", flag, value, "--strict", beside=serve, code=3)
 

@@ -158,10 +158,10 @@ async fn events_that_expire_during_a_pause_are_reported_and_the_others_arrive() 
     world.logs("target-events-expired").await?;
     world.accept_loss("target a has lost 20 events").await?;
 
-    ensure!(world.json("targets resend a --since 1h").await?["partial"] == true);
+    assert!(world.json("targets resend a --since 1h").await?["partial"] == true);
     broker(&world.rig).await?.get_stream(STREAM).await?.purge().await?;
-    ensure!(world.ends_with(3, "targets resend a --since 1h").await?.0.contains("partial"));
-    ensure!(world.json("targets resend a --since 0s").await?["partial"] == false);
+    assert!(world.ends_with(3, "targets resend a --since 1h").await?.0.contains("partial"));
+    assert!(world.json("targets resend a --since 0s").await?["partial"] == false);
     Ok(())
 }
 
