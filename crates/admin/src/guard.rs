@@ -16,6 +16,7 @@ use subtle::ConstantTimeEq;
 use waljet_config::Token;
 use waljet_fault::Fault;
 use waljet_job::halt;
+use waljet_pipeline::log_fault;
 
 use crate::error::{ADMIN_REQUEST, ADMIN_TOKEN};
 use crate::http::{JSON, answer};
@@ -122,12 +123,7 @@ pub(super) fn has_token(headers: &HeaderMap, token: &Token, key: &str) -> Result
     };
     let token = token.current().map_err(|fault| {
         // The caller has proved nothing yet, so only the log has the path.
-        tracing::warn!(
-            code = %fault.code,
-            error = fault.summary(),
-            hint = fault.printed_hint().map(display),
-            "no {key} is valid"
-        );
+        log_fault!(warn, fault, "no {key} is valid");
         let fault = halt(ADMIN_TOKEN, format!("the file of {key} has no token that can be used"));
         Refused::new(StatusCode::FORBIDDEN, fault.hint("the log of the process says why"))
     })?;

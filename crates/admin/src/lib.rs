@@ -26,6 +26,7 @@ use waljet_config::{Config, Listen};
 use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::halt;
+use waljet_pipeline::log_fault;
 use waljet_supervisor::process::{CompanionHandles, MainPart, Process};
 
 use crate::error::ADMIN_LISTEN;
@@ -68,12 +69,7 @@ impl Admin {
                 if !is_optional {
                     return Err(fault);
                 }
-                warn!(
-                    code = %fault.code,
-                    error = fault.summary(),
-                    hint = fault.printed_hint().map(display),
-                    "running without an admin endpoint"
-                );
+                log_fault!(warn, fault, "running without an admin endpoint");
                 return Ok(None);
             }
         };

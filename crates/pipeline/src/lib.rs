@@ -46,6 +46,7 @@ mod id_digest;
 pub mod identity;
 pub mod journal;
 pub mod locate;
+mod log;
 mod message;
 pub mod metrics;
 mod observer;

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::field::display;
-use tracing::warn;
 use waljet_fault::Fault;
 use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::{Boundary, Journal, Survey, Surveyor};
-use waljet_pipeline::{Checkpoint, next_beat};
+use waljet_pipeline::{Checkpoint, log_fault, next_beat};
 use waljet_postgres::{JournalTable, SharedConnection, survey_tables};
 
 use crate::assemble::Views;
@@ -65,8 +64,7 @@ pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views:
             Err(fault) if !views.is_reading() || fault.code == JOURNAL || logged == Some(fault.code) => {}
             Err(fault) => {
                 logged = Some(fault.code);
-                let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
-                warn!(%code, error, hint, "the boundary is not drawn, so the journal keeps its expired entries");
+                log_fault!(warn, fault, "the boundary is not drawn, so the journal keeps its expired entries");
             }
         }
         let rest = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * REST;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::field::display;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 use waljet_fault::{Action, Code, Fault};
 use waljet_job::halt;
 use waljet_pipeline::clean_up::{self, Snapshots};
 use waljet_pipeline::dead_letter::Scope;
-use waljet_pipeline::{Checkpoint, OutboxTable};
+use waljet_pipeline::{Checkpoint, OutboxTable, log_fault};
 use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, PartitionChanges, TableName};
 
@@ -77,8 +77,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
                 schedule.repeat();
                 // The clean-up is retried at each interval, but the same fault is logged only once.
                 if logged.replace(fault.code) != Some(fault.code) {
-                    let hint = fault.printed_hint().map(display);
-                    warn!(code = %fault.code, error = fault.summary(), hint, "the outbox is not cleaned up");
+                    log_fault!(warn, fault, "the outbox is not cleaned up");
                 }
                 if fault.code == STANDBY {
                     return pending().await;
@@ -184,12 +183,7 @@ async fn trim(config: &RelayOptions, last: u64, next_trim: &mut Instant) {
         return;
     }
     let pauses = journal::trim(config, last).await.unwrap_or_else(|fault| {
-        warn!(
-            code = %fault.code,
-            error = fault.summary(),
-            hint = fault.printed_hint().map(display),
-            "the journal is not trimmed"
-        );
+        log_fault!(warn, fault, "the journal is not trimmed");
         fault.action != Action::Retry
     });
     if pauses {

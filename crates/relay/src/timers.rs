@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tracing::field::display;
-use tracing::{info, warn};
+use tracing::info;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, Repeats, hint};
 use waljet_job::Shutdown;
+use waljet_pipeline::log_fault;
 use waljet_postgres::error::TIMER_REFUSED;
 use waljet_postgres::timers::{MoveStatement, Plan, Timers};
 use waljet_postgres::{ServerError, SharedControl};
@@ -159,8 +160,7 @@ impl Mover<'_> {
 
     fn log(&mut self, fault: &Fault) {
         if self.repeats.should_log(fault.code, Instant::now()) {
-            let hint = fault.printed_hint().map(display);
-            warn!(code = %fault.code, error = fault.summary(), hint, "timers are not moved");
+            log_fault!(warn, fault, "timers are not moved");
         }
     }
 }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tracing::error;
 use waljet_deliver::Company;
 use waljet_dispatch::Monitor;
 use waljet_fault::Fault;
@@ -19,6 +18,7 @@ use waljet_job::{Failure, Shutdown, Trigger};
 use waljet_ops::consumers::cleanup;
 use waljet_ops::init::Parts;
 use waljet_pipeline::error::NOT_DRAINED;
+use waljet_pipeline::log_fault;
 use waljet_relay::service::Service;
 
 use self::threads::Threads;
@@ -188,12 +188,7 @@ impl<'a> TurnParts<'a> {
             // The next process continues where the checkpoint is.
             faults.retain(|fault| fault.code != NOT_DRAINED);
             for fault in faults.iter().filter(|fault| !logged.contains(&fault.code)) {
-                error!(
-                    code = %fault.code,
-                    error = fault.summary(),
-                    hint = fault.printed_hint().map(display),
-                    "the relay has stopped"
-                );
+                log_fault!(error, fault, "the relay has stopped");
             }
             logged = faults.iter().map(|fault| fault.code).collect();
             let wait = relay.idle(async |views| {

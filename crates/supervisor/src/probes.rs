@@ -13,6 +13,7 @@ use waljet_config::{Config, Inputs};
 use waljet_dispatch::Monitor;
 use waljet_fault::{Action, Fault};
 use waljet_job::Failure;
+use waljet_pipeline::log_fault;
 use waljet_relay::assemble::RelayStatus;
 use waljet_relay::service::{OnGap, RelayHandle, Service};
 
@@ -52,12 +53,7 @@ impl<'a> Probes<'a> {
         others: CompanionHandles,
     ) -> Option<Box<dyn Any>> {
         let log = |fault: &Fault| {
-            warn!(
-                code = %fault.code,
-                error = fault.summary(),
-                hint = fault.printed_hint().map(display),
-                "continuing without the page and the probes"
-            );
+            log_fault!(warn, fault, "continuing without the page and the probes");
         };
         self.start(config, main, others).inspect_err(log).ok()
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tracing::warn;
 use waljet_fault::Fault;
+use waljet_pipeline::log_fault;
 
 use crate::attempts::{ATTEMPTS_AGE, Logged, Unsaved};
 use crate::store::Database;
@@ -87,12 +87,7 @@ async fn write(database: Database, shared: Arc<Shared>, keep: Duration) {
         if let Err(fault) = step.await
             && !std::mem::replace(&mut has_failed, true)
         {
-            warn!(
-                code = %fault.code,
-                error = fault.summary(),
-                hint = fault.printed_hint().map(display),
-                "attempts may not be logged; events are still delivered"
-            );
+            log_fault!(warn, fault, "attempts may not be logged; events are still delivered");
         }
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tracing::warn;
 use waljet_fault::Fault;
+use waljet_pipeline::log_fault;
 use waljet_stream::reader::Position;
 
 use super::attempt_lines::AttemptLines;
@@ -151,6 +151,6 @@ async fn copy_failed(sender: Arc<Sender>, wake: Arc<Notify>) {
 /// Logs the first failure of a series.
 fn report(result: Result<(), Fault>, has_failed: &mut bool, consequence: &str) {
     if let (false, Err(fault)) = (std::mem::replace(has_failed, result.is_err()), result) {
-        warn!(code = %fault.code, error = fault.summary(), hint = fault.printed_hint().map(display), "{consequence}");
+        log_fault!(warn, fault, "{consequence}");
     }
 }

@@ -31,7 +31,7 @@ use crate::error::{CHECKPOINT_UNSAVED, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUS
 use crate::journal::Recorder;
 use crate::{
     Backoff, Checkpoint, Checkpoints, Confirmed, Horizon, LastCommit, Monitor, PipelineOptions, Replace, RetryOptions,
-    checkpoint, gap_text,
+    checkpoint, gap_text, log_fault,
 };
 
 /// How long the last save before the end may take.
@@ -321,9 +321,9 @@ impl<C: Checkpoints> Keeper<C> {
         }
         self.monitor.checkpoint_fault(&fault);
         if matches!(std::mem::replace(&mut state.content, Content::Unusable), Content::Empty) {
-            let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
-            warn!(
-                %code, error, hint,
+            log_fault!(
+                warn,
+                fault,
                 "continuing without a stored checkpoint: changes of the slot or the stream while the relay is not \
                  running cannot be detected"
             );

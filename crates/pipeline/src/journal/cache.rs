@@ -35,6 +35,7 @@ use waljet_fault::{Action, Fault, Hint, hint, shell_operand};
 pub use self::room::{Capacity, ReplayRoom};
 pub(crate) use self::room::{Room, stored_size};
 use super::{Call, Entry, StreamState};
+use crate::log_fault;
 
 /// The limit of a stream that is a cache, and what keeps it above that.
 #[derive(Debug)]
@@ -235,8 +236,7 @@ impl Cache {
         match result {
             Err(fault) if fault.action != Action::Retry => {
                 if !self.has_warned.swap(true, Ordering::Relaxed) {
-                    let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
-                    warn!(%code, error, hint, "the built-in store keeps all events, also beyond serve.max_store");
+                    log_fault!(warn, fault, "the built-in store keeps all events, also beyond serve.max_store");
                 }
                 Ok(None)
             }

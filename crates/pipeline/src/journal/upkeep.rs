@@ -14,6 +14,7 @@ use super::{
     Change, Head, Holes, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState, removals, sequences,
 };
 use crate::error::JOURNAL;
+use crate::log_fault;
 
 /// How often the stream is looked at.
 const EVERY: Duration = Duration::from_secs(3);
@@ -54,12 +55,7 @@ impl Recorder {
                 // A server that is away is reported by the parts that publish.
                 Err(fault) if fault.action == Action::Retry => debug!(error = fault.summary(), "the journal waits"),
                 Err(fault) if !std::mem::replace(&mut has_warned, true) => {
-                    warn!(
-                        code = %fault.code,
-                        error = fault.summary(),
-                        hint = fault.printed_hint().map(display),
-                        "the journal is not kept up"
-                    );
+                    log_fault!(warn, fault, "the journal is not kept up");
                 }
                 _ => {}
             }

@@ -1,11 +1,11 @@
 //! One try of a refill, while no other relay publishes.
 
-use tracing::warn;
 use waljet_fault::Fault;
 use waljet_jetstream::JetStreamSink;
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
 use waljet_pipeline::journal::{Consent, JournaledStream, Obstacle, Progress, Refill};
+use waljet_pipeline::log_fault;
 
 use super::cache::cache;
 use super::originals::Outbox;
@@ -49,12 +49,7 @@ pub(crate) async fn refill(
                 .is_ok_and(|state| stored.stream.as_ref().is_some_and(|lost| lost.created != state.created))
             && let Err(fault) = stream.finish_settings(&head.settings).await
         {
-            warn!(
-                code = %fault.code,
-                error = fault.summary(),
-                hint = fault.printed_hint().map(display),
-                "the stream lacks settings that it had"
-            );
+            log_fault!(warn, fault, "the stream lacks settings that it had");
         }
         Ok(repaired.map(drop))
     };

@@ -6,8 +6,8 @@ use tracing::field::display;
 use tracing::warn;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
-use waljet_pipeline::Part;
 use waljet_pipeline::recovery::{CatchUps, NextStep, Terms};
+use waljet_pipeline::{Part, log_fault};
 use waljet_postgres::{Failover, SharedControl};
 
 use super::refilling::Refilled;
@@ -58,8 +58,7 @@ impl Service<'_> {
             for fault in &failure.faults {
                 // Some faults last until a person fixes them, so do not repeat the warning.
                 if last_warned.replace(fault.code) != Some(fault.code) {
-                    let hint = fault.printed_hint().map(display);
-                    warn!(code = %fault.code, error = fault.summary(), hint, "the catch-up starts again");
+                    log_fault!(warn, fault, "the catch-up starts again");
                 }
             }
             tokio::select! {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Reporter, Shutdown};
-use waljet_pipeline::Part;
 use waljet_pipeline::error::{REFILL, REFILL_REFUSED, SLOT_ACTIVE};
 use waljet_pipeline::journal::{Consent, Obstacle, Progress};
 use waljet_pipeline::recovery::Policy;
+use waljet_pipeline::{Part, log_fault};
 
 use super::{Service, staying_alive};
 use crate::assemble::{Gap, Refilling, Views, assemble};
@@ -66,12 +66,7 @@ impl Service<'_> {
             if last_logged.replace(fault.code) == Some(fault.code) {
                 debug!(code = %fault.code, error = fault.summary(), "the refill starts again");
             } else {
-                warn!(
-                    code = %fault.code,
-                    error = fault.summary(),
-                    hint = fault.printed_hint().map(display),
-                    "the refill starts again"
-                );
+                log_fault!(warn, fault, "the refill starts again");
             }
             let waits_for = Some((fault.code, fault.summary()));
             views.refills(Refilling { waits_for, hint: fault.advice, ..Refilling::default() });

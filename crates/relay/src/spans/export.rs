@@ -8,9 +8,9 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::field::display;
-use tracing::{info, warn};
+use tracing::info;
 use waljet_fault::Fault;
-use waljet_pipeline::{Backoff, RetryOptions};
+use waljet_pipeline::{Backoff, RetryOptions, log_fault};
 
 use super::collector::{Collector, Refusal};
 use super::record::{Queued, Requests};
@@ -122,8 +122,7 @@ impl Exporter {
         match (fault, self.last_loss_at) {
             (Some(fault), before) => {
                 if before.is_none() {
-                    let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
-                    warn!(%code, error, hint, "traces are not exported completely; events are still published");
+                    log_fault!(warn, fault, "traces are not exported completely; events are still published");
                 }
                 self.last_loss_at = Some(now);
             }

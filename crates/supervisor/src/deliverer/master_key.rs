@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tracing::{debug, error};
+use tracing::debug;
 use waljet_deliver::error::TABLES;
 use waljet_deliver::{Prepared, Targets};
 use waljet_fault::Fault;
+use waljet_pipeline::log_fault;
 use waljet_postgres::ConnectOptions;
 
 /// The pause after a fault of the database.
@@ -32,11 +33,6 @@ pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receive
 
 async fn compare(targets: &Targets, prepared: &Prepared) -> Result<(), Fault> {
     let Some(fault) = targets.other_key(prepared).await? else { return targets.record_key(prepared).await };
-    error!(
-        code = %fault.code,
-        error = fault.summary(),
-        hint = fault.printed_hint().map(display),
-        "the master key has changed"
-    );
+    log_fault!(error, fault, "the master key has changed");
     Ok(())
 }

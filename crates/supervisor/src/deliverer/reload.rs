@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 use waljet_deliver::Prepared;
 use waljet_fault::Fault;
+use waljet_pipeline::log_fault;
 
 use waljet_config::{DEFAULT_FILE, Deliver, Inputs, load};
 
@@ -35,12 +36,7 @@ pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch
                 settings.send_replace(Arc::new(prepared));
             }
             Err(faults) => faults.iter().for_each(|fault| {
-                warn!(
-                    code = %fault.code,
-                    error = fault.summary(),
-                    hint = fault.printed_hint().map(display),
-                    "the changed configuration is not used"
-                );
+                log_fault!(warn, fault, "the changed configuration is not used");
             }),
         }
     }

@@ -4,6 +4,7 @@ use tokio::sync::watch;
 use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::{Failure, Shutdown, Trigger, halt};
+use waljet_pipeline::log_fault;
 
 pub(super) struct Threads {
     trigger: Trigger,
@@ -29,12 +30,7 @@ impl Threads {
         let work = move || {
             if let Err(Failure { faults, .. }) = runtime.block_on(Box::pin(part(shutdown))) {
                 for fault in faults {
-                    tracing::error!(
-                        code = %fault.code,
-                        error = fault.summary(),
-                        hint = fault.printed_hint().map(display),
-                        "the {name} ends"
-                    );
+                    log_fault!(error, fault, "the {name} ends");
                 }
             }
             drop(running);

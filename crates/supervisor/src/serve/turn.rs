@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, error, info, warn};
+use tracing::{debug, info, warn};
 use waljet_config::Settings;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
@@ -17,6 +17,7 @@ use waljet_ops::init::create_stream;
 use waljet_ops::served::APPLICATION_NAME;
 use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::Progress;
+use waljet_pipeline::log_fault;
 use waljet_postgres::installation::served::STORE_LEASE;
 use waljet_postgres::{RepairLock, SharedControl};
 use waljet_relay::assemble::{Idle, Views};
@@ -153,12 +154,7 @@ impl<'a> ServeTurn<'a> {
                 }
                 Err(fault) => {
                     if logged.replace(fault.code) != Some(fault.code) {
-                        warn!(
-                            code = %fault.code,
-                            error = fault.summary(),
-                            hint = fault.printed_hint().map(display),
-                            "waiting until this is fixed"
-                        );
+                        log_fault!(warn, fault, "waiting until this is fixed");
                     }
                     waiting.rules.look_failed();
                     views.show_idle(Idle::from(&fault));
@@ -224,12 +220,7 @@ impl<'a> ServeTurn<'a> {
             _ if waiting.checked.as_ref().map(code) == Some(code(&result)) => {}
             Ok(()) => info!("standing by: another process works with this database"),
             Err(fault) => {
-                error!(
-                    code = %fault.code,
-                    error = fault.summary(),
-                    hint = fault.printed_hint().map(display),
-                    "this process could not take over"
-                );
+                log_fault!(error, fault, "this process could not take over");
             }
         }
         waiting.rules.checked(waiting.since.elapsed(), &result);

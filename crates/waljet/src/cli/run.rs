@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use tracing::error;
 use waljet_config::{Config, Inputs};
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::copy;
 use waljet_ops::init::Parts;
 use waljet_ops::servers::{Choice, Load};
+use waljet_pipeline::log_fault;
 use waljet_relay::spans::Traces;
 use waljet_supervisor::{AtGap, Role, run, servers};
 
@@ -121,12 +121,7 @@ pub(super) fn process<T: Default>(
         && telemetry::is_for_machines(&log)
     {
         for fault in &failure.faults {
-            error!(
-                code = %fault.code,
-                error = fault.summary(),
-                hint = fault.printed_hint().map(display),
-                "the {name} ends"
-            );
+            log_fault!(error, fault, "the {name} ends");
         }
     }
     result

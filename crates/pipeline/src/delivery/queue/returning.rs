@@ -18,7 +18,7 @@ use crate::dead_letter::{Answer, Job, LetterSearch, Place};
 use crate::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, SAME_ID};
 use crate::{
     DeadLetter, DeadLetterState, DeadLetters, IdDigest, OpenDeadLetter, OutboundMessage, Outcome, PublisherMode, Sink,
-    StoredEvent, StreamMark,
+    StoredEvent, StreamMark, log_fault,
 };
 
 impl Queue {
@@ -90,8 +90,7 @@ impl Queue {
                 }
                 Err(fault) if fault.action == Action::Gap => return Err(fault),
                 Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
-                    let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
-                    warn!(%code, error, hint, "an event that can never be published will stop the relay");
+                    log_fault!(warn, fault, "an event that can never be published will stop the relay");
                     self.dead_letters.in_transit.loaded = true;
                 }
                 Err(fault) => {
@@ -386,8 +385,7 @@ impl Queue {
     fn store_failed(&mut self, fault: &Fault) {
         self.monitor.dead_letters_fault(fault, self.dead_letters.holds_events());
         if self.dead_letters.logged.should_log(fault.code) {
-            let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
-            warn!(%code, error, hint, "the store of dead letters is unavailable; retrying");
+            log_fault!(warn, fault, "the store of dead letters is unavailable; retrying");
         }
     }
 
