@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn a_review_is_made_on_request_but_not_twice_in_a_moment() {
         let mut flow = flow();
-        let declared = Declared::new(&mut flow, (Vec::new(), None), 1);
+        let declared = Declared::new(&mut flow, &waljet_engine::database::Declaration::default());
         let mut review = |prefetch: &mut Prefetch, now| {
             prefetch.review(&mut flow.schedule(), &mut Gates::default(), &Workers::default(), &declared, now)
         };
