@@ -31,6 +31,7 @@ pub use publish::lane::JetStreamSink;
 pub use publish::limits::{largest_message, max_payload};
 pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
+pub use read::bulk::{StreamMessage, read_in_bulk};
 pub use read::durable::{DurableConsumer, StuckMessage, durable_consumers};
 pub use read::expiry::{Expiry, expiry};
 pub use read::find::{SeekResult, SeekTarget, find_commit, find_event};

@@ -1,5 +1,6 @@
 //! Reads the content of a stream: its last events, those past a position, and the sequence of a single event.
 
+pub(crate) mod bulk;
 pub(crate) mod durable;
 pub(crate) mod expiry;
 pub(crate) mod find;

@@ -2,9 +2,9 @@
 
 use waljet_event::{History, Position, Timestamp, headers};
 use waljet_fault::Fault;
+use waljet_jetstream::StreamMessage;
 use waljet_pipeline::{OutboundMessage, Step};
 use waljet_postgres::ScannedRow;
-use waljet_stream::Message;
 
 use super::digest::{self, HeaderDigest, header_lines};
 use super::entry::{Content, Entry, Kind, WalPosition};
@@ -96,11 +96,12 @@ impl Collector {
     }
 
     /// Adds a message.
-    pub(super) fn message(&mut self, message: &Message) -> Result<(), Fault> {
-        let subject = Some(message.subject.as_bytes()).filter(|_| self.has_subjects);
-        let stored_at = Some(Timestamp(message.position.stored_at)).filter(|time| time.0 != 0);
+    pub(super) fn message(&mut self, message: &StreamMessage<'_>) -> Result<(), Fault> {
+        let (subject, stored_at) = (message.subject.filter(|_| self.has_subjects), message.stored_at);
+        let block =
+            std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
         let (mut event, mut digest) = (Described::default(), HeaderDigest::default());
-        for (name, value) in message.headers.iter() {
+        for (name, value) in header_lines(&block) {
             digest.add(name, value);
             match name {
                 headers::MSG_ID => event.id = Some(value),
@@ -120,7 +121,7 @@ impl Collector {
         if let (Some(subjects), Some(subject)) = (&mut self.subjects, subject) {
             // The database's clock may be ahead of the broker's.
             let time = stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
-            subjects.message(digest::of(subject), message.position.sequence, time.map(|at| at.0))?;
+            subjects.message(digest::of(subject), message.sequence, time.map(|at| at.0))?;
         }
         let (kind, id) = match (event.copy_of, event.id) {
             (Some(id), _) => (Kind::Copy, id),
@@ -130,7 +131,7 @@ impl Collector {
                 return Ok(());
             }
         };
-        let data = if self.structured { digest.open_envelope(&message.payload) } else { &message.payload };
+        let data = if self.structured { digest.open_envelope(message.payload) } else { message.payload };
         let violation = self.schemas.as_ref().and_then(|schemas| {
             let types = (headers::decoded(event.aggregate_type?), headers::decoded(event.event_type?));
             schemas.violation((&types.0, &types.1), event.version, data)
@@ -146,7 +147,7 @@ impl Collector {
         self.push(&Entry {
             id: headers::decoded(id).into_owned(),
             kind: kind.into(),
-            sequence: i64::try_from(message.position.sequence).ok(),
+            sequence: i64::try_from(message.sequence).ok(),
             time: stored_at.map(|at| at.0),
             // Without a position, it comes from a replay or another publisher, which choose their own subjects and
             // headers.

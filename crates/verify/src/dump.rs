@@ -10,11 +10,10 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use waljet_fault::Fault;
+use waljet_jetstream::StreamMessage;
 use waljet_job::{Failure, Reporter, halt};
-use waljet_stream::{Message, PackedHeaders, StreamPosition};
 
 use self::line::{MAX_DUMP_LINE_BYTES, parse};
-use crate::digest::header_lines;
 use crate::error::VERIFY;
 
 /// An open file.
@@ -49,11 +48,11 @@ impl Dump {
         &self.path
     }
 
-    /// Passes each line to `take` as a message, whose sequence is the number of the line. It has no time and no subject.
+    /// Passes each line to `take` as a message, whose sequence is the number of the line.
     pub(super) fn read(
         mut self,
         reporter: &dyn Reporter,
-        take: &mut dyn FnMut(&Message) -> Result<(), Fault>,
+        take: &mut dyn FnMut(&StreamMessage<'_>) -> Result<(), Fault>,
     ) -> Result<(), Failure> {
         let size = self.reader.get_ref().metadata().map_or(0, |metadata| metadata.len());
         let (mut progress, mut done, mut line) = (reporter.begin("reading the file (bytes)"), 0, Vec::new());
@@ -70,9 +69,13 @@ impl Dump {
                 ])
             };
             if let Some((headers, payload)) = parse(&line).map_err(wrong)? {
-                let headers = PackedHeaders::new(&header_lines(&headers).collect::<Vec<_>>());
-                let position = StreamPosition::new(sequence, 0);
-                take(&Message { position, subject: String::new(), headers, payload: payload.into() })?;
+                take(&StreamMessage {
+                    sequence,
+                    stored_at: None,
+                    subject: None,
+                    headers: headers.as_bytes(),
+                    payload: &payload,
+                })?;
             }
             done += line.len() as u64;
             progress.show(done, size);

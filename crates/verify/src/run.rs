@@ -11,7 +11,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_jetstream::{Client, Expiry, expiry, open_stream};
+use waljet_jetstream::{Client, Expiry, StreamMessage, expiry, open_stream, read_in_bulk};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::CloudEventMode;
 use waljet_postgres::error::POLL_SEQUENCE;
@@ -143,6 +143,8 @@ struct Run<'a> {
 struct Reading {
     client: Client,
     stream: Stream,
+    /// The filter for its stored subjects, if one is enough.
+    filter: Option<String>,
     /// All messages before this sequence were read, or are not needed.
     next: u64,
 }
@@ -235,7 +237,13 @@ impl Run<'_> {
         self.collector.subjects = per_subject.filter(|_| !self.collector.other_relay).map(Subjects::new);
         // The server is faster without a filter.
         let is_all = found.bounds.subjects.iter().all(|stored| covers(subjects, stored));
-        Ok(Reading { client, next: found.bounds.first, stream: if is_all { found.with_subjects(">") } else { found } })
+        let filter = if is_all { Some(">".to_owned()) } else { (!changes_subjects).then(|| subjects.to_owned()) };
+        Ok(Reading {
+            client,
+            filter,
+            next: found.bounds.first,
+            stream: if is_all { found.with_subjects(">") } else { found },
+        })
     }
 
     /// Reads the rows. Returns a time before which none of their messages was stored, if one is known.
@@ -280,9 +288,42 @@ impl Run<'_> {
     }
 
     /// Reads the stream up to its present end.
-    async fn read_stream(&mut self, Reading { stream, next, .. }: &mut Reading) -> Result<(), Fault> {
-        stream.measure(*next - 1).await?;
-        let range = *next..stream.bounds.last + 1;
+    async fn read_stream(&mut self, reader: &mut Reading) -> Result<(), Fault> {
+        reader.stream.measure(reader.next - 1).await?;
+        let (first_in_store, last) = (reader.stream.bounds.first_in_store, reader.stream.bounds.last);
+        self.read_before(first_in_store, reader).await?;
+        Box::pin(self.read_fast(last, reader)).await?;
+        self.read_before(last + 1, reader).await
+    }
+
+    /// Reads as far as the fast transport gets.
+    async fn read_fast(&mut self, last: u64, reader: &mut Reading) -> Result<(), Fault> {
+        let Reading { client, stream, filter: Some(filter), next } = reader else { return Ok(()) };
+        let (config, first, mut result) = (self.config, *next, Ok(()));
+        // It would wait for seconds if there is no message.
+        if first > last || !matches!(stream.next_id(first).await, Ok(Some(_))) {
+            return Ok(());
+        }
+        let mut progress = self.reporter.begin("reading the stream");
+        let mut take = |message: &StreamMessage<'_>| {
+            // The built-in store may have evicted the messages in between.
+            if config.has_own_broker && message.sequence != *next {
+                return false;
+            }
+            if message.sequence.is_multiple_of(256) {
+                progress.show(message.sequence + 1 - first, last + 1 - first);
+            }
+            *next = message.sequence + 1;
+            result = self.collector.message(message);
+            result.is_ok()
+        };
+        // The shared reader continues after a fault, and reports one that lasts.
+        let _ = read_in_bulk(client, &config.nats, (stream.name(), filter.as_str()), first..=last, &mut take).await;
+        result
+    }
+
+    async fn read_before(&mut self, end: u64, Reading { stream, next, .. }: &mut Reading) -> Result<(), Fault> {
+        let range = *next..end;
         let (mut records, mut failures) = (stream.records(range.clone(), Detail::Whole), 0);
         let mut progress = self.reporter.begin("reading the stream");
         for count in 1_u64.. {
@@ -292,7 +333,13 @@ impl Run<'_> {
                     if count.is_multiple_of(256) {
                         progress.show(message.position.sequence + 1 - range.start, range.end - range.start);
                     }
-                    self.collector.message(&message)?;
+                    self.collector.message(&StreamMessage {
+                        sequence: message.position.sequence,
+                        stored_at: Some(Timestamp(message.position.stored_at)),
+                        subject: Some(message.subject.as_bytes()),
+                        headers: message.headers.block().as_bytes(),
+                        payload: &message.payload,
+                    })?;
                 }
                 Ok(Some(Record::Absent(Absent { from, to, reason }))) => {
                     self.report.events_not_compared += if reason == Absence::RowsGone { to + 1 - from } else { 0 };

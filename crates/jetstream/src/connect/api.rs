@@ -389,6 +389,21 @@ impl Api {
         Ok(info.state.deleted.unwrap_or_default())
     }
 
+    /// Creates a consumer that is removed when it is not used. Returns its name, and how many messages one request may
+    /// ask for.
+    pub(crate) async fn create_consumer(&self, stream: &str, config: &Value) -> Result<(String, u64), ApiError> {
+        #[derive(Deserialize)]
+        struct Created {
+            name: String,
+            #[serde(default)]
+            config: Value,
+        }
+        let body = json!({ "stream_name": stream, "config": config });
+        let created: Created = self.request(&format!("CONSUMER.CREATE.{stream}"), body.to_string().into()).await?;
+        let most = created.config["max_batch"].as_u64().filter(|most| *most > 0);
+        Ok((created.name, most.unwrap_or(u64::MAX)))
+    }
+
     /// Reads all consumers of a stream.
     pub(crate) async fn consumers<T: DeserializeOwned>(&self, stream: &str) -> Result<Vec<T>, ApiError> {
         #[derive(Deserialize)]

@@ -4,6 +4,7 @@
 //! so that it is known exactly what was written and what was lost with a connection. All other requests use a
 //! connection of the client library; see `docs/contributing/decisions/0013`.
 
+mod consumed;
 mod dial;
 mod output;
 mod protocol;
@@ -21,6 +22,7 @@ use tokio::time::{Instant, timeout};
 use waljet_fault::Fault;
 use waljet_pipeline::OutboundMessage;
 
+pub(crate) use self::consumed::Consumed;
 pub(crate) use self::dial::{open, open_named};
 use self::output::Output;
 pub(crate) use self::protocol::Delivery;
