@@ -64,6 +64,7 @@ READING = [
     Case("targets remove acme --json", 2, '"removed": false'),
     Case("targets remove own --yes", 1, "is in the configuration"),
     Case("targets secret acme --json", 0, "whsec_"),
+    Case("targets accept-gap --json", 0, '"events_lost": false'),
     Case("targets accept-key --json", 0, '"key_changed": false'),
 ]
 CHANGING = [

@@ -176,10 +176,13 @@ async fn the_page_of_a_healthy_shop_is_green() -> Result<()> {
         // A rate needs two readings.
         shows(browser, "way-ends", "/s").await?;
         shows(browser, "handler-table", "working").await?;
+        shows(browser, "reason-text", "Events flow, and none is stuck.").await?;
+        // Only the dispatcher knows what the handlers have done.
+        browser.open(&format!("http://127.0.0.1:{}/", shop.port.port())).await?;
+        shows(browser, "way-ends", "/s").await?;
         if std::env::var_os("WALJET_PICTURES").is_some() {
             tokio::time::sleep(Duration::from_secs(8)).await;
         }
-        shows(browser, "reason-text", "Events flow, and none is stuck.").await?;
         keep_picture(browser, "status-page", "consumers").await
     };
     tokio::select! {

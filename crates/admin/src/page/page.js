@@ -145,7 +145,7 @@ byId('pause').addEventListener('click', async () => {
 connectSearch();
 connectTimers();
 connectLetters();
-connectFilter('consumers', 'consumer', () => overview && consumers(overview));
+connectFilter('consumers', 'consumer', () => overview && consumers(overview, status));
 connectFilter('targets', 'target', readOverview);
 window.addEventListener('hashchange', () => follow());
 document.addEventListener('visibilitychange', () => document.hidden || Promise.all([readStatus(), readOverview()]));
