@@ -161,3 +161,19 @@ def test_rows_that_another_relay_may_have_published_stay_unpublished(shop: Insta
     assert serve.stored() == 0
     run_repair(shop, serve.log.read_text(), 10, beside=serve)
     shop.check_effects("billing")
+
+
+@pytest.mark.long
+@both_sources
+def test_it_starts_with_few_connections_and_serves_a_consumer_from_its_declaration(shop: Installation) -> None:
+    with psycopg.connect(shop.postgres.url(), autocommit=True) as superuser:
+        shop.sql(waljet.schema())
+        shop.sql("SELECT waljet.add_consumer('billing', '{order.changed}', 'new', 15)")
+        shop.place(10)
+        superuser.execute("ALTER ROLE shop CONNECTION LIMIT 7")
+        serve = shop.serve(())
+        serve.wait_until("to lead", serve.leads)
+        assert serve.stop() == 0
+        superuser.execute("ALTER ROLE shop CONNECTION LIMIT -1")
+    lead(shop)
+    shop.check_effects("billing")
