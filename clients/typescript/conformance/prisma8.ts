@@ -1,9 +1,12 @@
 import postgres from "@prisma/orm-postgres/runtime";
+import pg from "pg";
 import { database } from "waljet/prisma";
 import { contract, template } from "../test/prisma8-contract.js";
 import { poolOptions, work } from "./program.js";
 
-const db = postgres({ contract, url: poolOptions.connectionString ?? "", poolOptions: { max: poolOptions.max } });
+// With a `url`, Prisma sends the startup parameter `options`, which the PgBouncer of the suite refuses.
+const pool = new pg.Pool(poolOptions);
+const db = postgres({ contract, pg: pool });
 
 await work({
   database: database(db),
@@ -12,3 +15,4 @@ await work({
   execute: (tx, statement) => tx.execute(tx.raw.sql(template(statement)).affectedCount().build()),
 });
 await db.close();
+await pool.end();

@@ -64,6 +64,12 @@ function project(folder: string, files: Record<string, string | object>) {
 /** Returns a folder that sees the packages of `projects`. */
 const besideTools = (name: string) => join(PROJECTS, "build", name);
 
+/** Whether the installed version has no CommonJS, as with Kysely 0.29 and NestJS 12. */
+function isModule(name: string): boolean {
+  const { type, main = "" } = JSON.parse(readFileSync(join(PROJECTS, "node_modules", name, "package.json"), "utf8"));
+  return type === "module" && !main.includes("cjs");
+}
+
 const INSTALL = "npm install --prefer-offline --no-audit --no-fund --ignore-scripts";
 
 /** Returns a command line in which `waljet dev` finds its programs and a database, and no variable of these tests. */
@@ -127,7 +133,9 @@ test("each way to resolve modules finds types that fit those of the database lib
     ["module", "nodenext", "nodenext"],
     ["module", "esnext", "bundler"],
   ]) {
-    const shell = project(besideTools("types"), { ...files, "package.json": { type } });
+    // With node16, CommonJS cannot import a package that is only an ES module.
+    const left = module === "node16" && isModule("kysely") ? { "kysely.ts": "" } : undefined;
+    const shell = project(besideTools("types"), { ...files, ...left, "package.json": { type } });
     const settings = "--noEmit --strict --skipLibCheck --esModuleInterop --target es2022 --types node";
     await shell(`tsc ${settings} --module ${module} --moduleResolution ${resolution} *.ts`);
   }
@@ -198,7 +206,8 @@ async function buildNest(folder: string, flags = "") {
 test("the unit tests of docs/build/nestjs.md pass under Jest", async () => {
   const shell = await buildNest(besideTools("nest"));
   const url = await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS);
-  assert.match(await shell("jest --no-watchman --roots=dist", { DATABASE_URL: url }), /2 passed/);
+  const NODE_OPTIONS = isModule("@nestjs/core") ? "--experimental-vm-modules" : "";
+  assert.match(await shell("jest --no-watchman --roots=dist", { DATABASE_URL: url, NODE_OPTIONS }), /2 passed/);
 });
 
 for (const flags of ["", "--webpack"]) {
