@@ -189,6 +189,17 @@ impl Reader {
             _ => (self.plan.detail, self.last()),
         };
         if let Some(excerpt) = evicted.next(detail, up_to).await? {
+            // The archive also passes without a word over what has expired since the round began.
+            let first = excerpt.messages.first().map_or(excerpt.last + 1, |message| message.position.sequence);
+            let (from, first) = (self.after + 1, excerpt.lost.first().map_or(first, |(lost, _)| first.min(*lost)));
+            if from < first {
+                let to = first.min(self.broker.sequences().await?.start).saturating_sub(1);
+                self.ready.extend((from <= to).then_some(Record::Absent(Absent {
+                    from,
+                    to,
+                    reason: Absence::Expired,
+                })));
+            }
             let absent = |(from, to)| Record::Absent(Absent { from, to, reason: Absence::RowsGone });
             self.ready.extend(excerpt.messages.into_iter().map(Record::Message));
             self.ready.extend(excerpt.lost.into_iter().map(absent));

@@ -159,7 +159,10 @@ impl Broker {
     /// whose rows are gone.
     pub(super) async fn beginning(&self, info: &Info) -> Result<u64, Refused> {
         let Some(mut evicted) = self.evicted_after(0).await? else { return Ok(info.first()) };
-        while let Some(excerpt) = evicted.next(Detail::Whole, u64::MAX).await? {
+        // Usually the very first event has its row.
+        let mut up_to = evicted.unread.start;
+        while let Some(excerpt) = evicted.next(Detail::Headers, up_to).await? {
+            up_to = u64::MAX;
             if let Some(message) = excerpt.messages.first() {
                 return Ok(message.position.sequence);
             }

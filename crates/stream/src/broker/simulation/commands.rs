@@ -133,3 +133,11 @@ async fn an_endless_read_gets_the_messages_that_arrive_later() {
         later.await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn events_that_expire_after_the_stream_was_opened_are_reported() {
+    let (world, stream) = open((Sources::Archive, 0)).await;
+    world.servers().floor = 30;
+    let absences = stream.read(stream.bounds.sequences(), &mut drop).await.unwrap();
+    assert_eq!(absences, [Absent { from: FIRST, to: 29, reason: Absence::Expired }]);
+}
