@@ -13,7 +13,7 @@ use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Action, Check, Code, Finding, Hint, hint};
-use waljet_postgres::error::COLUMN_MISSING;
+use waljet_postgres::error::{COLUMN_MISSING, SLOT_MISSING};
 use waljet_postgres::{Duty, SharedControl, risks, subscribers};
 use waljet_relay::preflight::Preflight;
 
@@ -94,10 +94,16 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             };
             preflight.deliver = deliverer::check(config, duties.deliver).await.into_iter().filter(is_new).collect();
         }
+        let second_slot = Box::pin(second_slot::check(&config.relay)).await;
+        let lacks_slot = |check: &Check| matches!(&check.finding, Finding::Fault(fault) if fault.code == SLOT_MISSING);
+        // A slot that seems abandoned may then be the one that the user means, so dropping it is no advice yet.
+        if second_slot.is_some() || preflight.postgres.iter().any(lacks_slot) {
+            preflight.postgres.retain(|check| check.name != second_slot::NAME);
+        }
         // A missing table is reported already.
         if !preflight.lacks_table() {
             preflight.postgres.extend(Box::pin(timers::check(config)).await);
-            preflight.postgres.extend(Box::pin(second_slot::check(&config.relay)).await);
+            preflight.postgres.extend(second_slot);
             preflight.postgres.extend(roles::with_access(&config.relay).await);
         }
         let source = &config.relay.source;

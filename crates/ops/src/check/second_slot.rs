@@ -5,6 +5,9 @@ use waljet_postgres::installation::{Installation, Relays};
 use waljet_postgres::sql::quote_literal;
 use waljet_relay::RelayOptions;
 
+/// The name of this check, and of the one for slots that nobody reads.
+pub(super) const NAME: &str = "other slots";
+
 /// Returns a warning if a checkpoint shows such a slot. Other checks report checkpoints that cannot be read.
 pub(super) async fn check(relay: &RelayOptions) -> Option<Check> {
     let (configured, stream) = (&relay.source.slot, &relay.stream.stream);
@@ -20,5 +23,5 @@ pub(super) async fn check(relay: &RelayOptions) -> Option<Check> {
         hint = format!("{hint}; then: SELECT pg_drop_replication_slot({});", quote_literal(spare));
     }
     let what = format!("slot {slot:?} also leads from this outbox to stream {stream:?}: {risk}");
-    Some(Check::warning("other slots", what, hint))
+    Some(Check::warning(NAME, what, hint))
 }
