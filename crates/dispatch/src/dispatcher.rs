@@ -90,7 +90,7 @@ impl DeclaredConsumer {
         if !self.is_new || self.stream_marks.iter().any(|mark| mark.stream == stream) {
             return;
         }
-        let journal = JournalTable::new(journal, "", None);
+        let journal = JournalTable::new(journal, "", None).only_reading();
         let found = timeout(JOURNAL_TIMEOUT, journal.sequences_at(stream, Timestamp(self.declared_at))).await;
         let mark = |(created, sequence)| StreamMark { stream: stream.to_owned(), created, sequence };
         self.stream_marks.extend(found.into_iter().flatten().flatten().map(mark));

@@ -7,7 +7,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, Remedy, hint, plain_text};
 use waljet_jetstream::error::{PERMISSION, TIMEOUT};
 use waljet_job::units::format_duration;
-use waljet_pipeline::error::DEAD_LETTERS_UNAVAILABLE;
+use waljet_pipeline::error::{DEAD_LETTERS_UNAVAILABLE, JOURNAL};
 use waljet_postgres::error::PRIVILEGE;
 
 /// An event that has waited for this many seconds is late, even if nothing has failed.
@@ -103,7 +103,7 @@ impl Problem {
 /// Says why something cannot be read. A refusal does not pass by itself, so its hint with the grant is added.
 /// NATS refuses a request by giving no answer.
 pub(crate) fn why_unread(fault: &Fault) -> Hint {
-    let is_refusal = [PRIVILEGE, DEAD_LETTERS_UNAVAILABLE, PERMISSION, TIMEOUT].contains(&fault.code);
+    let is_refusal = [PRIVILEGE, JOURNAL, DEAD_LETTERS_UNAVAILABLE, PERMISSION, TIMEOUT].contains(&fault.code);
     let hint =
         fault.advice.as_ref().filter(|_| is_refusal || fault.remedy == Remedy::Grant).map(|hint| hint!("; {}", hint));
     hint!("{}{}", fault.summary(), hint.unwrap_or_default())

@@ -101,12 +101,13 @@ impl Reader for TimerReader {
 
 async fn read(timers: &Timers) -> Result<Reading, Fault> {
     let late = match timers.late().await {
-        Err(fault) if fault.code == PRIVILEGE => None,
+        Err(fault) if fault.code == PRIVILEGE && timers.has_role_of_relay().await? => None,
         late => Some(late?),
     };
     let mut reading = Reading { late, obstacle: None };
     if reading.late.as_ref().is_none_or(|late| late.overdue_seconds >= OVERDUE)
         && let Plan::Blocked(fault) = timers.plan().await?
+        && (fault.code != PRIVILEGE || timers.has_role_of_relay().await?)
     {
         reading.obstacle = Some((fault.message, fault.advice.unwrap_or_default()));
     }

@@ -535,6 +535,20 @@ mod tests {
     }
 
     #[test]
+    fn an_lsn_is_taken_as_tools_print_it() {
+        for flag in ["replay --from-lsn", "replay --to-lsn", "seek --lsn", "slot advance --to"] {
+            let read = |lsn| {
+                let words = ["waljet"].into_iter().chain(flag.split(' ')).chain([lsn]);
+                Cli::try_parse_from(words).ok().map(|cli| format!("{:?}", cli.command))
+            };
+            for lsn in [" 16/B3\n\n", "\u{feff}16/B3\r\n"] {
+                assert_eq!(read(lsn).unwrap(), read("16/B3").unwrap());
+            }
+            assert_eq!(read("16/B3\n16/B4"), None);
+        }
+    }
+
+    #[test]
     fn global_flags_work_before_or_after_the_command() {
         for line in
             ["waljet --config a.toml --log-format json version", "waljet version --config a.toml --log-format json"]

@@ -17,10 +17,10 @@ const ANYWHERE: &[(&str, &[&str])] = &[
     ("trace order/1", &["/events/0", "/timers/0", "/unread", "/warnings"]),
     ("trace 00000000-0000-4000-8000-000000000001", &[""]),
     ("status", &["/problems", "/given_up"]),
-    ("wait", &[""]),
+    ("wait --timeout 10s", &[""]),
     ("consumers", &["/0/name", "/0/position", "/0/lag_messages", "/1/types", "/1/unprocessed"]),
     ("dead-letters list", &[""]),
-    ("dead-letters show 1", &[""]),
+    ("dead-letters show 1 --payload", &[""]),
     ("dead-letters list --consumer mail", &[""]),
     ("dead-letters list --target acme", &[""]),
     ("targets", &["/0/name", "/0/state"]),
@@ -117,7 +117,7 @@ impl Shop {
                 (DEFAULT, 'order', '2', 'created', '{{"iban": "{IBAN}"}}', '{{"a b": "is no name of a header"}}')"#
         );
         sql_on(rig, &events).await?;
-        until_true(rig, "SELECT bool_and(done_to = 1) FROM waljet.consumer_position").await?;
+        until_true(rig, "SELECT max(done_to) > 0 FROM waljet.consumer_position").await?;
         says(&self.beside, "waljet wait", 3, &["1 dead letter"])?;
         let page = include_str!("../../../docs/reference/privileges.md");
         for heading in ["### PostgreSQL: status", "### PostgreSQL: a reader"] {
@@ -133,8 +133,9 @@ impl Shop {
         let mut wrong = Vec::new();
         for (terminal, command) in anywhere.chain(WITH_NATS.iter().map(|command| (&self.beside, command))) {
             let place = if std::ptr::eq(terminal, &self.beside) { "beside the process" } else { "elsewhere" };
+            let owner = self.ask(terminal, "postgres", command.0)?;
             for role in roles {
-                let result = self.follow_grants(terminal, role, *command).await;
+                let result = self.follow_grants(terminal, role, *command, &owner).await;
                 wrong.extend(result.err().map(|error| format!("--- {} as {role}, {place}: {error:#}", command.0)));
             }
         }
@@ -143,16 +144,22 @@ impl Shop {
     }
 
     /// Gives a new member of a role each grant that a command prints. Without one, the answer must be the owner's.
-    async fn follow_grants(&self, terminal: &Terminal, role: &str, (command, members): (&str, &[&str])) -> Result<()> {
+    async fn follow_grants(
+        &self,
+        terminal: &Terminal,
+        role: &str,
+        (command, members): (&str, &[&str]),
+        owner: &Answer,
+    ) -> Result<()> {
         let user = format!("user_{}", fastrand::u64(..));
         sql_on(&self.rig, &format!("CREATE ROLE {user} LOGIN IN ROLE {role}")).await?;
-        let (mut given, before) = (Vec::new(), self.ask(terminal, "postgres", command)?);
+        let mut given = Vec::new();
         loop {
             let found = self.ask(terminal, &user, command)?;
             let Some(grant) = found.grant(&user)? else {
                 // The state of a part may change meanwhile, as when its lease is renewed late.
                 return found
-                    .is_like(&before, members)
+                    .is_like(owner, members)
                     .or_else(|_| found.is_like(&self.ask(terminal, "postgres", command)?, members));
             };
             ensure!(role != "waljet_reader", "the documented grants are not enough:\n{}", found.text);
@@ -244,7 +251,7 @@ async fn unread_settings_are_not_replaced_by_defaults() -> Result<()> {
     let shop = Shop::served("wal").await?;
     sql_on(&shop.rig, "REVOKE SELECT ON waljet.installation FROM waljet_reader").await?;
     let (terminal, waljet) = (&shop.elsewhere, "WALJET_POSTGRES__USER=waljet_reader waljet");
-    let show = format!("{waljet} dead-letters show 1 --slot shop");
+    let show = format!("{waljet} dead-letters show 1 --payload --slot shop");
     // Both work without the settings: one has its server, and the other changes only the database.
     let shown = says(terminal, &format!("WALJET_NATS__URL={} {show}", shop.rig.nats.url()), 0, &["[hidden]", "GRANT"])?;
     ensure!(!shown.contains(IBAN), "{shown}");
@@ -262,10 +269,13 @@ async fn unread_settings_are_not_replaced_by_defaults() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trace_from_elsewhere_logs_in_at_most_five_times() -> Result<()> {
     let shop = Shop::served("wal").await?;
-    for (wanted, exit) in [("order/1", 0), (ID, 0), ("order/2", 0), ("nothing", 3)] {
+    let done = "billing: done";
+    for (wanted, exit, found) in
+        [("order/1", 0, done), (ID, 0, done), ("order/2", 0, "dead"), ("nothing", 3, "unknown")]
+    {
         let proxy = Proxy::start(shop.rig.postgres.port())?;
         let url = shop.rig.postgres.url_at(proxy.port());
-        let output = says(&shop.elsewhere, &format!("DATABASE_URL={url} waljet trace {wanted}"), exit, &[wanted])?;
+        let output = says(&shop.elsewhere, &format!("DATABASE_URL={url} waljet trace {wanted}"), exit, &[found])?;
         println!("trace {wanted}: {} logins", proxy.accepted());
         ensure!(proxy.accepted() <= 5 && !output.contains("warning"), "{output}");
     }

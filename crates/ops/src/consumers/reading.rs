@@ -341,6 +341,7 @@ impl Reader {
         }
         if let (Some(counter), Some(tables)) = (&mut self.counter, &self.tables) {
             Box::pin(counter.count(tables, &self.streams, &rows, reports)).await;
+            result = result.and(counter.refusal.take().map_or(Ok(()), Err));
         }
         result.inspect_err(|_| self.streams.disconnect())
     }

@@ -12,6 +12,7 @@ use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Unfinished};
 use waljet_dispatch::{Place, Subscription};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
+use waljet_postgres::error::PRIVILEGE;
 use waljet_stream::{Event, Message};
 
 use super::ConsumerState;
@@ -81,6 +82,8 @@ pub(super) struct Counter {
     subscriptions: Vec<(String, Subscription)>,
     indexes: HashMap<Source, TypeIndex>,
     rests_until: Option<Instant>,
+    /// Why the role may not read the events that only PostgreSQL has.
+    pub(super) refusal: Option<Fault>,
 }
 
 impl Counter {
@@ -168,7 +171,9 @@ impl Counter {
             let mut last = None;
             let reading =
                 Box::pin(read((index, &self.subscriptions), &source, (position, &mut last), streams, deadline));
-            let has_ended = matches!(timeout_at(deadline + GRACE, reading).await, Ok(Ok(())));
+            let result = timeout_at(deadline + GRACE, reading).await;
+            let has_ended = matches!(result, Ok(Ok(())));
+            self.refusal = result.ok().and_then(Result::err).filter(|fault| fault.code == PRIVILEGE);
             // Without the permission for consumers, NATS gives the first message, and then no answer.
             if !has_ended && index.to <= position + 1 {
                 self.rests_until = Some(Instant::now() + AFTER_REFUSAL / 6);

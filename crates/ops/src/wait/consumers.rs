@@ -71,12 +71,14 @@ impl<'a> Consumers<'a> {
                 let has_passed = consumer.position >= end
                     || consumer.lag_messages == Some(0)
                     || search.finds_nothing((&database.reader.database, self.streams), &consumer, (stream, end)).await;
+                let unread = search.refusal.take().as_ref().map(crate::problem::why_unread);
                 if consumer.gap.is_some()
                     || consumer.has_backfill()
                     || !has_passed
                     || database.has_waiting_rows(&consumer, end).await?
                 {
-                    unfinished.push(waiting(&consumer));
+                    let found = waiting(&consumer);
+                    unfinished.push(Unfinished { hint: unread.or(found.hint), ..found });
                 }
                 if consumer.dead_letters > 0 {
                     let (name, counts) = (&consumer.name, (consumer.dead_letters, consumer.behind_dead_letters));

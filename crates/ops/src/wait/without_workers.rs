@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use waljet_fault::Fault;
 use waljet_postgres::ConnectOptions;
+use waljet_postgres::error::PRIVILEGE;
 
 use crate::consumers::ConsumerState;
 use crate::consumers::reading::connect;
@@ -23,6 +24,8 @@ pub(super) struct Search {
     of: (u64, Vec<String>),
     read_to: u64,
     has_found: bool,
+    /// Why the role may not look.
+    pub(super) refusal: Option<Fault>,
 }
 
 impl Search {
@@ -49,7 +52,8 @@ impl Search {
         let is_clear = !self.has_found && self.read_to >= end;
         if !self.has_found && !is_clear {
             // A role or a user that may not read the events has only the position, and waits for that.
-            let _ = timeout(READING_TIME, Box::pin(self.read(servers, &consumer.name, (stream, end)))).await;
+            let read = timeout(READING_TIME, Box::pin(self.read(servers, &consumer.name, (stream, end)))).await;
+            self.refusal = read.ok().and_then(Result::err).filter(|fault| fault.code == PRIVILEGE);
         }
         is_clear
     }

@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use waljet_event::{History, Lsn};
-use waljet_fault::Fault;
+use waljet_fault::{Action, Fault};
 
 use super::commands;
 use super::control::{Control, parsed};
@@ -55,8 +55,11 @@ pub(crate) async fn identify_at(connect: &ConnectOptions, control: &Control) -> 
 /// Like [`identify_at`], with the end of the WAL.
 pub(crate) async fn identify_with_end(connect: &ConnectOptions, control: &Control) -> Result<(History, Lsn), Fault> {
     if !connect.pooled {
-        let mut wire = Wire::connect(connect, &control.endpoint).await?;
-        return commands::identify_system(&mut wire).await.map(|system| (system.history, system.wal_end));
+        match Wire::connect(connect, &control.endpoint).await {
+            // The role of a reader has no `REPLICATION`.
+            Err(fault) if connect.only_reads && fault.action == Action::Halt => {}
+            wire => return commands::identify_system(&mut wire?).await.map(|system| (system.history, system.wal_end)),
+        }
     }
     identify_by_sql(control, "pg_current_wal_lsn()").await
 }

@@ -80,7 +80,15 @@ impl ReplaySource {
         let control = Control::connect(&options.connect).await?;
         let limits = Limits::read(&control, &options).await?;
         let relations = Relations::read(&control, &options).await?;
-        let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
+        let mut wire = match Wire::connect(&options.connect, &control.endpoint).await {
+            Err(fault) if fault.code == error::PRIVILEGE && options.connect.only_reads => {
+                let (tables, role) = ("waljet.checkpoint, waljet.journal, waljet.journal_page", &control.role);
+                let mut fault = error::hint_own_tables(fault, "SELECT", tables, role);
+                let grant = fault.advice.take().unwrap_or_default();
+                return Err(fault.hint(hint!("for the WAL, use the relay's role; the journal needs only: {}", grant)));
+            }
+            wire => wire?,
+        };
         let system = commands::identity(&mut wire).await?;
         let name = slot::temporary_name("replay");
         let start = copy_slot(&mut wire, &options.slot, &name).await?;

@@ -89,6 +89,13 @@ impl Timers {
         Ok(Plan::Blocked(Fault::new(PRIVILEGE, what).hint(hint!("{}; or: {}", init, statements.join(" ")))))
     }
 
+    /// Returns whether the role can be that of a relay. What another role lacks keeps no timer from firing.
+    pub async fn has_role_of_relay(&self) -> Result<bool, Fault> {
+        let writes = format!("has_table_privilege({}, 'UPDATE')", TableName::new("waljet", "checkpoint").oid());
+        let sql = format!("SELECT FROM pg_roles WHERE rolname = current_user AND (rolreplication OR {writes})");
+        Ok(!self.rows("read the privileges", &sql).await?.is_empty())
+    }
+
     /// Makes the line of `waljet check`. It is at most a warning, because other events do not need timers.
     pub async fn check(&self) -> Result<Check, Fault> {
         let outbox = self.options.outbox.as_ref().map_or_else(TimerOptions::default_outbox, |(name, _)| name.clone());
