@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing::field::display;
 use waljet_fault::Fault;
 use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::{Boundary, Journal, Survey, Surveyor};

@@ -8,7 +8,6 @@ use std::future::pending;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tracing::field::display;
 use tracing::{debug, info};
 use waljet_fault::{Action, Code, Fault};
 use waljet_job::halt;

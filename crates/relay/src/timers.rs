@@ -10,7 +10,6 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
-use tracing::field::display;
 use tracing::info;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, Repeats, hint};

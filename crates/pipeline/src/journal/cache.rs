@@ -26,7 +26,6 @@ use std::sync::{Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tracing::field::display;
 use tracing::warn;
 use waljet_event::Position;
 use waljet_fault::hint::command;

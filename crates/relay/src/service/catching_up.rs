@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use tracing::field::display;
 use tracing::warn;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};

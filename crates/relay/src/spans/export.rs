@@ -7,7 +7,6 @@ use prometheus::IntCounter;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
-use tracing::field::display;
 use tracing::info;
 use waljet_fault::Fault;
 use waljet_pipeline::{Backoff, RetryOptions, log_fault};

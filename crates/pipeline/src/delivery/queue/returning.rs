@@ -4,7 +4,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, sleep};
-use tracing::field::display;
 use tracing::{debug, info, warn};
 use waljet_event::{Position, headers};
 use waljet_fault::hint::command;
