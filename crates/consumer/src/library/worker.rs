@@ -134,6 +134,14 @@ impl Running {
     fn ask_to_stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
+
+    /// Returns the index of its handler. A thread of a cancelled handler may still run, and no shutdown reaches it later.
+    fn end(self, outcome: Outcome) -> usize {
+        if matches!(outcome, Outcome::TimedOut | Outcome::Interrupted) {
+            self.ask_to_stop();
+        }
+        self.handler
+    }
 }
 
 impl Worker {
@@ -261,7 +269,8 @@ impl Worker {
     fn note_answers(&mut self) {
         let mut pausing = Vec::new();
         for answer in &self.answers {
-            pausing.extend(self.running.remove(&answer.task).filter(|_| answer.pause).map(|task| task.handler));
+            let handler = self.running.remove(&answer.task).map(|task| task.end(answer.outcome));
+            pausing.extend(handler.filter(|_| answer.pause));
             let is_unknown = answer.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
             if is_unknown && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
                 tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
@@ -332,4 +341,19 @@ impl Worker {
 
 fn returned((task, _): (Task, Instant)) -> Answer {
     Answer::new(task.id, Outcome::Returned, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_that_is_cut_off_is_asked_to_stop() {
+        for (outcome, stops) in [(Outcome::TimedOut, true), (Outcome::Interrupted, true), (Outcome::Rejected, false)] {
+            let stopping = Arc::new(AtomicBool::new(false));
+            let task = Running { handler: 3, stopping: Arc::clone(&stopping) };
+            assert_eq!(task.end(outcome), 3);
+            assert_eq!(stopping.load(Ordering::Relaxed), stops);
+        }
+    }
 }
