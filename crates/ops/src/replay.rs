@@ -115,7 +115,7 @@ impl Replay {
             if self.plan.omitted.expired > 0 {
                 let fault = halt(REPLAY_WINDOW, "the journal no longer has any event of the range");
                 let hint = self.plan.for_expired();
-                return Outcome::of(self.plan).and(Err(fault.hint(hint)));
+                return Outcome::of(self.plan).and(Err(fault.hint(hint))).shows_fault(fails);
             }
             let why =
                 if self.plan.from == From::Table { ": the table has no such rows, or they were removed" } else { "" };

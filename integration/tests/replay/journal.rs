@@ -269,7 +269,7 @@ async fn a_replay_says_what_was_cleaned_up_and_what_has_expired() -> Result<()> 
     stream.purge().await?;
     until_true(&rig, "NOT EXISTS (SELECT FROM waljet.journal_page)").await?;
     let refused = run_cli(&rig, &["replay", "--from-lsn", &positions[4], "--yes"]).await?;
-    ensure!(refused.code == 1 && refused.err.contains("[replay-window]"), "{}", refused.err);
+    ensure!(refused.code == 3 && refused.err.contains("[replay-window]"), "{}", refused.err);
     let (_, hint) = refused.err.split_once("waljet replay ").context("no hint")?;
     ensure!(replay(&rig, hint.lines().next().unwrap_or_default()).await?.1 == all[4..]);
     Ok(())
