@@ -364,8 +364,8 @@ impl Command {
     fn needs_of_serve(&self) -> OfServe {
         match self {
             Self::Status(_) => OfServe::Status,
-            Self::Trace(_) | Self::Wait(_) | Self::DeadLetters(_) => OfServe::Settings,
-            Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) | Self::Repair(_) => OfServe::Settings,
+            Self::Trace(_) | Self::Wait(_) | Self::Repair(_) => OfServe::Settings,
+            Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) | Self::DeadLetters(_) => OfServe::Tables,
             Self::Init(_) | Self::Check(_) | Self::Slot(_) => OfServe::Source,
             Self::Retention(args) if args.yes => OfServe::Store("retention --yes"),
             Self::Retention(_) => OfServe::Settings,

@@ -252,18 +252,21 @@ async fn unread_settings_are_not_replaced_by_defaults() -> Result<()> {
     sql_on(&shop.rig, "REVOKE SELECT ON waljet.installation FROM waljet_reader").await?;
     let (terminal, waljet) = (&shop.elsewhere, "WALJET_POSTGRES__USER=waljet_reader waljet");
     let show = format!("{waljet} dead-letters show 1 --payload --slot shop");
-    // Both work without the settings: one has its server, and the other changes only the database.
-    let shown = says(terminal, &format!("WALJET_NATS__URL={} {show}", shop.rig.nats.url()), 0, &["[hidden]", "GRANT"])?;
-    ensure!(!shown.contains(IBAN), "{shown}");
+    for nats in [String::new(), format!("WALJET_NATS__URL={}", shop.rig.nats.url())] {
+        let shown = says(terminal, &format!("{nats} {show}"), 0, &["[hidden]", "GRANT"])?;
+        ensure!(!shown.contains(IBAN), "{shown}");
+    }
+    says(terminal, &format!("{waljet} timers list"), 0, &["warning: the settings"])?;
     sql_on(&shop.rig, "GRANT UPDATE ON waljet.target TO waljet_reader").await?;
     says(terminal, &format!("{waljet} targets pause acme"), 0, &["warning: the settings"])?;
 
-    let refused = says(terminal, &show, 1, &["[postgres-privilege]"])?;
+    let refused = says(terminal, &format!("{waljet} trace order/1"), 1, &["[postgres-privilege]"])?;
+    says(terminal, &format!("{waljet} repair"), 1, &["[postgres-privilege]"])?;
     says(terminal, &format!("{waljet} tail"), 1, &["[postgres-privilege]"])?;
     sql_on(&shop.rig, printed(&refused, "GRANT")?).await?;
     says(terminal, &show, 0, &["iban", "[hidden]", "order/2"])?;
     sql_on(&shop.rig, "UPDATE waljet.installation SET settings = '{\"values\": 1}'").await?;
-    says(terminal, &show, 1, &["the settings of waljet serve cannot be used"]).map(drop)
+    says(terminal, "waljet trace order/1", 1, &["the settings of waljet serve cannot be used"]).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

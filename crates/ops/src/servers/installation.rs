@@ -16,8 +16,8 @@ use crate::{running_relay, served};
 
 /// How long the login may take. The command itself reports a database that does not answer.
 const LIMIT: Duration = Duration::from_secs(2);
-/// The same for a command that has no NATS server, and so depends on the answer.
-const LIMIT_WITHOUT_NATS: Duration = Duration::from_secs(10);
+/// The same for a command that depends on the answer, for its NATS server or for what it may show.
+const LIMIT_FOR_SETTINGS: Duration = Duration::from_secs(10);
 
 /// What a command needs of a `waljet serve` that does not run in its folder.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,9 @@ pub enum OfServe {
     Source,
     /// The settings with which the events are found in the database.
     Settings,
-    /// The same, unless the process itself answers.
+    /// The same, but it can list or change the rows of waljet's tables without them.
+    Tables,
+    /// The settings, unless the process itself answers.
     Status,
     /// Its NATS server, for the command with this name.
     Store(&'static str),
@@ -45,11 +47,16 @@ impl Choice {
             let names_nats = self.names_nats();
             // The server that the user names may be the built-in one.
             let needs = if names_nats && matches!(needs, OfServe::Store(_)) { OfServe::Source } else { needs };
-            let depends = needs != OfServe::Source && !names_nats;
-            let installation = match inspect(&self.config, if depends { LIMIT_WITHOUT_NATS } else { LIMIT }).await {
+            let is_wanted = needs != OfServe::Source;
+            let depends = matches!(needs, OfServe::Settings | OfServe::Tables) || is_wanted && !names_nats;
+            let installation = match inspect(&self.config, if depends { LIMIT_FOR_SETTINGS } else { LIMIT }).await {
                 Ok(installation) => installation,
-                // The next login may work. Nothing shows that the default server is wrong, which `waljet run` may use.
-                Err(fault) if depends && fault.action == Action::Retry && fault.code != UNREACHABLE => {
+                Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {
+                    return Err(fault.into());
+                }
+                // The next login may work. These commands keep their NATS server: `waljet run` may use the default one,
+                // and they are needed while its database is down.
+                Err(fault) if is_wanted && fault.action == Action::Retry && fault.code != UNREACHABLE => {
                     self.hide_values(&fault, reporter);
                     return Ok(false);
                 }
@@ -61,7 +68,7 @@ impl Choice {
                 (Ok(None), _) => {}
                 (Ok(Some(stored)), OfServe::Store(name)) => served::require_store(&stored.config, name).await?,
                 (Ok(Some(stored)), _) => *self = stored,
-                (Err(fault), _) => return self.do_without(fault, (needs, reads), reporter).await.map(|()| true),
+                (Err(fault), _) => return self.do_without(fault, needs, reporter).await.map(|()| true),
             }
             if let Some(Fault { message, advice: hint, .. }) = served::unseen_consumers(&self.config) {
                 reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
@@ -76,16 +83,11 @@ impl Choice {
 
     /// Stops a command whose answer depends on stored settings that it could not get. Other commands continue, but not
     /// with the default NATS server.
-    async fn do_without(
-        &mut self,
-        fault: Fault,
-        call: (OfServe, bool),
-        reporter: &dyn Reporter,
-    ) -> Result<(), Failure> {
+    async fn do_without(&mut self, fault: Fault, needs: OfServe, reporter: &dyn Reporter) -> Result<(), Failure> {
         if !self.names_nats() {
-            match call {
-                (OfServe::Settings, false) => {}
-                (OfServe::Status, _) if running_relay::status(&self.config).await.is_ok() => {}
+            match needs {
+                OfServe::Tables => {}
+                OfServe::Status if running_relay::status(&self.config).await.is_ok() => {}
                 _ => return Err(fault.into()),
             }
             self.inputs.stored = Some(StoredSettings::default());
@@ -120,4 +122,21 @@ pub fn with_source_of_serve<'a>(config: &'a Config, inputs: &'a Inputs) -> Call<
 async fn inspect(config: &Config, limit: Duration) -> Result<Installation, Fault> {
     let late = |_| Fault::new(SILENT, format!("the database has not answered within {limit:?}"));
     timeout(limit, Box::pin(Installation::inspect(&config.relay.source))).await.map_err(late)?
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn values_are_hidden_after_a_slow_login_also_if_a_nats_server_is_named() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = silent.local_addr().unwrap();
+        let config = waljet_config::parsed(&format!("[postgres]\nurl = \"postgres://a@{address}/c\"\n"));
+        let inputs = Inputs { flags: vec![("nats.url", "--nats", format!("nats://{address}"))], ..Inputs::default() };
+        let mut choice = Choice { inputs, config };
+        assert!(matches!(choice.follow(OfServe::Status, true, &waljet_job::Silent).await, Ok(false)));
+        assert!(choice.config.redacts_all);
+    }
 }
