@@ -51,8 +51,9 @@ type Envelope struct {
 	// before waljet 0.4.0.
 	IsLastAttempt bool
 
-	// Stopping is closed when the worker shuts down, or when this call has ended or can no longer finish the event.
-	// The handler's context does not end at a shutdown, so that it can finish.
+	// Stopping is closed when the worker shuts down, or when the dispatcher has taken the event from this call. The
+	// handler's context does not end then, so that it can finish. When the call has returned, a later one gets the
+	// same channel.
 	Stopping <-chan struct{} `json:"-"`
 }
 

@@ -13,6 +13,9 @@ type queue struct {
 	waiting []queued
 	running map[string]queued
 	answers []protocol.Answer
+	// spare has the open channels of finished tasks. A goroutine of such a handler may still wait for the shutdown, so
+	// they are kept. Later tasks take them over, which limits their number.
+	spare []chan struct{}
 }
 
 type queued struct {
@@ -30,10 +33,24 @@ func (q *queue) next(concurrency int) (task queued, isFound bool) {
 		return queued{}, false
 	}
 	first := q.waiting[0]
-	first.stopping = make(chan struct{})
+	if last := len(q.spare) - 1; last >= 0 {
+		first.stopping, q.spare = q.spare[last], q.spare[:last]
+	} else {
+		first.stopping = make(chan struct{})
+	}
 	q.waiting = slices.Delete(q.waiting, 0, 1)
 	q.running[first.ID] = first
 	return first, true
+}
+
+func (q *queue) announceShutdown() {
+	for id := range q.running {
+		q.announceStop(id)
+	}
+	for _, stopping := range q.spare {
+		close(stopping)
+	}
+	q.spare = nil
 }
 
 func (q *queue) announceStop(id string) {
@@ -45,8 +62,9 @@ func (q *queue) announceStop(id string) {
 }
 
 func (q *queue) finish(answer protocol.Answer) {
-	// A handler can outlive its answer, as after its time limit.
-	q.announceStop(answer.Task)
+	if stopping := q.running[answer.Task].stopping; stopping != nil {
+		q.spare = append(q.spare, stopping)
+	}
 	handler := q.running[answer.Task].handler
 	delete(q.running, answer.Task)
 	q.answers = append(q.answers, answer)

@@ -139,9 +139,7 @@ func (s *session) work(ctx context.Context) {
 }
 
 func (s *session) stop(refusal error) {
-	for id := range s.queue.running {
-		s.queue.announceStop(id)
-	}
+	s.queue.announceShutdown()
 	s.refusal = cmp.Or(s.refusal, refusal)
 	s.isStopping, s.isRequestDue = true, true
 	s.queue.giveBackAll()

@@ -4,6 +4,7 @@ import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest.mock import MagicMock
 
 import psycopg
 import pytest
@@ -12,6 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 import waljet
+from waljet._statement import execute
 from waljet.sqlalchemy import Database, create_schema, outbox_table
 
 
@@ -81,3 +83,8 @@ def test_create_all_marks_a_new_outbox_as_a_migration_does(empty_url: str, drive
             return await connection.scalar(sa.text("SELECT obj_description('outbox_seq_seq'::regclass, 'pg_class')"))
 
     assert asyncio.run(create()).startswith("[waljet.created: ")
+
+
+def test_a_mock_of_a_session_gets_its_statement() -> None:
+    session = MagicMock(spec=Session)
+    assert execute(session, "SELECT 1") is session.execute.return_value.all.return_value

@@ -12,17 +12,23 @@ export interface AfterFailure {
 }
 
 export function checkAfterFailure(given: AfterFailure, inherited: AfterFailure = {}): AfterFailure {
-  const backoff = unlessObject("backoff", given.backoff, "milliseconds") ?? inherited.backoff;
-  const onDead = unlessObject("onDead", given.onDead, '"park" or "pass"') ?? inherited.onDead ?? "park";
-  if (onDead !== "park" && onDead !== "pass") {
-    throw new TypeError(`option onDead is ${describe(onDead)}, expected "park" or "pass"`);
-  }
-  return { backoff: backoff === undefined ? undefined : checkLimit("backoff", backoff), onDead };
+  return {
+    backoff: ifValid(given.backoff, (value) => checkLimit("backoff", value)) ?? inherited.backoff,
+    onDead: ifValid(given.onDead, checkOnDead) ?? inherited.onDead,
+  };
+}
+
+function checkOnDead(value: unknown): "park" | "pass" {
+  if (value === "park" || value === "pass") return value;
+  throw new TypeError(`option onDead is ${describe(value)}, expected "park" or "pass"`);
 }
 
 /** Earlier releases have ignored these names, so a program may pass the options of its former queue, such as BullMQ. */
-function unlessObject<T>(option: string, value: T, expected: string): T | undefined {
-  if (Object(value) !== value) return value;
-  warnOnce(`option ${option} is ${describe(value)}, expected ${expected}; it is ignored`, "UnknownOptionWarning");
-  return undefined;
+function ifValid<T>(value: T | undefined, check: (value: T) => T): T | undefined {
+  try {
+    return value === undefined || value === null ? undefined : check(value);
+  } catch (error) {
+    warnOnce(`${(error as Error).message}; it is ignored`, "UnknownOptionWarning");
+    return undefined;
+  }
 }

@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
+import { inspect } from "node:util";
 import { Worker } from "waljet";
 import { PACKAGE } from "./servers.js";
 import { watchWarnings } from "./warnings.js";
@@ -78,12 +79,20 @@ test("options.json has each option", (t) => {
   }
 });
 
-test("each option has the range of options.json", () => {
+test("each option has the range of options.json", (t) => {
+  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
   for (const option of SHARED.options) {
     const name = camelCase(option.name);
     const { accepted, refused } = examples(option);
     for (const value of accepted) workerWith(option.of, { ...option.beside, [name]: value });
     for (const value of refused) {
+      // Earlier releases have taken any value under these names.
+      if (name === "backoff" || name === "onDead") {
+        const [handler] = handlersOf(workerWith(option.of, { [name]: value }));
+        assert.equal(Reflect.get(handler as object, name), undefined);
+        assert.ok(warnings.calls.some((call) => String(call.arguments[0]).includes(`${name} is ${inspect(value)},`)));
+        continue;
+      }
       assert.throws(
         () => workerWith(option.of, { ...option.beside, [name]: value }),
         RegExp(`option ${name} is`),

@@ -57,5 +57,6 @@ def outbox_table(metadata: sa.MetaData) -> sa.Table:
     )
     # As after a migration, the first `waljet serve` publishes the rows from this mark on.
     mark = schema().split("$mark$")[1].replace("%", "%%")
-    sa.event.listen(table, "after_create", sa.DDL(f"DO $mark${mark}$mark$").execute_if(dialect="postgresql"))
+    statement = sa.DDL(f"DO $mark${mark}$mark$")  # type: ignore[no-untyped-call]
+    sa.event.listen(table, "after_create", statement.execute_if(dialect="postgresql"))
     return table

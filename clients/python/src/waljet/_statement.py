@@ -137,9 +137,9 @@ async def _psycopg_async(connection: Any, sql: str, values: Values, if_alone: Ca
 
 
 def _sqlalchemy(tx: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
-    # A session has a `bind`, unless it chooses one for each statement.
-    connectable = getattr(tx, "bind", tx)
-    if connectable is not None and connectable.dialect.name == "sqlite":
+    # A session has a `bind`, unless it chooses one for each statement, or is a mock.
+    dialect = getattr(getattr(tx, "bind", tx), "dialect", None)
+    if dialect is not None and dialect.name == "sqlite":
         raise TypeError(ON_SQLITE)
     _check(tx, if_alone)
     result = tx.execute(sys.modules["sqlalchemy"].text(sql % {name: f":{name}" for name in values}), values)
