@@ -26,6 +26,8 @@ pub struct Count {
     pub passed_over: u64,
     /// Those from before [`Subscription::recorded_since`] that no known type has covered.
     pub in_doubt: u64,
+    /// Whether messages were gone when the count came to them.
+    pub is_partial: bool,
 }
 
 /// Counts the events of these ranges that neither a type nor a requested backfill covers.
@@ -46,7 +48,7 @@ pub async fn count(
         }
         scan.report(&mut *progress);
     }
-    Ok(count)
+    Ok(Count { is_partial: scan.missed.is_some(), ..count })
 }
 
 /// Returns the command for a backfill. `flags` is empty, or begins with a blank.

@@ -134,7 +134,8 @@ async fn a_withdrawn_backfill_holds_nothing_back_until_its_handler_returns() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_drop_the_next_backfill_gives_exactly_the_unprocessed_events() -> Result<()> {
     let (shop, mut old) = after_a_withdrawal().await?;
-    old.asking(run(&shop, DROP)).await?;
+    ensure!(old.asking(run(&shop, "consumers")).await?.contains(DROP.trim_end_matches(" --yes")));
+    ensure!(old.asking(run(&shop, DROP)).await?.contains("a later backfill gives the unprocessed events"));
     old.asking(run(&shop, "wait")).await?;
     old.stop().await?;
     sql_on(&shop.rig, DECLARE).await?;
@@ -203,6 +204,8 @@ async fn the_steps_of_a_release_work_in_a_new_environment_and_when_they_are_repe
         }
     }
     shop.until("ARRAY(SELECT name || ' ' || pattern FROM waljet.consumer_type) = '{invoicing order.paid}'").await?;
+    let mistyped = run(&shop, "consumers remove invoicin --yes").await?;
+    ensure!(mistyped.contains("nothing was changed") && mistyped.contains("\"invoicing\""), "{mistyped}");
     // A dry run shows a wrong name. So does a step without which events would be missed, or come twice.
     for wrong in ["drop-type invoicing order.lost", "backfill invoicing order.sent --yes", "rename biling bills --yes"]
     {

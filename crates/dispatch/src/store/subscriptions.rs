@@ -136,11 +136,19 @@ fn taking_back(name: &str, (own, drop): (&str, &str), rows: &BackfilledRows, unr
         gone AS (
             DELETE FROM waljet.consumer_event
             WHERE consumer = {id} AND sequence IS NOT NULL AND ({is_backfilled} OR sequence IN (TABLE unread))
-            RETURNING sequence),
-        unmarked AS (DELETE FROM waljet.consumer_done WHERE consumer = {id} AND {has_unread} AND sequence IN (TABLE gone))
+            RETURNING number, key, sequence),
+        woken AS (
+            UPDATE waljet.consumer_event SET due = clock_timestamp() WHERE number = ANY (ARRAY(
+                SELECT number FROM waljet.consumer_event
+                WHERE consumer = {id} AND key IN (SELECT key FROM gone) AND due IS NULL AND NOT dead
+                    AND NOT EXISTS (SELECT FROM gone WHERE gone.number = consumer_event.number)
+                FOR UPDATE SKIP LOCKED))),
+        unmarked AS (
+            DELETE FROM waljet.consumer_done
+            WHERE consumer = {id} AND {has_unread} AND sequence IN (SELECT sequence FROM gone))
         UPDATE waljet.consumer_declaration
         SET former_types = jsonb_set(former_types, '{{-1}}', former_types -> -1 || jsonb_build_object(
-            'cancelled', current_setting('waljet.cancelled')::jsonb, 'taken_back', ARRAY(TABLE gone UNION (
+            'cancelled', current_setting('waljet.cancelled')::jsonb, 'taken_back', ARRAY(SELECT sequence FROM gone UNION (
                 SELECT sequence FROM unread, waljet.consumer_position WHERE consumer = {id} AND sequence > done_to
                 EXCEPT SELECT sequence FROM waljet.consumer_done WHERE consumer = {id}))))
         WHERE name = {name} AND current_setting('waljet.cancelled') <> '';

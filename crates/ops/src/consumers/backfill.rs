@@ -83,16 +83,19 @@ impl Consumers {
                 if subscription.recorded_since.is_some() { since } else { subscription.earliest(since) };
             let wanted: Vec<_> = targets.iter().map(|target| target.range(counted_since)).collect();
             // The first types of a consumer have passed over nothing, and a new environment may have no stream yet.
-            let Count { passed_over, in_doubt } = if targets.iter().all(|target| target.declared.since <= counted_since)
-            {
-                Count::default()
-            } else {
-                let stream = self.streams.events(self.stream_name(&location), ">").await?;
-                Box::pin(count(&stream, &subscription, &wanted, reporter.begin("reading the stream"))).await?
-            };
+            let Count { passed_over, in_doubt, is_partial } =
+                if targets.iter().all(|target| target.declared.since <= counted_since) {
+                    Count::default()
+                } else {
+                    let stream = self.streams.events(self.stream_name(&location), ">").await?;
+                    Box::pin(count(&stream, &subscription, &wanted, reporter.begin("reading the stream"))).await?
+                };
             let given = passed_over + if since.is_some() { in_doubt } else { 0 };
 
             let mut remarks = Vec::from_iter(about_doubt(&subscription, in_doubt, since).map(Hint::from));
+            if is_partial {
+                remarks.push("some events of that time, of any type, were deleted; no backfill can give them".into());
+            }
             let is_useful = |target: &&Target<'_>| !target.is_narrower() || given > 0;
             let requests: Vec<_> = targets.iter().filter(is_useful).map(|target| target.request(since)).collect();
             if given > 0 && targets.iter().any(Target::is_narrower) {

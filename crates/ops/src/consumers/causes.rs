@@ -178,7 +178,12 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
     }
     if !workers.unserved_types.is_empty() {
         let what = format!("no worker has a handler for {}", workers.unserved_types.join(", "));
-        let hint = hint!("start one, or: {}", command(format!("consumers drop-type {} TYPE", shell_operand(consumer))));
+        let pattern = match &workers.unserved_types[..] {
+            [only] if !only.starts_with('-') => shell_word(only),
+            _ => "TYPE".to_owned(),
+        };
+        let drop = command(format!("consumers drop-type {} {pattern}", shell_operand(consumer)));
+        let hint = hint!("start one, or: {}", drop);
         causes.push(Cause::problem(Stuck, "no handler", what, hint).of_types(&workers.unserved_types));
     }
     causes.extend(workers.handlers.iter().filter_map(|handler| of_handler(consumer, handler)));

@@ -1,4 +1,5 @@
-//! The types of the newest messages of a stream, and which consumers get them. NATS can count messages only by their subjects.
+//! The types of the newest messages of a stream, and which consumers get them. NATS can count messages only by their
+//! subjects.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 use serde::Serialize;
 use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
+use waljet_event::Timestamp;
+use waljet_event::headers::commit_time;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::{Job, halt};
@@ -110,8 +112,13 @@ impl Consumers {
                 "consumer {name:?} would skip {loss} of {pattern:?} now, and all later ones that no other type matches"
             );
             let timers = self.waiting_timers(&[&pattern], None).await;
+            let own = subscription.types.iter().find(|own| own.range.pattern == pattern);
+            let declared_at = own.and_then(|own| own.backfilled_until()).map(Timestamp).and_then(commit_time);
+            let returning = declared_at.map(|time| {
+                format!("a later backfill gives the unprocessed events from before {time}; newer ones that wait now are lost")
+            });
             let report = TypeRemoval { name, pattern, types, events: loss.events(), timers, dropped };
-            Ok(Outcome::of(report).remarks(remark).and(effect.confirm(&what)))
+            Ok(Outcome::of(report).remarks(remark).remarks(returning).and(effect.confirm(&what)))
         })
     }
 }

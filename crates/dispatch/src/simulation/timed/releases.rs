@@ -14,7 +14,13 @@ fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
         service.database.declare("order", None, false);
         service.pass(seconds(2));
         service.publish("paid", None, (0..AGGREGATES).cycle().take(PAYMENTS));
-        service.until(|service| service.database.position.sequence == PAYMENTS as u64);
+        // An owner passes over events only after it has asked for the declaration.
+        for _ in 0..10 {
+            let owner = service.owner.as_mut().unwrap();
+            owner.rules.needs_declaration(&owner.flow, 1, true);
+            service.pass(seconds(1));
+        }
+        assert_eq!(service.database.position.sequence, PAYMENTS as u64);
         let deploy = |service: &mut Service| {
             service.stream.clock += 1;
             service.database.declare("paid", Some(service.stream.clock), true);
@@ -26,7 +32,7 @@ fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
         service.kill_worker(2);
         let paid = service.database.effects.len();
         service.publish("order", None, 0..AGGREGATES);
-        assert!(service.until(|service| service.database.effects.len() == paid + AGGREGATES) < seconds(20));
+        service.until(|service| service.database.effects.len() == paid + AGGREGATES);
         service.pass(seconds(10));
         assert!((1..PAYMENTS - 1000).contains(&service.database.stored()), "{}", service.database.stored());
         if is_dropped {

@@ -13,7 +13,8 @@ use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::{DeadLetterState, IdDigest, Step};
-use waljet_postgres::{RowTime, ScanOptions, ScannedRow, TableScan};
+use waljet_postgres::installation::Installation;
+use waljet_postgres::{RowTime, ScanOptions, ScannedRow, SqlSession, TableScan};
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::{RelayOptions, checkpoint};
 use waljet_stream::reader::Stream;
@@ -234,7 +235,10 @@ impl<'a> Search<'a> {
         if relay.outbox.tables.is_empty() {
             return Err(halt(CONSUMER, "the events are logical messages, which have no rows"));
         }
-        let options = ScanOptions { since: Some(since), ..ScanOptions::default() };
+        let options = ScanOptions {
+            since: Some(since).max(Box::pin(end_of_unsent_rows(&relay)).await?),
+            ..ScanOptions::default()
+        };
         let mut rows = Vec::new();
         for (table, name) in relay.tables() {
             let mut scan =
@@ -332,4 +336,17 @@ impl<'a> Search<'a> {
             ..Comparison::default()
         }
     }
+}
+
+/// Returns the time after the rows that the first start has left unpublished. No stream has lost their events.
+async fn end_of_unsent_rows(relay: &RelayOptions) -> Result<Option<Timestamp>, Fault> {
+    let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
+    let Some(is_unsent) = unsent.and_then(|unsent| unsent.condition) else { return Ok(None) };
+    let query = format!(
+        "SELECT (extract(epoch FROM created_at) * 1e6)::bigint + 1 FROM public.outbox WHERE {is_unsent}
+        ORDER BY created_at DESC LIMIT 1"
+    );
+    let session = SqlSession::read_only(&relay.source.connect).await?;
+    let end = session.first_column("look for unpublished rows", &query).await?.concat();
+    Ok(end.parse().ok().map(Timestamp::from_unix_micros))
 }
