@@ -64,6 +64,15 @@ def test_commands_read_evicted_events_and_name_those_without_rows(shop: Installa
     assert "GRANT SELECT" in run("tail --since 10m --count 1", code=1)
 
 
+def test_a_new_store_does_not_hide_that_a_row_was_deleted(shop: Installation) -> None:
+    assert with_evicted_events(shop).stop() == 0
+    shop.sql("DELETE FROM outbox WHERE aggregate_id = '3'")
+    serve = shop.serve([])
+    serve.wait_until("to lead", serve.leads)
+    assert "3 of the stream's sequences are empty" in shop.waljet("verify", beside=serve)
+    assert "may be incomplete" in shop.waljet("trace", "order/3", beside=serve, code=3)
+
+
 def test_a_trace_from_another_machine_moves_no_payloads(shop: Installation) -> None:
     padding, url = 200_000, shop.variables["DATABASE_URL"]
     with_evicted_events(shop, padding)

@@ -156,6 +156,13 @@ impl Run<'_> {
         if let Some(start) = self.read_tables().await? {
             reader.next = reader.stream.last_before(start).await? + 1;
         }
+        // A new built-in store leaves the sequence of an event empty if its row is gone.
+        let empty = reader.stream.bounds.removed;
+        if config.has_own_broker && empty > 0 {
+            self.report.notes.push(format!(
+                "{empty} of the stream's sequences are empty: events whose rows were deleted cannot be compared"
+            ));
+        }
         // All rows that were read were committed before this position. The relay can reach it while most of the stream
         // is read.
         let end = if config.polls() { None } else { Some(end_of_wal(&config.source.connect).await?) };

@@ -85,8 +85,15 @@ pub(super) async fn search(
         search.results.searched = Some(search.how_far(oldest, covers_stream).await?);
         if let Some((from, to)) = search.without_rows {
             search.results.warnings.push(hint!(
-                "the result may be incomplete: events from sequence {from} to {to} cannot be read, since their rows \
-                 are gone from the outbox"
+                "the result may be incomplete: some events from sequence {from} to {to} cannot be read, since their \
+                 rows are gone from the outbox"
+            ));
+        }
+        // A new built-in store leaves the sequence of an event empty if its row is gone.
+        let empty = search.stream.bounds.removed;
+        if relay.has_own_broker && empty > 0 {
+            search.results.warnings.push(hint!(
+                "the result may be incomplete: {empty} of the stream's sequences are empty, as after rows were deleted"
             ));
         }
     }
