@@ -220,3 +220,22 @@ async fn the_row_of_a_long_transaction_is_in_doubt_and_the_printed_replay_includ
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hole_stays_in_the_list_while_the_dispatcher_tries_again() -> Result<()> {
+    let (mut shop, mut billing) = after_one_event("true").await?;
+    shop.dispatcher.terminate(LIMIT)?;
+    shop.publish("created", ONE, 2).await?;
+    shop.until("(SELECT stream_sequence = 3 FROM waljet.checkpoint)").await?;
+    broker(&shop.rig).await?.get_stream(STREAM).await?.delete_message(2).await?;
+    billing.asking(start_until_the_gap(&mut shop)).await?;
+    shop.dispatcher.kill()?;
+    // The tables as they are between a takeover and the next stop.
+    let owner = connect(&shop.rig.postgres.url()).await?;
+    let takeover = "UPDATE waljet.consumer_dispatch SET gap = coalesce(gap, 'earlier');
+        UPDATE waljet.consumer_position SET backend = pg_backend_pid(), seen_at = now() + interval '1 h'";
+    owner.batch_execute(takeover).await?;
+    let listed = run_cli(&shop.rig, &["consumers"]).await?.out;
+    ensure!(listed.contains("consumer-events-expired"), "{listed}");
+    Ok(())
+}

@@ -234,8 +234,10 @@ impl ConsumerState {
     async fn compare(&mut self, row: &ConsumerRow, streams: &Streams) -> Result<(), Fault> {
         let stream = &stream_of(streams, row, row.position).await?;
         self.gap = gap(row, stream, streams).await?.or(self.gap);
-        // An owner may have read the messages after its stored position before they were removed. It stops if not.
-        let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.bounds.last;
+        // An owner may have read the messages after its stored position before they were removed. It stops if not,
+        // and is the owner again whenever it tries once more.
+        let is_reading = row.owner.is_some() && !self.has_stopped_at_gap;
+        let may_have_holes = self.gap.is_none() && !is_reading && row.position < stream.bounds.last;
         if may_have_holes && Box::pin(removed_after(streams, row)).await? > 0
             || self.gap.is_none() && self.has_stopped_at_gap && stream.lacks_row_after(row.position).await?
         {
