@@ -4,6 +4,7 @@ mod backfill;
 pub(crate) mod causes;
 pub mod cleanup;
 mod dry_run;
+mod event_class;
 pub(crate) mod failed_events;
 mod gap;
 pub mod gaps_at_start;

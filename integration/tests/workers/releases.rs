@@ -134,7 +134,8 @@ async fn a_withdrawn_backfill_holds_nothing_back_until_its_handler_returns() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_drop_the_next_backfill_gives_exactly_the_unprocessed_events() -> Result<()> {
     let (shop, mut old) = after_a_withdrawal().await?;
-    ensure!(old.asking(run(&shop, "consumers")).await?.contains(DROP.trim_end_matches(" --yes")));
+    let listed = old.asking(run(&shop, "consumers")).await?;
+    ensure!(listed.contains(DROP.trim_end_matches(" --yes")), "{listed}");
     ensure!(old.asking(run(&shop, DROP)).await?.contains("a later backfill gives the unprocessed events"));
     old.asking(run(&shop, "wait")).await?;
     old.stop().await?;

@@ -3,25 +3,24 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use super::event_class::Class;
+
 /// The most messages that an index covers. Each takes eight bytes.
 const MOST_MESSAGES: u64 = 1_000_000;
-/// The most groups that it tells apart.
-const MOST_GROUPS: usize = 10_000;
+/// The most classes that it tells apart.
+const MOST_CLASSES: usize = 10_000;
 
-/// A type, and the indexes of the consumers that get an event of it. Their verdicts take less memory than all the facts
-/// on which they rest.
-type Group = (String, Vec<usize>);
-
-/// Has the sequences of each group in a range of the stream, so that no message is read twice.
+/// Has the sequences of each class in a range of the stream, so that no message is read twice.
 #[derive(Debug, Default)]
 pub(super) struct TypeIndex {
     /// The range begins after this sequence.
     after: u64,
     /// It ends with this one.
     pub(super) to: u64,
-    /// The last message that was left out because there were too many groups.
+    /// The last message that was left out because there were too many classes.
     left_out: u64,
-    groups: HashMap<Group, VecDeque<u64>>,
+    /// With the indexes of the consumers that get its events, in order.
+    classes: HashMap<Class, (Vec<usize>, VecDeque<u64>)>,
 }
 
 impl TypeIndex {
@@ -33,18 +32,18 @@ impl TypeIndex {
             *self = Self { to: after, ..Self::default() };
         }
         self.after = after;
-        self.groups.retain(|_, sequences| {
+        self.classes.retain(|_, (_, sequences)| {
             sequences.drain(..sequences.partition_point(|sequence| *sequence <= after));
             !sequences.is_empty()
         });
     }
 
     /// Adds the next message.
-    pub(super) fn add(&mut self, sequence: u64, group: Group) {
-        if let Some(sequences) = self.groups.get_mut(&group) {
+    pub(super) fn add(&mut self, sequence: u64, class: Class, takers: impl FnOnce() -> Vec<usize>) {
+        if let Some((_, sequences)) = self.classes.get_mut(&class) {
             sequences.push_back(sequence);
-        } else if self.groups.len() < MOST_GROUPS {
-            self.groups.insert(group, [sequence].into());
+        } else if self.classes.len() < MOST_CLASSES {
+            self.classes.insert(class, (takers(), [sequence].into()));
         } else {
             self.left_out = sequence;
         }
@@ -56,15 +55,15 @@ impl TypeIndex {
         self.after.max(self.left_out) <= position && last <= self.to
     }
 
-    /// Counts a consumer's events in each group after a position, without the `finished` ones, which have to be in order.
+    /// Counts a consumer's events in each class after a position, without the `finished` ones, which have to be in order.
     pub(super) fn count<'a>(
         &'a self,
         consumer: usize,
         position: u64,
         finished: &'a [u64],
     ) -> impl Iterator<Item = (&'a str, u64)> {
-        let own = self.groups.iter().filter(move |((_, consumers), _)| consumers.contains(&consumer));
-        own.map(move |((event_type, _), sequences)| {
+        let own = self.classes.iter().filter(move |(_, (takers, _))| takers.binary_search(&consumer).is_ok());
+        own.map(move |(Class { event_type, .. }, (_, sequences))| {
             let later = sequences.range(sequences.partition_point(|sequence| *sequence <= position)..);
             let may_be_finished = later.clone().take_while(|sequence| Some(*sequence) <= finished.last());
             let done = may_be_finished.filter(|sequence| finished.binary_search(sequence).is_ok()).count();
@@ -82,9 +81,11 @@ mod tests {
     fn index() -> TypeIndex {
         let mut index = TypeIndex::default();
         index.begin_after(10, 15);
-        (11..)
-            .zip(["a", "b", "a", "a", "b"])
-            .for_each(|(sequence, event_type)| index.add(sequence, (event_type.into(), vec![0])));
+        for (sequence, event_type) in (11..).zip(["a", "b", "a", "a", "b"]) {
+            let mut class = Class::default();
+            class.event_type.push_str(event_type);
+            index.add(sequence, class, || vec![0]);
+        }
         index
     }
 

@@ -16,6 +16,7 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_stream::{Event, Message};
 
 use super::ConsumerState;
+use super::event_class::Classifier;
 use super::type_index::TypeIndex;
 use crate::streams::Streams;
 
@@ -196,16 +197,18 @@ async fn read(
     let end = stream.bounds.sequences().end;
     *last = Some(end - 1);
     index.begin_after(position, end - 1);
+    let mut classifier = Classifier::default();
+    for (_, subscription) in consumers {
+        classifier.add(subscription);
+    }
     while index.to + 1 < end && Instant::now() < deadline {
         let step = index.to + 1..end.min(index.to + 1 + STEP);
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, name));
             let gets_it =
                 |consumer: &usize| consumers[*consumer].1.verdict_on(&event, position, Place::Ahead).is_for_handler();
-            let takers: Vec<_> = (0..consumers.len()).filter(gets_it).collect();
-            if !takers.is_empty() {
-                index.add(position.sequence, (event.full_type().into(), takers));
-            }
+            let takers = || (0..consumers.len()).filter(gets_it).collect();
+            index.add(position.sequence, classifier.class_of(&event, position), takers);
         };
         stream.read(step.clone(), &mut take).await?;
         index.to = step.end - 1;

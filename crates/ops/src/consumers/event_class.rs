@@ -1,0 +1,68 @@
+//! Sorts messages into classes whose members get the same verdict from each consumer, as long as they are ahead of it.
+//!
+//! So a count asks a thousand consumers once for each class, and not for each message. Whatever a verdict compares has
+//! to be a part of the class.
+
+use std::collections::BTreeSet;
+
+use waljet_dispatch::{CommitTime, Subscription};
+use waljet_event::filter::covers;
+use waljet_event::headers::MARKER_REASON;
+use waljet_stream::{Event, StreamPosition, WrittenRow};
+
+#[derive(Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Class {
+    pub(super) event_type: String,
+    /// Whether it has each of the subjects.
+    subjects: Vec<bool>,
+    tenant: Option<String>,
+    replay: Option<String>,
+    is_marker: bool,
+    /// The last of the times, and of the sequences, that it has reached.
+    since: Option<i64>,
+    after: Option<u64>,
+    alone: Option<u64>,
+}
+
+/// The values that some subscriptions name.
+#[derive(Debug, Default)]
+pub(super) struct Classifier<'a> {
+    subjects: BTreeSet<&'a str>,
+    tenants: BTreeSet<&'a str>,
+    times: BTreeSet<i64>,
+    sequences: BTreeSet<u64>,
+}
+
+impl<'a> Classifier<'a> {
+    pub(super) fn add(&mut self, of: &'a Subscription) {
+        self.subjects.extend(of.subjects.iter().map(String::as_str));
+        self.times.extend(of.backfills().filter_map(|backfill| of.earliest(backfill.wanted.since)));
+        for own in &of.types {
+            self.times.extend(own.range.since);
+            self.sequences.extend(own.range.counts_after);
+        }
+        for skip in &of.skips {
+            self.tenants.extend(skip.tenant.as_deref());
+            self.times.insert(skip.committed_by.saturating_add(1));
+            self.sequences.insert(skip.to);
+        }
+    }
+
+    pub(super) fn class_of(&self, event: &Event, position: StreamPosition) -> Class {
+        let time = CommitTime::of(event, position.stored_at).at;
+        let next = self.times.range(time.saturating_add(1)..).next();
+        // If the transaction of a row may have outlasted a declaration, its event has a class of its own.
+        let is_alone =
+            WrittenRow::of(event).zip(next).is_some_and(|(row, next)| row.may_be_committed_since(*next, None));
+        Class {
+            event_type: event.full_type().into(),
+            subjects: self.subjects.iter().map(|filter| covers(filter, event.subject())).collect(),
+            tenant: event.tenant_id().filter(|own| self.tenants.contains(&**own)).map(String::from),
+            replay: event.replay().map(String::from),
+            is_marker: event.header(MARKER_REASON).is_some(),
+            since: self.times.range(..=time).next_back().copied(),
+            after: self.sequences.range(..position.sequence).next_back().copied(),
+            alone: is_alone.then_some(position.sequence),
+        }
+    }
+}
