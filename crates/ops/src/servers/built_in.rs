@@ -34,7 +34,7 @@ pub(super) async fn settings(choice: &Choice, installation: &Installation) -> Re
 fn adopt(found: &BuiltIn, inputs: &Inputs) -> Result<Choice, Fault> {
     let unusable = |why: String| {
         halt(SERVE, format!("the settings of waljet serve cannot be used with yours: {why}"))
-            .hint("run this command with only DATABASE_URL, and with the version of waljet that the process has")
+            .hint("run this command with only DATABASE_URL, and with the same release as the running process")
     };
     let stored = serde_json::from_str::<StoredSettings>(found.settings.as_deref().unwrap_or("{}"));
     let mut inputs = Inputs { stored: Some(stored.map_err(|error| unusable(error.to_string()))?), ..inputs.clone() };
