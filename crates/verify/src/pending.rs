@@ -10,10 +10,11 @@ use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::poll::{Lease, Tables, compare_checkpoint};
-use waljet_pipeline::{Checkpoints, DeadLetterState, Selection, SurveyedEvent, survey};
+use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState, Selection, SurveyedEvent, survey};
+use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
 use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint::Store;
+use waljet_relay::checkpoint::{self, Store};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 use super::collect::Collector;
@@ -41,8 +42,16 @@ pub(super) async fn in_slot(
     let mut progress = reporter.begin("reading the WAL that the relay has not published (bytes)");
     let show = |lsn: Lsn| progress.show(lsn.bytes_since(from), end.bytes_since(from));
     let selection = Selection { from, to: end, ..Selection::default() };
-    Box::pin(survey(&mut source, config.message_options(), &selection, each, show)).await?;
-    added
+    let refusal = match Box::pin(survey(&mut source, config.message_options(), &selection, each, show)).await {
+        Err(fault) if fault.code == PRIVILEGE => fault,
+        surveyed => return surveyed.and(added),
+    };
+    // A reader may not read the WAL. The checkpoint's snapshot is a little older than the relay's position.
+    let has_xids = config.fitted().await?.tables().all(|(table, _)| table.columns.xid.is_some());
+    match checkpoint::load(config).await?.filter(|stored| has_xids && stored.visible.is_some()) {
+        Some(stored) => Box::pin(after_snapshot(config, &stored, collector)).await,
+        None => Err(refusal.hint("only the WAL shows which events are pending: use a longer --wait, or the relay's role")),
+    }
 }
 
 /// Returns the relay's position if it is still before `end` after the wait; `None` if no event before `end` will be
@@ -86,6 +95,11 @@ pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: 
         }
         sleep(AGAIN).await;
     };
+    after_snapshot(config, &checkpoint, collector).await
+}
+
+/// Adds the rows that the snapshot of a checkpoint does not include.
+async fn after_snapshot(config: &RelayOptions, checkpoint: &Checkpoint, collector: &mut Collector) -> Result<(), Fault> {
     for (table, name) in config.fitted().await?.tables() {
         let rows = RowOptions {
             connect: config.source.connect.clone(),

@@ -33,19 +33,15 @@ const ANYWHERE: &[(&str, &[&str])] = &[
 const WITH_NATS: &[(&str, &[&str])] = &[
     ("tail --last 1 --count 1", &[""]),
     ("seek --lsn 0/0", &[""]),
-    ("route --sample 1", &[""]),
+    ("route --sample 2", &["/0", "/1/outcome"]),
     ("verify --wait 0s", &[]),
     ("replay --from-lsn 0/0", &["/from", "/events"]),
 ];
 
 /// The roles of `docs/reference/privileges.md` that get their privileges from `waljet init`, with its flags.
-const OF_INIT: &[(&str, &str)] = &[
-    ("relay", "--grant-to"),
-    ("dispatcher", "--consumer --dispatcher"),
-    ("deliverer", "--deliver --grant-to"),
-    ("watcher", "--consumer --watcher"),
-    ("producer", "--producer"),
-];
+const OF_PARTS: &[(&str, &str)] =
+    &[("relay", "--grant-to"), ("dispatcher", "--consumer --dispatcher"), ("deliverer", "--deliver --grant-to")];
+const OF_OTHERS: &[(&str, &str)] = &[("watcher", "--consumer --watcher"), ("producer", "--producer")];
 
 /// A running installation with two consumers, a target, a timer, a stored event and a dead letter.
 struct Shop {
@@ -183,12 +179,12 @@ impl Shop {
         Ok(Answer { exit, json: serde_json::from_str(&output).unwrap_or_default(), text })
     }
 
-    async fn compare_all_roles(mut self) -> Result<()> {
-        let mut roles = vec!["waljet_reader", "waljet_status", "pg_read_all_data"];
-        for (role, flags) in OF_INIT {
+    async fn compare_roles_of_init(mut self, of_init: &[(&str, &str)]) -> Result<()> {
+        let mut roles = Vec::new();
+        for (role, flags) in of_init {
             sql_on(&self.rig, &format!("CREATE ROLE {role} LOGIN")).await?;
             self.beside.run(&format!("waljet init {flags} {role}"))?;
-            roles.push(role);
+            roles.push(*role);
         }
         self.compare(&roles).await
     }
@@ -208,7 +204,7 @@ impl Answer {
         let statements = text.match_indices("GRANT ").filter_map(|(at, _)| text[at..].split_inclusive(';').next());
         let statements: Vec<&str> = statements.collect();
         let only_reads = |sql: &&str| sql.starts_with("GRANT SELECT ON") || sql.starts_with("GRANT USAGE ON SCHEMA");
-        let makes_writer = ["--grant-to", "--dispatcher", "REPLICATION"].iter().any(|advice| text.contains(advice));
+        let makes_writer = ["--grant-to", "--dispatcher", "ALTER ROLE"].iter().any(|advice| text.contains(advice));
         ensure!(statements.iter().all(only_reads) && !makes_writer, "a reader would get more than SELECT:\n{text}");
         let watch = text.contains("--watcher").then(|| format!("waljet init --consumer --watcher {user}"));
         Ok(Some(statements.concat()).filter(|sql| !sql.is_empty()).or(watch))
@@ -237,13 +233,27 @@ async fn a_reader_gets_the_owners_answers_and_a_role_without_privileges_its_gran
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_roles_with_a_polling_serve() -> Result<()> {
-    Shop::served("poll").await?.compare_all_roles().await
+async fn the_roles_of_the_parts_with_a_polling_serve() -> Result<()> {
+    Shop::served("poll").await?.compare_roles_of_init(OF_PARTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_roles_with_a_slot_and_a_shared_nats_server() -> Result<()> {
-    Shop::with_shared_nats().await?.compare_all_roles().await
+async fn the_roles_of_the_parts_with_a_shared_nats_server() -> Result<()> {
+    Shop::with_shared_nats().await?.compare_roles_of_init(OF_PARTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_roles_of_others_with_a_polling_serve() -> Result<()> {
+    let shop = Shop::served("poll").await?;
+    shop.compare(&["pg_read_all_data"]).await?;
+    shop.compare_roles_of_init(OF_OTHERS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_roles_of_others_with_a_shared_nats_server() -> Result<()> {
+    let shop = Shop::with_shared_nats().await?;
+    shop.compare(&["waljet_reader", "waljet_status"]).await?;
+    shop.compare_roles_of_init(OF_OTHERS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

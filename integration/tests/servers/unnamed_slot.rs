@@ -29,7 +29,7 @@ async fn commands_that_read_take_the_only_slot_and_the_others_name_it() -> Resul
     // A named slot counts, and another stream is another installation.
     for command in ["waljet check --slot waljet", "WALJET_NATS__STREAM=OTHER waljet check"] {
         let output = says(&terminal, command, 3, &["--slot my_slot", "[slot-missing]"])?;
-        ensure!(["using --slot", "repair", "pg_drop"].iter().all(|wrong| !output.contains(wrong)), "{output}");
+        ensure!(["using --slot", "in no slot", "pg_drop"].iter().all(|wrong| !output.contains(wrong)), "{output}");
     }
     says(&terminal, "waljet run --publication mine", 4, &[NAMED, "no relay has used slot \"waljet\""])?;
     says(&terminal, "waljet repair --yes", 1, &[NAMED])?;

@@ -105,7 +105,7 @@ async fn what_a_role_may_not_read_names_its_grant_and_is_not_green() -> Result<(
     until_metric(&rig, "waljet_consumer_wait_cause", "cause=\"no worker\"} 1").await?;
     let refused = run_cli(&rig, &["dead-letters", "list", "--consumer", "billing"]).await?;
     ensure!(refused.code == 1, "a watcher has read events: {}", refused.out);
-    PrintedFault::find(&refused.err, "postgres-privilege")?.hints(&["GRANT SELECT ON"]).fix(&rig).await?;
+    sql_on(&rig, &PrintedFault::find(&refused.err, "postgres-privilege")?.hints(&["GRANT SELECT ON"]).hint).await?;
     ensure!(run_as(&rig, "waljet", "dead-letters list --consumer billing").await?.code == 0);
     ensure!(run_as(&rig, "waljet", &trace).await?.out.contains("billing"));
 
