@@ -16,6 +16,7 @@ const OWN_TEST: &[(&str, &str)] = &[
     ("docs/build/testing.md", "clients/conformance/test_integration_tests.py"),
     ("docs/advanced/install.md", "integration/tests/pages/install.rs"),
     ("docs/start/packages.md", "clients/conformance/test_install.py"),
+    ("docs/start/job-queues.md", "clients/conformance/test_job_pages.py"),
     ("docs/start/relay.md", "clients/conformance/test_readme.py"),
     ("docs/start/tutorial.md", "integration/tests/pages/tutorial.rs"),
     ("docs/build/webhooks.md", "integration/tests/webhooks/examples.rs"),
@@ -41,7 +42,7 @@ const NOT_RUN: &[&[&str]] = &[
     // They run until a signal stops them. The tests in `workers` and `dev`, and the conformance suite, run them.
     &["waljet dispatch", "waljet dev", "waljet serve"],
     // They need a project in Python. The suite in clients/conformance runs the programs of the pages.
-    &["python billing.py", "python manage.py ", "alembic ", "uvicorn "],
+    &["python billing.py", "python manage.py ", "python -c ", "alembic ", "uvicorn "],
     // The projects in clients/typescript run it.
     &["esbuild "],
     // It needs a worker whose handler has failed. The tests in `workers::insight` run it beside one.
