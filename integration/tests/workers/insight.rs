@@ -50,7 +50,15 @@ async fn the_events_of_a_handler_are_counted_in_the_stream_and_in_the_database_t
     // Without a dispatcher, only the stream has these, and they take more than one step to read.
     shop.dispatcher.terminate(LIMIT)?;
     shop.publish("paid", "generate_series(100, 5099)", 1).await?;
-    until_waiting(&shop, &json!({ "order.created": 3, "order.paid": 5011 })).await?;
+    // A command counts only for a moment. The relay continues its count, so it comes to the end on any machine.
+    wait_for("the whole count", LIMIT, async || {
+        let overview: Value = serde_json::from_str(&shop.rig.get("/overview").await?.body)?;
+        let by_type = json!({ "order.created": 3, "order.paid": 5011 });
+        let counted = &overview["consumers"][0]["unprocessed"];
+        ensure!(counted["by_type"] == by_type && counted["is_complete"] == true, "{counted}");
+        Ok(true)
+    })
+    .await?;
 
     shop.rig.relay()?.terminate(LIMIT)?;
     broker(&shop.rig).await?.delete_stream(STREAM).await?;
