@@ -112,7 +112,7 @@ fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deploy
     let mut total = [0; 3];
     let new = |seed| World::new(seed).with_workers().with_releases();
     let is_whole = run(SEEDS_WITH_RELEASES, new, |world| {
-        total.iter_mut().zip(world.backfilled()).for_each(|(sum, more)| *sum += more)
+        total.iter_mut().zip(world.backfilled()).for_each(|(sum, more)| *sum += more);
     });
     println!("events of backfills that were given, shelved and taken back: {total:?}");
     assert!(!is_whole || !total.contains(&0));

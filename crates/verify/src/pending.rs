@@ -50,7 +50,9 @@ pub(super) async fn in_slot(
     let has_xids = config.fitted().await?.tables().all(|(table, _)| table.columns.xid.is_some());
     match checkpoint::load(config).await?.filter(|stored| has_xids && stored.visible.is_some()) {
         Some(stored) => Box::pin(after_snapshot(config, &stored, collector)).await,
-        None => Err(refusal.hint("only the WAL shows which events are pending: use a longer --wait, or the relay's role")),
+        None => {
+            Err(refusal.hint("only the WAL shows which events are pending: use a longer --wait, or the relay's role"))
+        }
     }
 }
 
@@ -99,7 +101,11 @@ pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: 
 }
 
 /// Adds the rows that the snapshot of a checkpoint does not include.
-async fn after_snapshot(config: &RelayOptions, checkpoint: &Checkpoint, collector: &mut Collector) -> Result<(), Fault> {
+async fn after_snapshot(
+    config: &RelayOptions,
+    checkpoint: &Checkpoint,
+    collector: &mut Collector,
+) -> Result<(), Fault> {
     for (table, name) in config.fitted().await?.tables() {
         let rows = RowOptions {
             connect: config.source.connect.clone(),
