@@ -22,6 +22,12 @@ const MARKED_AT: &str = "(SELECT substring(obj_description(c.oid, 'pg_class')
     FROM pg_control_system(), pg_database d, pg_class c
     WHERE datname = current_database() AND c.oid = pg_get_serial_sequence('public.outbox', 'seq')::regclass)";
 
+/// The time at which an unfinished first start has begun, also if the installation has moved since. A finished one
+/// leaves no mark at all.
+const BEGUN_AT: &str = "(SELECT created_at FROM waljet.installation
+    WHERE obj_description(pg_get_serial_sequence('public.outbox', 'seq')::regclass, 'pg_class') LIKE '[waljet.created: %'
+    ORDER BY 1 DESC NULLS LAST LIMIT 1)";
+
 /// The table `waljet.installation`, unless it is too old to know of unsent rows. No privilege is needed to find it.
 const RECORD: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
     WHERE relnamespace = to_regnamespace('waljet') AND relname = 'installation' AND attname = 'unsent_to')";
@@ -63,13 +69,17 @@ impl Installation {
 
     /// Stores which rows stay unsent. It comes before the first checkpoint, so an interrupted start repeats it.
     pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
-        let mark = if self.has_other_columns(&outbox()).await? { "NULL" } else { MARKED_AT };
+        let since = if self.has_other_columns(&outbox()).await? {
+            "now()"
+        } else {
+            &format!("coalesce({MARKED_AT}, {BEGUN_AT}, now())")
+        };
         // The clean-up removes the rows from `created_at` on.
         let sql = format!(
             "SET LOCAL statement_timeout = 0;
             UPDATE waljet.installation SET created_at = since, unsent_before = since,
                 unsent_to = (SELECT coalesce(max(seq), 0) FROM public.outbox o WHERE o.created_at < since)
-            FROM coalesce({mark}, now()) since WHERE slot = {} RETURNING unsent_to > 0 AS has_some",
+            FROM {since} since WHERE slot = {} RETURNING unsent_to > 0 AS has_some",
             quote_literal(&self.slot)
         );
         let stored = self.control.rows_within("look for earlier rows of the outbox", &sql, NEXT_ROW).await?;

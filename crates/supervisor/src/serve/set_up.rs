@@ -77,10 +77,13 @@ impl SetUp<'_> {
         for other in config.dispatch.options.databases.iter().filter(|_| !with.dispatch) {
             init::consumer(other, &Roles::default(), &Changes(*host)).await?;
         }
-        database.store_place(&base.place(), base.is_creating.get()).await.map_err(|fault| match fault.action {
-            Action::Retry => fault,
-            _ => fault.hint(hint!("let the owner of the tables upgrade them: {}", Init)),
-        })?;
+        let is_resumed = backfill && database.record().await?.is_some();
+        database.store_place(&base.place(), base.is_creating.get() && !is_resumed).await.map_err(
+            |fault| match fault.action {
+                Action::Retry => fault,
+                _ => fault.hint(hint!("let the owner of the tables upgrade them: {}", Init)),
+            },
+        )?;
         base.is_creating.set(false);
         if backfill {
             Installation::inspect(&config.relay.source).await?.note_unsent_rows().await?;
