@@ -176,7 +176,12 @@ impl Shop {
         let output = std::fs::read_to_string(file)?;
         let text = errors + &output.replace("\\\"", "\"");
         ensure!(!text.contains(IBAN), "a redacted value is shown:\n{text}");
-        Ok(Answer { exit, json: serde_json::from_str(&output).unwrap_or_default(), text })
+        let mut json: Value = serde_json::from_str(&output).unwrap_or_default();
+        // This problem appears after a minute, and its text changes each second.
+        if let Some(Value::Array(problems)) = json.get_mut("problems") {
+            problems.retain(|problem| !problem["what"].to_string().contains("has waited for"));
+        }
+        Ok(Answer { exit, json, text })
     }
 
     async fn compare_roles_of_init(mut self, of_init: &[(&str, &str)]) -> Result<()> {

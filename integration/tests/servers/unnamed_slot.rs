@@ -32,7 +32,8 @@ async fn commands_that_read_take_the_only_slot_and_the_others_name_it() -> Resul
         ensure!(["using --slot", "in no slot", "pg_drop"].iter().all(|wrong| !output.contains(wrong)), "{output}");
     }
     says(&terminal, "waljet run --publication mine", 4, &[NAMED, "no relay has used slot \"waljet\""])?;
-    says(&terminal, "waljet repair --yes", 1, &[NAMED])?;
+    says(&terminal, "waljet repair --yes", 3, &[NAMED])?;
+    says(&terminal, "waljet repair --yes --publication mine", 1, &[NAMED, "no relay has used"])?;
     says(&terminal, "waljet slot drop --yes", 1, &[NAMED])?;
     ensure!(count(&rig.postgres.url(), "pg_replication_slots").await? == 1);
 
