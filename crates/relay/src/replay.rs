@@ -286,9 +286,12 @@ impl Search<'_> {
         match request.from {
             From::Table => self.in_table().await,
             From::Wal => wal::find(self).await,
-            From::Journal => self.in_journal(Kept::open(relay).await?.ok_or_else(|| no_journal(relay))?).await,
+            From::Journal => match Kept::open(relay).await? {
+                Some(kept) => self.in_journal(kept).await,
+                None => Err(no_journal(relay).await),
+            },
             From::Auto if request.has_lsns() => match Kept::open(relay).await? {
-                None if relay.polls() => Err(no_journal(relay)),
+                None if relay.polls() => Err(no_journal(relay).await),
                 None => wal::find(self).await,
                 Some(kept) if relay.replay_window.age.is_zero() => self.in_journal(kept).await,
                 Some(kept) => match self.in_wal().await? {
@@ -375,7 +378,13 @@ impl Search<'_> {
     }
 }
 
-fn no_journal(relay: &RelayOptions) -> Fault {
+async fn no_journal(relay: &RelayOptions) -> Fault {
+    if let Some(journal) = crate::journal::table(relay, None)
+        && let Err(refusal) = waljet_pipeline::journal::Journal::head(&journal).await
+        && refusal.remedy == waljet_fault::Remedy::Grant
+    {
+        return halt(REPLAY, refusal.summary()).with_advice(refusal.advice);
+    }
     let (why, check) = match relay.against_journal() {
         Some(why) => (format!(": {why}"), Hint::default()),
         None => (String::new(), hint!("{} says why; ", command("check"))),
