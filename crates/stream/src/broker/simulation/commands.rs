@@ -69,7 +69,7 @@ async fn a_range_has_each_message_once_and_in_order_and_a_fault_is_no_absence() 
         while let Some(record) = records.next().await.transpose() {
             match record {
                 Ok(Record::Message(one)) => {
-                    found.push((one.position.sequence, one.headers.get(FIRST_STORED).is_some()))
+                    found.push((one.position.sequence, one.headers.get(FIRST_STORED).is_some()));
                 }
                 Ok(Record::Absent(absent)) => absences.push(absent),
                 Err(_) => faults += 1,
