@@ -99,13 +99,11 @@ def still_open(client_ports: list[int], shop: Installation) -> int:
     return sum(f":{port:04X} 0100007F:{shop.postgres.port:04X} {established} " in sockets for port in client_ports)
 
 
-def connections_during_work(shop: Installation, end_of_round: Callable[[], object], unless: str = "false") -> list[int]:
+def connections_during_work(shop: Installation, end_of_round: Callable[[], object]) -> list[int]:
     """Returns samples of how many connections waljet has, with two consumers, timers and webhooks."""
     samples: list[int] = []
 
     def sample(connection: psycopg.Connection, _: int) -> None:
-        if connection.execute(f"SELECT WHERE {unless}".encode()).rowcount:
-            return
         ports = connection.execute("SELECT client_port FROM pg_stat_activity WHERE application_name ^@ 'waljet'")
         # On a busy machine, a server process can outlast its connection until the next one is open.
         samples.append(still_open([port for [port] in ports if port], shop) if ports.rowcount > 8 else ports.rowcount)
@@ -131,9 +129,9 @@ def connections_during_work(shop: Installation, end_of_round: Callable[[], objec
 @pytest.mark.slow
 def test_it_keeps_six_connections_for_two_consumers_with_timers_and_webhooks(either: Installation) -> None:
     either.lead()
-    # The first round of the clean-up runs even if nothing is due, and can last as long as the sampling.
-    cleans_up = "hashtextextended('clean-up of slot waljet', 0) & 4294967295 IN (SELECT objid::bigint FROM pg_locks)"
-    samples = connections_during_work(either, lambda: None, unless=cleans_up)
+    # The first round of the clean-up runs even if nothing is due, with connections of its own. The samples span two of
+    # its intervals, so that it has only its true share of them.
+    samples = connections_during_work(either, lambda: time.sleep(7))
     assert 0 < statistics.median(samples) <= 6, Counter(samples)
 
 
