@@ -11,8 +11,6 @@ use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState};
-use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::sql::quote_ident;
 use waljet_postgres::timers::Timers;
 use waljet_postgres::{PolledDatabase, SharedControl, SqlSession, slot};
 use waljet_relay::checkpoint::Store;
@@ -152,14 +150,7 @@ impl<'a> Relay<'a> {
         match (mark, checkpoint.publication.as_deref() == Some(POLLED)) {
             (Mark::Position(position), false) => Ok(checkpoint.confirmed.lsn >= *position),
             (Mark::Snapshot(snapshot), true) => match &checkpoint.visible {
-                Some(stored) => match self.polled.has_rows_between(&stored.snapshot, snapshot).await {
-                    Err(fault) if fault.code == PRIVILEGE => {
-                        let tables: Vec<String> = self.options.tables().map(|(_, name)| name.quoted()).collect();
-                        let role = quote_ident(self.database.role());
-                        Err(fault.hint(format!("GRANT SELECT ON {} TO {role};", tables.join(", "))))
-                    }
-                    has_rows => Ok(!has_rows?),
-                },
+                Some(stored) => Ok(!self.polled.has_rows_between(&stored.snapshot, snapshot).await?),
                 None => Ok(false),
             },
             (_, polls) => {

@@ -23,12 +23,18 @@ impl PolledDatabase {
     pub fn has_rows_between<'a>(&'a self, after: &'a str, up_to: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
         Box::pin(async move {
             self.read_layouts().await?;
-            let any = |table: &Arc<OpenTable>| {
-                let new = table.ended_between(&snapshot(after), &snapshot(up_to));
-                format!("SELECT FROM {} WHERE {new} LIMIT 1;", table.table.name.quoted())
-            };
-            let sql: String = self.state().tables.iter().map(any).collect();
-            Ok(!self.table_rows("look for rows that are not confirmed", &sql).await?.is_empty())
+            let tables = self.state().tables.clone();
+            for table in tables {
+                let (name, new) = (&table.table.name, table.ended_between(&snapshot(after), &snapshot(up_to)));
+                let sql = format!("SELECT FROM {} WHERE {new} LIMIT 1", name.quoted());
+                let request = self.request().await?;
+                let rows = request.control.rows_within("look for rows that are not confirmed", &sql, request.limit);
+                let rows = rows.await.map_err(|fault| name.hint_select(fault, &request.control.role));
+                if !self.finish(request, rows)?.is_empty() {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
         })
     }
 
