@@ -207,6 +207,8 @@ async fn the_row_of_a_long_transaction_is_in_doubt_and_the_printed_replay_includ
         if !has_expired {
             shop.publish("created", ONE, 2).await?;
             shop.rig.start_relay_with(&["run", "--accept-gap"])?;
+            // The checkpoint from before the loss has the same sequence, so it does not show that the relay has started.
+            stored(&shop.rig, 3).await?;
             shop.until("(SELECT gap IS NULL AND stream_sequence = 3 FROM waljet.checkpoint)").await?;
         }
         sql_on(&shop.rig, "UPDATE outbox SET created_at = created_at - interval '9 min' WHERE payload = '3'").await?;
