@@ -55,11 +55,12 @@ const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 const HEADING: &str = "-- ==== ";
 
 /// The releases, each with the versions of the parts that it printed.
-const RELEASES: [(&str, &[(&str, usize)]); 4] = [
+const RELEASES: [(&str, &[(&str, usize)]); 5] = [
     ("0.1.0", &[("inbox", 1), ("webhooks", 1)]),
     ("0.2.0", &[("inbox", 3), ("consumers", 4), ("webhooks", 4)]),
     ("0.3.0", &[("inbox", 3), ("consumers", 8), ("webhooks", 5), ("timers", 1)]),
     ("0.4.0", &[("inbox", 3), ("consumers", 10), ("webhooks", 7), ("timers", 3)]),
+    ("0.5.0", &[("inbox", 4), ("consumers", 17), ("webhooks", 10), ("timers", 5)]),
 ];
 
 /// What a service uses waljet for.
@@ -165,7 +166,6 @@ fn version_in(release: &str, part: Part) -> Result<usize, Failure> {
         Some((_, versions)) => {
             Ok(versions.iter().find(|(name, _)| *name == part.name).map_or(0, |(_, version)| *version))
         }
-        None if release == this => Ok(part.latest()),
         None => {
             let earlier: Vec<&str> = RELEASES.iter().map(|(name, _)| *name).filter(|name| *name != this).collect();
             let known = earlier.join(", ");
@@ -261,6 +261,15 @@ mod tests {
         assert!(upgrade.contains("first_time_exact") && !upgrade.contains("CREATE TABLE waljet.inbox"));
         assert!(!upgrade.contains("public.outbox") && !upgrade.contains("waljet.target"));
         assert_eq!(script(publisher, Some("7")).unwrap_err().exit, Exit::Usage);
+    }
+
+    /// The program keeps its version after a release, while migrations are added. Those must count as later ones.
+    #[test]
+    fn this_release_is_listed_with_all_parts() {
+        for PartFiles { part, .. } in [INBOX, CONSUMERS, WEBHOOKS, TIMERS] {
+            let version = version_in(env!("CARGO_PKG_VERSION"), part).unwrap();
+            assert!((1..=part.latest()).contains(&version), "{}", part.name);
+        }
     }
 
     #[test]
