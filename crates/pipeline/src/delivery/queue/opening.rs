@@ -12,7 +12,9 @@ use waljet_fault::{Fault, hint};
 use super::Queue;
 use super::generation::Generation;
 use crate::gap::other_cluster;
-use crate::{Checkpoint, Confirmed, Identity, Opened, StoredEvent, StreamMark, database_went_back, error};
+use crate::{
+    Checkpoint, Confirmed, Identity, Opened, PublisherMode, StoredEvent, StreamMark, database_went_back, error,
+};
 
 /// The source checks about once a second where the WAL ends.
 const TAIL_SHOWS_WITHIN: Duration = Duration::from_secs(5);
@@ -141,7 +143,8 @@ impl Queue {
         let Opened { stream, mode, last_sequence, .. } = &opened;
         let mut read_back = opened.read_back.clone();
         // A catch-up has asked the journal about the messages that the stream has removed.
-        read_back.missing.take_if(|_| self.dead_letters.options.by_id && self.has_journal());
+        let by_id = self.dead_letters.options.by_id;
+        read_back.missing.take_if(|_| if by_id { self.has_journal() } else { self.ends_with_confirmed(&opened) });
         self.skipped.open(stream, &read_back);
         let tail = opened.tail.map(|tail| tail.position.to_string()).unwrap_or_default();
         if self.logged.is_over() || first {
@@ -177,6 +180,15 @@ impl Queue {
             self.withdraw();
         }
         Ok(())
+    }
+
+    /// Returns whether the stream's last message is known to be a confirmed event, even if it has expired. Then no later
+    /// event was stored, unless messages can overtake each other.
+    fn ends_with_confirmed(&self, opened: &Opened) -> bool {
+        let known = self.stream.as_ref().filter(|known| known.created == opened.created);
+        let last = known.and_then(|known| known.event).filter(|event| event.sequence == opened.last_sequence);
+        opened.mode != PublisherMode::Lanes
+            && last.is_some_and(|last| !self.publish_from().at_or_before(&last.position))
     }
 
     fn check_tail(&self, opened: &Opened) -> Result<(), Fault> {
