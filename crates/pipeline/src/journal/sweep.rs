@@ -8,9 +8,11 @@ use waljet_fault::Fault;
 use super::floor::growing;
 use super::{Entry, Journal};
 
-/// For so many microseconds after it was due, a row that the guards keep is tried again: the snapshot of a checkpoint
-/// lacks its newest rows. Then it is left to the daily walk, since each try also repeats all later events.
+/// For so many microseconds after it was due, a row that the guards keep is tried again: the clocks may differ. Then it
+/// is left to the daily walk, since each try also repeats all later events.
 const PATIENCE: i64 = 120_000_000;
+/// A pass ends when so many rows wait for a later snapshot. Nearly all rows behind them do so, too.
+const MOST_WAITING: u64 = 1000;
 
 /// One pass over the first pages of a journal.
 #[derive(Debug)]
@@ -21,13 +23,15 @@ pub struct Sweep {
     bytes: usize,
     /// The first event whose row the next pass tries again.
     retried: Option<u64>,
+    /// How many rows wait for a later snapshot.
+    waiting: u64,
 }
 
 impl Sweep {
     /// Prepares a pass over the events up to the sequence `last` that were committed `before` a time.
     #[must_use]
     pub fn new(last: u64, before: Timestamp) -> Self {
-        Self { next: 1, last, before, bytes: 0, retried: None }
+        Self { next: 1, last, before, bytes: 0, retried: None, waiting: 0 }
     }
 
     /// Returns the next of these events, if there may be more.
@@ -36,7 +40,7 @@ impl Sweep {
     ///
     /// Any fault of the database.
     pub async fn next_entries(&mut self, journal: &dyn Journal) -> Result<Option<Vec<Entry>>, Fault> {
-        if self.next > self.last {
+        if self.next > self.last || self.waiting >= MOST_WAITING {
             return Ok(None);
         }
         let pages = journal.pages(self.next, growing(&mut self.bytes)).await?;
@@ -53,11 +57,13 @@ impl Sweep {
         entries
     }
 
-    /// Notes that the row of an event is still there.
-    pub fn note_remaining(&mut self, entry: &Entry) {
-        if entry.stored_at.0 >= self.before.0.saturating_sub(PATIENCE) {
-            self.retried.get_or_insert(entry.sequence);
-        }
+    /// Notes that the rows of these events are still there, and how many of them are `waiting` for a later snapshot.
+    /// That has no time limit: after a hold, the first snapshot that the readers pass is as old as the hold.
+    pub fn note_remaining<'a>(&mut self, entries: impl IntoIterator<Item = &'a Entry>, waiting: u64) {
+        let limit = self.before.0.saturating_sub(PATIENCE);
+        let first = entries.into_iter().find(|entry| waiting > 0 || entry.stored_at.0 >= limit);
+        self.retried = self.retried.or(first.map(|entry| entry.sequence));
+        self.waiting += waiting;
     }
 
     /// Returns the sequence up to which no later pass needs the pages.
@@ -93,8 +99,7 @@ mod tests {
         let done_to = [5, 6, 8].map(|before| {
             let mut sweep = Sweep::new(99, minute(before));
             sweep.select((1..=9).map(event).collect(), 9);
-            sweep.note_remaining(&event(3));
-            sweep.note_remaining(&event(4));
+            sweep.note_remaining(&[event(3), event(4)], 0);
             sweep.done_to()
         });
         assert_eq!(done_to, [2, 3, 7]);

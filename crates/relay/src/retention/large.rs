@@ -53,7 +53,8 @@ impl LargeTables<'_> {
             for batch in entries.chunks(IDS) {
                 if self.delete_rows_of(lookup, batch).await? != batch.len() as u64 {
                     let exist = lookup.exist(batch).await?;
-                    batch.iter().zip(exist).filter(|(_, exists)| *exists).for_each(|(of, _)| sweep.note_remaining(of));
+                    let waiting = if exist.contains(&true) { self.count_waiting(lookup, batch).await? } else { 0 };
+                    sweep.note_remaining(batch.iter().zip(exist).filter_map(|(of, is)| is.then_some(of)), waiting);
                 }
             }
         }
@@ -67,6 +68,15 @@ impl LargeTables<'_> {
             let rows = self.cleaner.delete_by_id(clean_up, &has_id).await?;
             count(self.views, clean_up.table, rows);
             total += rows;
+        }
+        Ok(total)
+    }
+
+    async fn count_waiting(&self, lookup: &mut RowLookup, entries: &[Entry]) -> Result<u64, Fault> {
+        let mut total = 0;
+        for clean_up in self.tables {
+            let Some(has_id) = lookup.has_id_of(clean_up.table, entries) else { continue };
+            total += self.cleaner.count_waiting(clean_up, &has_id).await?;
         }
         Ok(total)
     }

@@ -13,11 +13,12 @@ use waljet_fault::Fault;
 use waljet_pipeline::OutboxOptions;
 
 use super::{CleanUp, Cleaner, LONG_LIMIT, leaves};
-use crate::connect::control::{flag, text};
+use crate::connect::control::{flag, parsed, text};
 use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error::hint_grant;
 use crate::options::{SourceOptions, TableName};
 use crate::outbox::lookup::{Reads, RowLookup};
+use crate::outbox::writer::Snapshot;
 
 /// An index is the right way to find ids, whatever the statistics say.
 const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off;";
@@ -84,6 +85,7 @@ impl Cleaner {
     /// since each VACUUM may read all of its indexes.
     pub async fn delete_by_id(&self, clean_up: &CleanUp<'_>, has_id: &str) -> Result<u64, Fault> {
         let mut total = 0;
+        // Each call asks again: a partition that somebody has detached meanwhile must keep its rows.
         for range in self.ranges(clean_up).await? {
             total += self.delete_batch(clean_up, &range.table, BY_INDEX, has_id).await?;
         }
@@ -97,6 +99,13 @@ impl Cleaner {
         let default = self.control.rows(&clean_up.context(), &default).await?;
         let default: Vec<DeleteRange> = default.iter().map(DeleteRange::leaf).collect();
         self.walk_and_vacuum(clean_up, &default).await
+    }
+
+    /// Counts the rows with such an id that are too new for the snapshot, so that a later one may let them go.
+    pub async fn count_waiting(&self, clean_up: &CleanUp<'_>, has_id: &str) -> Result<u64, Fault> {
+        let (table, is_new) = (clean_up.table.quoted(), Snapshot::new(clean_up.stored).written_since());
+        let sql = format!("{BY_INDEX}SELECT count(*) AS waiting FROM {table} WHERE {has_id} AND {is_new}");
+        parsed(&self.control.row(&clean_up.context(), &sql).await?, "waiting")
     }
 
     async fn ranges(&self, clean_up: &CleanUp<'_>) -> Result<Vec<DeleteRange>, Fault> {
