@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use serde::Deserialize;
-use waljet_event::{Timestamp, headers};
+use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 use waljet_postgres::sql::{array_literal, quote_literal};
@@ -87,6 +87,20 @@ impl Targets {
         let mut found = self.read(&format!("name = ANY ({list}::text[])")).await?;
         found.sort_by_key(|(row, _)| names.iter().position(|name| *name == row.name));
         Ok(found)
+    }
+
+    /// Returns the event with this id, without its payload, if a target has a copy of it.
+    pub async fn kept_event(&self, id: &str) -> Result<Option<Event>, Fault> {
+        let ids: Vec<_> = pasted::spellings(id).iter().map(|id| short(id)).collect();
+        let ids = array_literal(ids.iter().map(|id| Some(&**id)));
+        let sql = format!(
+            "SELECT to_json(encode(head, 'base64')) FROM waljet.target_event WHERE event_id = ANY ({ids}) AND head <> ''"
+        );
+        let heads: Vec<String> =
+            if self.has_had_targets().await? { self.0.rows("look for the event", &sql).await? } else { Vec::new() };
+        // Long ids are cut off in the column.
+        let mut events = heads.iter().filter_map(|head| Some(StoredHead::parse(&decoded(head)).ok()?.with_payload("")));
+        Ok(events.find(|event| pasted::is_id(id, event.original_id())))
     }
 
     /// Gives each target to `each`, with how far it is with each of these events, or why it does not take one.

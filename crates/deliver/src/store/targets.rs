@@ -91,7 +91,7 @@ impl Targets {
     }
 
     /// The size of a table needs no privilege.
-    async fn has_had_targets(&self) -> Result<bool, Fault> {
+    pub(super) async fn has_had_targets(&self) -> Result<bool, Fault> {
         let sql = "SELECT to_json(pg_relation_size(oid) > 0) FROM pg_class
             WHERE relname = 'target' AND relnamespace = to_regnamespace('waljet')";
         Ok(self.0.rows("read the size of waljet.target", sql).await?.pop().unwrap_or(false))

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
 use waljet_config::Config;
-use waljet_deliver::error::{REFUSED, STREAM};
+use waljet_deliver::error::STREAM;
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
@@ -16,7 +16,7 @@ use waljet_postgres::consumers::WaitingEvent;
 use waljet_stream::StoredHead;
 use waljet_stream::reader::{Position, Stream};
 
-use super::waiting::{head_of, record};
+use super::waiting::{head_of, record_of_target};
 use super::{DeadLetters, Store};
 use crate::webhooks;
 
@@ -48,7 +48,7 @@ impl DeadLetters<'_> {
         targets.events(target, scope, |event| events.extend(is_wanted(event.state).then_some(event))).await?;
         let without_copy = events.iter_mut().take(complete).filter(|event| head_of(event).subject.is_empty()).collect();
         let unread = Box::pin(read_heads(self.config, without_copy)).await.err();
-        events.into_iter().map(|event| record(event, REFUSED)).for_each(each);
+        events.into_iter().map(|event| record_of_target(event, target)).for_each(each);
         let warning = "warning: events that have not failed themselves lack their tenant, so --tenant misses them";
         Ok(unread.map(|fault| format!("{warning}: {}", fault.summary())))
     }

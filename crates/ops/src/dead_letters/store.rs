@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use waljet_deliver::error::REFUSED;
 use waljet_deliver::{TargetRow, Targets};
 use waljet_dispatch::StoredTry;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
@@ -15,7 +14,7 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-use super::waiting::{edited_head, record};
+use super::waiting::{edited_head, record, record_of_target};
 use crate::error::{CONSUMER_HANDLER, DEAD_LETTER};
 
 /// Where the dead letters are.
@@ -37,7 +36,9 @@ impl Store {
             Self::Consumer(tables, consumer) => {
                 tables.waiting(consumer, scope, |event| each(record(event, CONSUMER_HANDLER))).await
             }
-            Self::Target(targets, target) => targets.events(target, scope, |event| each(record(event, REFUSED))).await,
+            Self::Target(targets, target) => {
+                targets.events(target, scope, |event| each(record_of_target(event, target))).await
+            }
         }
     }
 

@@ -5,11 +5,13 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use serde_json::Value;
+use waljet_deliver::TargetRow;
+use waljet_deliver::error::{PAUSED, REFUSED};
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
 use waljet_fault::{Code, Fault};
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, Edit, HistoryEntry};
-use waljet_pipeline::{DeadLetter, RawEvent};
+use waljet_pipeline::{DeadLetter, DeadLetterState, RawEvent};
 use waljet_postgres::consumers::WaitingEvent;
 use waljet_stream::{Event, StoredHead};
 
@@ -75,6 +77,14 @@ pub(crate) fn record(waiting: WaitingEvent, code: Code) -> DeadLetterRecord {
     };
     let WaitingEvent { number, payload_bytes, changed_at, sequence, history, .. } = waiting;
     DeadLetterRecord { number, letter, payload_bytes, last_at: changed_at, sequence, history }
+}
+
+/// Like [`record`], for a target. A paused one also has events that wait although nothing has failed.
+pub(super) fn record_of_target(waiting: WaitingEvent, target: &TargetRow) -> DeadLetterRecord {
+    if target.paused && waiting.state == DeadLetterState::Parked {
+        return record(WaitingEvent { error: Some("the target is paused".to_owned()), ..waiting }, PAUSED);
+    }
+    record(waiting, REFUSED)
 }
 
 /// Returns the head of an edited copy, and adds the changes to the entry. The stream keeps the original.

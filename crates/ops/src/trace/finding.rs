@@ -76,8 +76,8 @@ pub(super) struct Finding {
     /// Its id, type, aggregate and tenant, from the first place that had it.
     pub(super) event: Event,
     pub(super) row: Option<OutboxRow>,
-    /// Whether only the row of a consumer shows that it exists.
-    pub(super) is_kept_by_consumer: bool,
+    /// Whether only the row of a consumer or a target shows that it exists.
+    pub(super) is_kept_by_reader: bool,
     /// Whether its row is older than all messages of the stream.
     pub(super) has_expired: bool,
     /// Its stream, if that is not the relay's. A search finds such an event only by its id, and then no other one.
@@ -93,7 +93,7 @@ impl Finding {
         Self {
             event,
             row: None,
-            is_kept_by_consumer: false,
+            is_kept_by_reader: false,
             has_expired: false,
             other_stream: None,
             message: None,
@@ -128,8 +128,8 @@ impl Finding {
             (_, Some(found)) if found.row.stored == Some(false) => State::Pending,
             (_, Some(_)) if is_whole || self.has_expired => State::Missing,
             (_, Some(_)) => State::Committed,
-            (_, None) if self.is_kept_by_consumer && self.has_expired => State::Missing,
-            (_, None) if self.is_kept_by_consumer => State::Committed,
+            (_, None) if self.is_kept_by_reader && self.has_expired => State::Missing,
+            (_, None) if self.is_kept_by_reader => State::Committed,
             (_, None) => State::Unknown,
         }
     }

@@ -1,16 +1,18 @@
 //! The part of a search for an id that the service's own tables and stream do not have.
 //!
-//! Its consumers may read the streams of other services. They also keep failed events for longer than any stream does.
+//! Its consumers may read the streams of other services. They and its targets also keep events for longer than any
+//! stream does.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 use waljet_config::Config;
+use waljet_deliver::Targets;
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
@@ -49,7 +51,11 @@ struct OfStream {
 /// Adds the event with this id to the results. The patience of the request is what the earlier parts have left.
 pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, results: &mut Results) {
     let own = &config.relay.stream.stream;
-    let OfConsumers { mut streams, kept } = ask_consumers(config, id, &mut results.warnings).await;
+    let targets = Targets::new(&config.relay.source.connect);
+    let copy = timeout(GRACE, Box::pin(targets.kept_event(id)));
+    let (OfConsumers { mut streams, kept }, copy) = join(ask_consumers(config, id, &mut results.warnings), copy).await;
+    // The search of the outbox has reported a database that is away. A role need not be allowed to read the targets.
+    let kept = kept.or_else(|| Some((own.clone(), copy.ok()?.ok()??)));
     streams.extend(config.dispatch.options.streams.iter().cloned());
     streams.remove(own);
     let mut whole = Vec::from_iter(results.is_whole().then(|| own.clone()));
@@ -75,7 +81,7 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
     let Some((stream, event)) = kept else { return };
     results.id = Some(event.original_id().to_owned());
     let finding = results.findings.entry(&event);
-    (finding.is_kept_by_consumer, finding.has_expired) = (true, whole.contains(&stream));
+    (finding.is_kept_by_reader, finding.has_expired) = (true, whole.contains(&stream));
     if stream != *own {
         finding.other_stream = Some(stream);
         results.searched = None;
