@@ -17,6 +17,11 @@ pub use self::readers::repair_readers;
 pub use self::servers::{create_stream, delete_stream, lock, replace_lost_slot, require_no_relay};
 use crate::{Effect, Outcome};
 
+/// What an operator has to know who confirms that a database is the original.
+pub const AFTER_RESTORE: &str = "after a restore, mind what the backup lacks: repeat each later rename of a consumer \
+    before its workers start, or they process the kept events again; a later consumer with start=\"new\" skips the \
+    events until its workers start";
+
 /// What the operator allows.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
@@ -139,7 +144,8 @@ impl Repair {
             })
         };
         let exit = if has_steps_left || !faults.is_empty() { Exit::Gap } else { Exit::Done };
-        Outcome { report: self, remarks: Vec::from_iter(next), exit, faults }
+        let note = request.is_original.then(|| Hint::from(AFTER_RESTORE));
+        Outcome { report: self, remarks: note.into_iter().chain(next).collect(), exit, faults }
     }
 
     fn plan(&mut self, kind: StepKind, what: impl Into<String>) {

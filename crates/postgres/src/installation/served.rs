@@ -115,6 +115,13 @@ impl Served {
         options
     }
 
+    /// Returns whether this session surely has the pinned settings if the parts have them. It may be from before the
+    /// choice of polling, and has then sent them only at its login, where a pooler can drop them.
+    #[must_use]
+    pub fn has_settings_of(&self, parts: &ConnectOptions) -> bool {
+        self.connect.pooled || !parts.pooled || parts.is_known_direct
+    }
+
     /// Returns what the last start has left, if that was a finished one of `waljet serve` at this place, and nothing has
     /// happened since that a setup has to judge: no restore, no gap, and no `waljet run`.
     pub async fn last_start(&self, place: &str) -> Result<Option<LastStart>, Fault> {

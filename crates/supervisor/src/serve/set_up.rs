@@ -13,6 +13,7 @@ use waljet_ops::admission::{Applicant, admit};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles, first_start};
+use waljet_ops::repair::AFTER_RESTORE;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::served::{LastStart, Served, Source};
 use waljet_relay::{RelayOptions, journal};
@@ -33,13 +34,21 @@ impl SetUp<'_> {
         match Box::pin(self.resume()).await {
             Ok(Some(prepared)) => Ok(prepared),
             Err(failure) if failure.faults.iter().all(|fault| fault.action == Action::Retry) => Err(failure),
+            Ok(None) => Box::pin(self.install()).await,
             // The whole setup repairs the fault, or reports it together with all others.
-            Ok(None) | Err(_) => Box::pin(self.install()).await,
+            Err(failure) => Box::pin(self.install()).await.inspect(|_| {
+                for fault in &failure.faults {
+                    info!(reason = fault.summary(), "this start has needed the whole setup");
+                }
+            }),
         }
     }
 
     /// Continues an installation whose relay lacks nothing, as at most starts. Events wait meanwhile, and the database
     /// may be far away. So this uses the two connections that the process needs next, and both at once.
+    ///
+    /// It needs no lock for setting up, which guards the choice of the source and the record. A missing part is created
+    /// under the lock of `waljet init`, in a transaction that reads its version again.
     async fn resume(&self) -> Result<Option<Prepared>, Failure> {
         let Context { base, database, host, .. } = self.context;
         let last = database.last_start(&base.place()).await?.filter(|_| !base.is_creating.get());
@@ -52,6 +61,9 @@ impl SetUp<'_> {
         }
         let prepared = self.prepare(&config, Installed { polls, created_at, fence, ..Installed::default() }).await?;
         let relay = &prepared.config.relay;
+        if !database.has_settings_of(&relay.source.connect) {
+            config.relay.source.connect = relay.source.connect.clone();
+        }
         let parts = async {
             if base.own_nats.is_some() {
                 check_journal(&config.relay).await?;
@@ -169,12 +181,7 @@ pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<S
         database.note_dump().await?;
     }
     database.store_place(&place, false).await?;
-    Ok(format!(
-        "{address} now counts as the original; a waiting waljet serve continues by itself\n\
-         after a restore, mind what the backup lacks: repeat each later rename of a consumer before its workers \
-         start, or they process the kept events again; a later consumer with start=\"new\" skips the events until \
-         its workers start"
-    ))
+    Ok(format!("{address} now counts as the original; a waiting waljet serve continues by itself\n{AFTER_RESTORE}"))
 }
 
 /// Refuses an installation whose events would not all come back in an empty store.

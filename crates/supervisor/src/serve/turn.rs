@@ -24,8 +24,8 @@ use waljet_relay::gap;
 use waljet_relay::journal::{self, Filled, Spare};
 use waljet_relay::service::Service;
 
-use super::Context;
 use super::state::State;
+use super::{APPLICATION_NAME, Context};
 use crate::machine::settings_file::{SettingsFile, create_own};
 use crate::plan::{Prepared, Turn, Waited};
 use crate::probes::Probes;
@@ -131,7 +131,9 @@ impl<'a> ServeTurn<'a> {
         let (Context { base, database, .. }, relay) = (self.context, &self.prepared.config.relay);
         // On the common connection, the first readings of the admin endpoint would slow the filling down. A store that
         // has passed the fence this way is never used, because no part could log in.
-        let spare = base.own_nats.is_some().then(|| Spare::new(relay, database.options(None)));
+        let common = &relay.source.connect;
+        let of_journal = if database.has_settings_of(common) { database.options(None) } else { common.clone() };
+        let spare = base.own_nats.is_some().then(|| Spare::new(relay, of_journal));
         let max_store = relay.max_store;
         if spare.is_some() && max_store.is_some_and(|bytes| bytes < SMALL_STORE) {
             let hint = "give serve.max_store 32MiB or more, and the temporary folder twice as much free space";
@@ -277,16 +279,14 @@ impl<'a> ServeTurn<'a> {
     /// Saves the order of the last events, which only the built-in store knows if the relay has lost its database.
     async fn complete_journal(&self) {
         let mut relay = self.prepared.config.relay.clone();
-        if relay.source.connect.fence.is_none() {
+        let (database, connect) = (&self.context.database, &mut relay.source.connect);
+        if connect.fence.take().is_none() {
             return;
         }
-        relay.source.connect = self.context.database.options(None);
+        *connect =
+            if database.has_settings_of(connect) { database.options(None) } else { connect.named(APPLICATION_NAME) };
         let complete = async {
-            if self.context.database.renew_lease(&self.place, None).await? {
-                journal::complete(&relay).await
-            } else {
-                Ok(())
-            }
+            if database.renew_lease(&self.place, None).await? { journal::complete(&relay).await } else { Ok(()) }
         };
         // After that time, another process may lead.
         let error = match timeout(STORE_LEASE, complete).await {
