@@ -161,6 +161,9 @@ def test_a_store_with_evicted_events_and_postgresql_alone(shop: Installation) ->
 def test_a_stream_that_an_operator_has_made(
     shop: Installation, broker: Nats, scene: str, settings: dict[str, object]
 ) -> None:
+    version = subprocess.check_output([program("WALJET_NATS_SERVER"), "--version"], text=True)
+    if "subject_transform" in settings and "v2.9." in version:
+        pytest.skip("only for nats-server 2.10 or later; install it, Go or micromamba")
     ask(broker, "CREATE", name="OUTBOX", subjects=["outbox.>"], **settings)
     shop.waljet("init")
     shop.waljet("init", "--consumer")

@@ -53,7 +53,14 @@ is_pinned_shellcheck() { version "$1" | grep '^0\.11\.'; }
 get_debezium() {
     command -v javac >/dev/null || die "Debezium needs a JDK, version 17 or later (Debian: apt-get install default-jdk-headless)"
     name=debezium-$(cksum <"$here/tools/debezium/pom.xml" | cut -d ' ' -f 1)
-    obtain "find_libraries $name" "maven $name" || die "cannot fetch Debezium, which needs Maven (Debian: apt-get install maven)"
+    obtain "find_fetched maven/$name" "maven $name" || die "cannot fetch Debezium, which needs Maven (Debian: apt-get install maven)"
 }
 
-find_libraries() { [ -e "$cache/fetched/maven/$1/.complete" ] && echo "$cache/fetched/maven/$1"; }
+# get_package PACKAGE: prints the folder with its programs.
+get_package() {
+    unpacked=$(obtain "find_fetched system/$1" "system $1") || die "apt-get cannot fetch the package $1 on this machine"
+    echo "$unpacked/bin"
+}
+
+# find_fetched SOURCE/NAME
+find_fetched() { [ -e "$cache/fetched/$1/.complete" ] && echo "$cache/fetched/$1"; }

@@ -3,6 +3,9 @@
 # Each download gets the folder $cache/fetched/SOURCE/NAME, with its programs in bin. A folder of conda-forge does not
 # work after a rename. So all folders are filled in place, and count only when they have the file .complete.
 
+# Builds of third parties are ignored until the last resort, even if the cache has them.
+allowed_sources='system conda go cargo'
+
 choose_cache() {
     if [ -n "${WALJET_TOOLS:-}" ]; then
         cache=$WALJET_TOOLS
@@ -16,15 +19,6 @@ choose_cache() {
         die "the servers of root run as postgres or nobody, who cannot enter $cache; set WALJET_TOOLS to another folder"
 }
 
-# is_open_to_servers FOLDER: the servers of root run as another user, who has to get there.
-is_open_to_servers() (
-    [ "$uid" = 0 ] || exit 0
-    cd -P "$1" || exit 1
-    while [ "$PWD" != / ]; do
-        [ -n "$(find . -prune -perm -001)" ] && cd .. || exit 1
-    done
-)
-
 # version PROGRAM: prints its version, such as 18.6. Running it also shows that it fits the machine.
 version() {
     [ -x "$1" ] && "$1" --version 2>/dev/null </dev/null | sed 's/^[^0-9]*//; s/[^0-9.].*//' | grep -m 1 .
@@ -35,7 +29,7 @@ candidates() {
     if [ -z "${WALJET_IGNORE_INSTALLED:-}" ]; then
         printf '%s\n' "$(command -v "$1")" "/usr/sbin/$1" "/opt/homebrew/bin/$1"
     fi
-    for kind in system conda go cargo pip npm; do
+    for kind in $allowed_sources; do
         for fetched in "$cache/fetched/$kind"/*; do
             [ ! -e "$fetched/.complete" ] || echo "$fetched/bin/$1"
         done
@@ -97,8 +91,10 @@ from_system() {
     plan=$(private_apt --simulate --no-install-recommends install "$@" 2>/dev/null) || return 1
     say "unpacking the system's package $1 into $folder"
     mkdir -p "$folder/bin"
-    # shellcheck disable=SC2046 # several packages
-    (cd "$folder" && private_apt download "$@" $(echo "$plan" | awk '$1 == "Inst" && $2 ~ /^lib/ { print $2 }')) || return 1
+    # The C library works only with its own loader, so an update of it is left out.
+    missing=$(echo "$plan" | awk '$1 == "Inst" && $2 ~ /^lib/ && $2 != "libc6" { print $2 }')
+    # shellcheck disable=SC2086 # several packages
+    (cd "$folder" && private_apt download "$@" $missing) || return 1
     for archive in "$folder"/*.deb; do
         dpkg --extract "$archive" "$folder/root" && rm "$archive" || return 1
     done
@@ -110,8 +106,10 @@ from_system() {
     chmod +x "$folder"/bin/*
 }
 
+# Images for Docker turn off the index of packages. Each call would then parse all lists again.
 private_apt() {
     apt-get -qq -o "Dir::State::Lists=$cache/apt/lists" -o "Dir::Cache=$cache/apt" -o Debug::NoLocking=true \
+        -o Dir::Cache::pkgcache=pkgcache.bin -o Dir::Cache::srcpkgcache= \
         -o "APT::Sandbox::User=$(id -un 2>/dev/null || id -u)" -o Acquire::http::Timeout=30 "$@"
 }
 

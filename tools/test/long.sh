@@ -78,12 +78,10 @@ matrix() {
                 pages::install::the_install_page_leads_from_fresh_servers_to_the_first_event \
                 init::a_producer_may_use_the_sequences_of_column_defaults \
                 consumers::first_time::an_event_takes_effect_once_at_each_isolation_level
-            case $pg in
-            *postgres-19-* | */19/*)
+            if [ "$(postgres_major "$WALJET_PG_BIN")" -ge 19 ]; then
                 set -- "$@" upgrades::postgres_19::the_default_wal_level_is_enough \
                     upgrades::postgres_19::a_publication_that_excepts_the_outbox_is_reported_and_its_events_follow
-                ;;
-            esac
+            fi
             ;;
         esac
         pg=$("$WALJET_PG_BIN/postgres" --version | sed 's/^[^0-9]*/PostgreSQL /; s/ (.*//')

@@ -18,16 +18,8 @@ use_same_settings() {
     export no_proxy NO_PROXY="$no_proxy"
     # The servers of root run as another user, who has to reach the files of the tests.
     umask 022
-    [ "$(id -u)" != 0 ] || is_open_to_all "${TMPDIR:-/tmp}" || unset TMPDIR
+    is_open_to_servers "${TMPDIR:-/tmp}" || unset TMPDIR
 }
-
-# is_open_to_all FOLDER: whether all users can enter it.
-is_open_to_all() (
-    cd -P "$1" || exit 1
-    while [ "$PWD" != / ]; do
-        [ -n "$(find . -prune -perm -001)" ] && cd .. || exit 1
-    done
-)
 
 # use_tools ARGUMENT...: exports the variables that tools.sh prints.
 use_tools() {
@@ -40,14 +32,24 @@ use_tools() {
     done <"$printed"
 }
 
-use_servers() { use_tools --pairs ${postgres:+"$postgres"}; }
+use_servers() { use_tools "$versions" ${postgres:+"$postgres"}; }
 
 # postgres_folder VERSION: prints the folder with the programs of that PostgreSQL, and fetches them if necessary.
 postgres_folder() {
-    servers=$(./tools.sh --pairs "$1") || return 1
+    if servers=$(./tools.sh --postgres "$1"); then
+        echo "${servers#*=}"
+        return
+    fi
+    [ "$versions" = --exact ] && servers=$(./tools.sh --exact "$1") || return 1
     [ "$1" -ge 17 ] && variable=WALJET_PG_BIN || variable=WALJET_OLD_PG_BIN
     echo "$servers" | sed -n "s/^$variable=//p"
 }
+
+# postgres_major FOLDER
+postgres_major() { "$1/postgres" --version | sed 's/^[^0-9]*//; s/[^0-9].*//'; }
+
+# nats_minor PROGRAM
+nats_minor() { "$1" --version | cut -d . -f 2; }
 
 # Each test copies and deletes a cluster of a thousand files, which is faster in memory. Containers often have only 64 MB
 # there, and some systems do not run programs from there, as the tests of pages do.
@@ -68,7 +70,11 @@ build() {
 use_program() {
     [ -z "${WALJET_PROGRAM:-}" ] || return 0
     case $1 in
-    release) folder=release && build "the optimized program" --release -p waljet --bin waljet ;;
+    release)
+        folder=release
+        # The tests of costs count allocations by the names of functions, so the program keeps its symbols.
+        build "the optimized program" --release -p waljet --bin waljet --config profile.release.package.waljet.strip=false
+        ;;
     # With other targets than those of ./demo, cargo would build some crates a second time.
     *) folder=debug && build "the debug program" --workspace --bin waljet --bin waljet-demo --test cli ;;
     esac
@@ -84,36 +90,14 @@ use_everything() {
 
 # find_unrunnable FILE: prints those names of Rust tests in the file that cannot run here, and counts them as skipped.
 #
-# A test in Rust cannot skip itself: if it returned early, it would count as passed. So each line below has something that
-# cannot be had everywhere, and parts of the names of the tests that need it.
+# A test in Rust cannot skip itself: if it returned early, it would count as passed. So needs.txt lists what they need.
 find_unrunnable() {
     while read -r need parts; do
+        case $need in '' | '#') continue ;; esac
         names=$(grep -F "$(echo "$parts" | tr ' ' '\n')" "$1") || continue
         why=$(obstacle "$need" </dev/null)
         [ -z "$why" ] || for name in $names; do echo "$name $why"; done
-    done >"$stage/obstacles" <<END
-prometheus prometheus::
-pgbouncer consumers::first_time::behind_a_pooler a_dispatcher_behind_a_pooler polling::pooler:: webhooks::polling::
-browser status_page::the_page_ overview::the_page_ dev::the_page_ search::page:: webhooks::settings_page::
-translations postgres::sessions::languages::
-postgres-19 upgrades::postgres_19::
-pg_resetwal after_four_billion
-pg_upgrade upgrades::server::
-pg_basebackup copies::admission::no_command_ copies::staging::a_dump_ copies::staging::a_base_backup_ copies::dev::dev_refuses_a_server_and_takes_a_dump
-pg_dump servers::subscribers::the_printed_repair_
-port-4222 unless_the_stream_is_on_the_default_one
-small-disk soak::disk::
-installed-valgrind cost::
-python consumers::recipes::python_ consumers::command::python_ consumers::workers::python_ pages::tutorial::python_
-python webhooks::examples::python_ webhooks::settings_page:: outbox::producers::python_
-node consumers::recipes::node_ webhooks::examples::node_ pages::tutorial::typescript_ outbox::producers::node_
-go consumers::recipes::go_ pages::tutorial::go_
-java consumers::recipes::java_
-installed-git program::test_script::
-installed-go outbox::producers::go_
-installed-javac outbox::producers::java_
-installed-apt-get outbox::producers::java_
-END
+    done <tools/test/needs.txt >"$stage/obstacles"
     sort -u -k 1,1 "$stage/obstacles" | while read -r name why; do
         echo "skipped $why" >>"$stage/results"
         echo "test: skipping $name: $why" >&2
@@ -128,7 +112,10 @@ obstacle() {
     pgbouncer) [ -n "${WALJET_PGBOUNCER:-}" ] || echo "there is no PgBouncer" ;;
     browser) [ -n "${WALJET_CHROMIUM:-}" ] || echo "there is no Chromium; as root, ./tools.sh --install-browser installs it" ;;
     translations) [ -n "${WALJET_LANGUAGES:-}" ] || echo "there is no PostgreSQL with translations" ;;
-    postgres-19) "$WALJET_PG_BIN/postgres" --version | grep -q ') 19' || echo "only for ./test --postgres 19" ;;
+    postgres-*) [ "$(postgres_major "$WALJET_PG_BIN")" -ge "${1#*-}" ] || echo "only for PostgreSQL ${1#*-} or later, as with ./test --postgres ${1#*-}" ;;
+    nats-2.*) [ "$(nats_minor "$WALJET_NATS_SERVER")" -ge "${1#*.}" ] || echo "only for nats-server ${1#*-} or later; install it, Go or micromamba" ;;
+    old-postgres) [ "$(postgres_major "$WALJET_OLD_PG_BIN")" -le 16 ] || echo "there is no PostgreSQL 14 to 16; install one, or micromamba" ;;
+    old-nats) [ "$(nats_minor "$WALJET_OLD_NATS_SERVER")" -le 10 ] || echo "there is no nats-server 2.9 or 2.10; install one, Go or micromamba" ;;
     pg_*) [ -x "$WALJET_PG_BIN/$1" ] || echo "this PostgreSQL has no $1" ;;
     port-4222) ! grep -qs ':107E 0*:0000 0A' /proc/net/tcp /proc/net/tcp6 || echo "another program listens on port 4222" ;;
     small-disk) can_mount 2>/dev/null || echo "the kernel does not let users mount a small disk" ;;

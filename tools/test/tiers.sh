@@ -58,7 +58,11 @@ pytest_tier() {
 
 # The oldest servers of the other tests have PostgreSQL 15, as Debian 12 does. But 14 is supported, too.
 on_postgres_14() {
-    WALJET_PG_BIN=$(postgres_folder 14) || return 77
+    if ! WALJET_PG_BIN=$(postgres_folder 14); then
+        [ "$versions" != --exact ] || return 1
+        echo "skipped there is no PostgreSQL 14; install it or micromamba" >>"$stage/results"
+        return 77
+    fi
     each_of delivery::mixed_transactions_arrive_once_and_in_order_on_the_newest_servers \
         postgres::streaming::random::a_slot_with_streaming_and_one_without_give_the_same_messages_at_the_same_positions
 }

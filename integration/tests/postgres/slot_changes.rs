@@ -20,10 +20,6 @@ async fn bodies(rig: &Rig) -> Result<Vec<String>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_was_idle_for_too_long_is_a_gap_with_its_reason() -> Result<()> {
-    if Pair::newest()?.postgres_major()? < 18 {
-        println!("no slot is lost for that before PostgreSQL 18");
-        return Ok(());
-    }
     let mut rig = rig(|options| settings(options, &[("idle_replication_slot_timeout", "1s")])).await?;
     rig.init().await?;
     found_warning(&rig, "1 s: if the relay does not run for longer", "idle_replication_slot_timeout = 0").await?;

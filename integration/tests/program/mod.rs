@@ -10,6 +10,7 @@ mod rotation;
 mod rows_unseen;
 mod tail;
 mod test_script;
+mod tools_script;
 mod wait;
 
 pub(crate) use self::rotation::replace;

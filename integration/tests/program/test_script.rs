@@ -24,7 +24,7 @@ esac
 /// The runners for Python, TypeScript and mutants say that they cannot run here.
 const SET_UP: &str = r#"
 mkdir -p tools/mutants src clients/conformance clients/typescript integration/tests/polling
-cp "$0/test" . && cp -R "$0/tools/test" tools
+cp "$0/test" . && cp -R "$0/tools/test" "$0/tools/access.sh" tools
 printf '[package]\nname = "empty"\nedition = "2021"\n[workspace]\n' >Cargo.toml
 touch src/lib.rs integration/tests/polling/suites
 echo target >.gitignore

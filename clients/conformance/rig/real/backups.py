@@ -32,7 +32,7 @@ pg1-user=postgres
 class BackedUp:
     def __init__(self, site: Site) -> None:
         self._home, self._port = make_home(site.folder / "pgbackrest"), free_port()
-        self._program = tools.from_debian("pgbackrest", "usr/bin/pgbackrest")
+        self._program = tools.from_system("pgbackrest", "pgbackrest")
         self.cluster = Cluster(site.folder, program("WALJET_OLD_PG_BIN"), site.cleanup)
         self.cluster.create("logical")
         if int((self.cluster.data / "PG_VERSION").read_text()) > 15:

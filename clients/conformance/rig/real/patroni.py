@@ -184,7 +184,7 @@ def _start_etcd(site: Site) -> str:
     options = [f"--{name}-client-urls=http://{clients}" for name in ("listen", "advertise")]
     options += [f"--{name}-peer-urls=http://{peers}" for name in ("listen", "initial-advertise")]
     options += [f"--initial-cluster=default=http://{peers}"]
-    etcd = Process(site.folder / "etcd", [tools.from_debian("etcd-server", "usr/bin/etcd"), *options])
+    etcd = Process(site.folder / "etcd", [tools.from_system("etcd-server", "etcd"), *options])
     site.cleanup.callback(etcd.kill)
     etcd.wait_until("to be healthy", lambda: answers(f"http://{clients}/health"))
     return clients
@@ -197,6 +197,6 @@ def _start_haproxy(site: Site, *members: Member) -> str:
         assert of_page in config, f"the page no longer has {of_page}"
         config = config.replace(of_page, of_test)
     (site.folder / "haproxy.cfg").write_text(f"global\n    maxconn 200\n{config}")
-    haproxy = Process(site.folder / "haproxy", [tools.from_debian("haproxy", "usr/sbin/haproxy"), "-f", "haproxy.cfg"])
+    haproxy = Process(site.folder / "haproxy", [tools.from_system("haproxy", "haproxy"), "-f", "haproxy.cfg"])
     site.cleanup.callback(haproxy.kill)
     return address

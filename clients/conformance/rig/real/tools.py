@@ -1,7 +1,6 @@
 """Fetches programs into the cache folder of `tools.sh`, and skips the test if one cannot be had."""
 
 import fcntl
-import getpass
 import os
 import shlex
 import subprocess
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from ..process import server_user
+from ..programs import CLIENTS
 from ..servers import program
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
@@ -26,17 +26,13 @@ def postgres_with(*tools: str) -> Path:
     return binaries
 
 
-def from_debian(package: str, path: str) -> Path:
-    """Unpacks the package with the libraries that the machine lacks. Returns a script that starts its program."""
-    folder = _cache() / f"{package}-apt"
-
-    def unpack(root: Path) -> None:
-        for archive in _download(package, root.parent):
-            _run("dpkg", "--extract", archive, root)
-        libraries = ":".join(str(folder / found.relative_to(root)) for found in root.glob("**/lib/*-linux-*"))
-        _write_script(root / "run", f"LD_LIBRARY_PATH={libraries}", str(folder / path))
-
-    return _fetched(package, folder, unpack) / "run"
+def from_system(package: str, name: str) -> Path:
+    """Returns a script that starts this program of the system's package."""
+    try:
+        printed = _run(CLIENTS.parent / "tools.sh", "--unpack", package)
+    except OSError as error:
+        pytest.skip(str(error))
+    return Path(printed.strip().removeprefix("WALJET_UNPACKED="), name)
 
 
 def patroni(module: str) -> Path:
@@ -72,22 +68,6 @@ def _fetched(name: str, folder: Path, fill: Callable[[Path], None]) -> Path:
     return folder
 
 
-def _download(package: str, stage: Path) -> list[Path]:
-    for name in "archives", "lists":
-        (stage / name / "partial").mkdir(parents=True)
-    apt = ["apt-get", "-qq", f"-oDir::Cache={stage}", "-oDebug::NoLocking=true"]
-    apt += [f"-oAPT::Sandbox::User={getpass.getuser()}"]
-    download = ["install", "--download-only", "--reinstall", "--no-install-recommends", package]
-    try:
-        _run(*apt, *download)
-    except OSError:
-        # The machine's lists of packages may be missing or too old.
-        apt += [f"-oDir::State::Lists={stage}/lists"]
-        _run(*apt, "update")
-        _run(*apt, *download)
-    return sorted(stage.glob("archives/*.deb"))
-
-
 def _python_of_servers() -> tuple[str, str]:
     """Returns its path and version. The Python of the tests may be in root's home, which other users cannot enter."""
     user = server_user()
@@ -104,7 +84,8 @@ def _write_script(file: Path, *words: str) -> None:
     file.chmod(0o755)
 
 
-def _run(*command: str | Path) -> None:
+def _run(*command: str | Path) -> str:
     result = subprocess.run(command, capture_output=True, text=True)
     if result.returncode:
         raise OSError(result.stderr.strip().rpartition("\n")[2])
+    return result.stdout
