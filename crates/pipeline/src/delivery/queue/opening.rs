@@ -142,9 +142,13 @@ impl Queue {
         let stored = opened.stored.ids.len();
         let Opened { stream, mode, last_sequence, .. } = &opened;
         let mut read_back = opened.read_back.clone();
+        let expired_tail = self.expired_tail(&opened);
+        // In lanes, a later event may have overtaken the last one.
+        let lacks_only_confirmed = *mode != PublisherMode::Lanes
+            && expired_tail.is_some_and(|last| !self.publish_from().at_or_before(&last.position));
         // A catch-up has asked the journal about the messages that the stream has removed.
         let by_id = self.dead_letters.options.by_id;
-        read_back.missing.take_if(|_| if by_id { self.has_journal() } else { self.ends_with_confirmed(&opened) });
+        read_back.missing.take_if(|_| if by_id { self.has_journal() } else { lacks_only_confirmed });
         self.skipped.open(stream, &read_back);
         let tail = opened.tail.map(|tail| tail.position.to_string()).unwrap_or_default();
         if self.logged.is_over() || first {
@@ -157,7 +161,7 @@ impl Queue {
             stream: stream.clone(),
             created: opened.created.clone(),
             last_sequence: *last_sequence,
-            event: opened.tail,
+            event: opened.tail.or(expired_tail),
         };
         // The operator accepted only the gaps detected so far.
         if std::mem::take(&mut self.accept_gap) && self.dead_letters.in_transit.published.is_some() {
@@ -182,13 +186,11 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns whether the stream's last message is known to be a confirmed event, even if it has expired. Then no later
-    /// event was stored, unless messages can overtake each other.
-    fn ends_with_confirmed(&self, opened: &Opened) -> bool {
-        let known = self.stream.as_ref().filter(|known| known.created == opened.created);
-        let last = known.and_then(|known| known.event).filter(|event| event.sequence == opened.last_sequence);
-        opened.mode != PublisherMode::Lanes
-            && last.is_some_and(|last| !self.publish_from().at_or_before(&last.position))
+    /// Returns the last event of a stream that has removed all its messages, if it is known. As in
+    /// [`StreamMark::check`], the creation time does not count then: the built-in store has a new one at each start.
+    fn expired_tail(&self, opened: &Opened) -> Option<StoredEvent> {
+        let last = self.stream.as_ref().filter(|known| known.stream == opened.stream)?.event?;
+        (last.sequence == opened.last_sequence && last.sequence < opened.read_back.first_sequence).then_some(last)
     }
 
     fn check_tail(&self, opened: &Opened) -> Result<(), Fault> {
