@@ -7,6 +7,7 @@ import io.nats.client.api.ConsumerConfiguration;
 import io.nats.client.impl.Headers;
 import java.net.URI;
 import java.net.URLDecoder;
+import java.net.URLEncoder;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpRequest.BodyPublishers;
@@ -29,7 +30,8 @@ public class Payment {
                 .header("Idempotency-Key", id).POST(BodyPublishers.ofString(order));
         // After a day it has forgotten the key, so look for the payment first.
         var old = stored.isBefore(ZonedDateTime.now().minusDays(1));
-        if (old) request.uri(URI.create(payments + "/" + id)).GET();
+        var escaped = URLEncoder.encode(id, StandardCharsets.UTF_8).replace("+", "%20");
+        if (old) request.uri(URI.create(payments + "/" + escaped)).GET();
         var answer = PROVIDER.send(request.build(), BodyHandlers.ofString());
         if (old && answer.statusCode() == 404) return charge(id, order, ZonedDateTime.now());
         if (answer.statusCode() != 200) throw new Exception("the provider answered " + answer.statusCode());

@@ -11,6 +11,7 @@ import (
 	"log"
 	"mime"
 	"net/http"
+	"net/url"
 	"os"
 	"regexp"
 	"strings"
@@ -28,7 +29,7 @@ var ctx = context.Background()
 func charge(id, order string, age time.Duration) string {
 	request := must(http.NewRequest("POST", os.Getenv("PROVIDER_URL")+"/payments", strings.NewReader(order)))
 	if age > 24*time.Hour { // It has forgotten the key, so look for the payment first.
-		request = must(http.NewRequest("GET", os.Getenv("PROVIDER_URL")+"/payments/"+id, nil))
+		request = must(http.NewRequest("GET", os.Getenv("PROVIDER_URL")+"/payments/"+url.PathEscape(id), nil))
 	}
 	request.Header.Set("Idempotency-Key", id)
 	response := must((&http.Client{Timeout: 5 * time.Second}).Do(request))

@@ -14,7 +14,7 @@ const keyLifetime = 24 * 3_600_000; // how long the provider remembers an idempo
 async function charge(eventId, orderId, age) {
   const ask = (url, request) => fetch(url, { ...request, signal: AbortSignal.timeout(5_000) });
   // If it has forgotten the key, look for the payment first.
-  const found = age > keyLifetime && (await ask(`${payments}/${eventId}`));
+  const found = age > keyLifetime && (await ask(`${payments}/${encodeURIComponent(eventId)}`));
   const post = { method: "POST", body: orderId, headers: { "Idempotency-Key": eventId } };
   const answer = found && found.status !== 404 ? found : await ask(payments, post);
   if (!answer.ok) throw new Error(`the provider answered ${answer.status}`);

@@ -11,6 +11,7 @@ import re
 import sys
 from datetime import datetime, timedelta
 from urllib.error import HTTPError
+from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 import nats
@@ -30,7 +31,7 @@ def charge(event_id: str, order_id: str, age: timedelta) -> str:
     """The effect. The provider answers a repeated key as it did the first time, and charges nothing again."""
     if age > KEY_LIFETIME:  # It has forgotten the key, so look for the payment first.
         try:
-            return str(urlopen(f"{PAYMENTS}/{event_id}", timeout=5).read(), "utf-8")
+            return str(urlopen(f"{PAYMENTS}/{quote(event_id, safe='')}", timeout=5).read(), "utf-8")
         except HTTPError as error:
             if error.code != 404:
                 raise

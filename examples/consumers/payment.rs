@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use async_nats::jetstream::consumer::{PullConsumer, pull::Config};
 use async_nats::jetstream::{self, Message, stream::Stream};
 use futures_util::StreamExt;
-use reqwest::StatusCode;
+use reqwest::{StatusCode, Url};
 use tokio_postgres::{Client, NoTls, types::Type};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -24,7 +24,9 @@ async fn charge(event_id: &str, order_id: String, age: Duration) -> Result<Strin
     let payments = var("PROVIDER_URL")? + "/payments";
     // If it has forgotten the key, look for the payment first.
     if age > KEY_LIFETIME {
-        let found = provider.get(format!("{payments}/{event_id}")).send().await?;
+        let mut url = Url::parse(&payments)?;
+        url.path_segments_mut().map_err(|()| "PROVIDER_URL has no path")?.push(event_id); // This escapes the id.
+        let found = provider.get(url).send().await?;
         if found.status() != StatusCode::NOT_FOUND {
             return Ok(found.error_for_status()?.text().await?);
         }

@@ -16,6 +16,19 @@ pub(crate) struct Provider {
     requests: Arc<AtomicUsize>,
 }
 
+/// Reads it as a web server does: the path ends at a question mark, and is percent-encoded.
+fn last_segment(target: &str) -> Result<String> {
+    let segment = target.split('?').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+    let mut parts = segment.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let (hex, plain) = part.split_at_checked(2).context("two digits")?;
+        bytes.push(u8::from_str_radix(hex, 16)?);
+        bytes.extend(plain.bytes());
+    }
+    Ok(String::from_utf8(bytes)?)
+}
+
 impl Provider {
     /// Listens, and returns its address.
     pub(crate) async fn start(&self) -> Result<String> {
@@ -70,7 +83,7 @@ impl Provider {
                 Some(paid.entry(key).or_insert(next).clone())
             } else {
                 let path = request.split(' ').nth(1).context("a path")?;
-                self.paid.lock().unwrap().get(path.rsplit('/').next().unwrap_or_default()).cloned()
+                self.paid.lock().unwrap().get(&last_segment(path)?).cloned()
             };
             let (status, body) = paid.map_or(("404 Not Found", String::new()), |paid| ("200 OK", paid));
             let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());

@@ -183,6 +183,8 @@ async fn python_looks_for_a_payment_if_the_provider_may_have_forgotten_its_key()
     let others = [("NATS_URL", rig.nats.url()), ("PROVIDER_URL", provider.start().await?)];
     let env: Vec<_> =
         [database, login, others].concat().into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+    // Such an id has to be escaped in a URL.
+    sql_on(&rig, "ALTER TABLE outbox ALTER id TYPE text, ALTER id SET DEFAULT 'Zoë/' || gen_random_uuid()").await?;
     // The second time, the service has lost its record of the first event, which is paid.
     for events in [1, 2] {
         sql_on(&rig, "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created')")
