@@ -20,25 +20,25 @@ use waljet_schema::{LOCK, MARK_OUTBOX, OWN_RELATIONS, Part, private_block, relat
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
 
 const INBOX: PartFiles = PartFiles {
-    part: waljet_schema::INBOX,
+    part: &waljet_schema::INBOX,
     definitions: include_str!("../../../schema/inbox.sql"),
     upgrades: include_str!("../../../schema/upgrades/inbox.sql"),
     sufficient: 3,
 };
 const CONSUMERS: PartFiles = PartFiles {
-    part: waljet_schema::CONSUMERS,
+    part: &waljet_schema::CONSUMERS,
     definitions: include_str!("../../../schema/consumers.sql"),
     upgrades: include_str!("../../../schema/upgrades/consumers.sql"),
     sufficient: 4,
 };
 const WEBHOOKS: PartFiles = PartFiles {
-    part: waljet_schema::WEBHOOKS,
+    part: &waljet_schema::WEBHOOKS,
     definitions: include_str!("../../../schema/webhooks.sql"),
     upgrades: include_str!("../../../schema/upgrades/webhooks.sql"),
     sufficient: 4,
 };
 const TIMERS: PartFiles = PartFiles {
-    part: waljet_schema::TIMERS,
+    part: &waljet_schema::TIMERS,
     definitions: include_str!("../../../schema/timers.sql"),
     upgrades: include_str!("../../../schema/upgrades/timers.sql"),
     sufficient: 0,
@@ -79,7 +79,7 @@ pub struct Purposes {
 /// A part with its generated files.
 #[derive(Clone, Copy)]
 struct PartFiles {
-    part: Part,
+    part: &'static Part,
     definitions: &'static str,
     upgrades: &'static str,
     /// An older version with which a service works, unless it uses a newer option. A role that does not own it may leave
@@ -160,7 +160,7 @@ pub(crate) fn of_timers() -> String {
 }
 
 /// Returns the version of a part in the SQL of a release; 0 if it did not print the part.
-fn version_in(release: &str, part: Part) -> Result<usize, Failure> {
+fn version_in(release: &str, part: &Part) -> Result<usize, Failure> {
     let this = env!("CARGO_PKG_VERSION");
     match RELEASES.iter().find(|(name, _)| *name == release) {
         Some((_, versions)) => {
@@ -215,7 +215,7 @@ fn migrations_after(files: PartFiles, known: usize) -> String {
 
 /// Writes a block of PL/pgSQL in which the variable `installed` has the database's version of the part, or 0, and
 /// `is_owner` says whether the role can act as the part's owner.
-fn block(part: Part, early_return: &str, body: &str) -> String {
+fn block(part: &Part, early_return: &str, body: &str) -> String {
     let (name, query, body) = (part.name, part.version_query(), private_block(OWN_RELATIONS, body));
     let locks = part.upgrade_locks().map_or_else(String::new, |(versions, statements)| {
         only_if(&format!("installed BETWEEN {} AND {}", versions.start(), versions.end()), &statements)

@@ -1,6 +1,8 @@
 //! The parts of the schema, each with its migrations. A new migration is one more line at the end of a list.
 //!
 //! To read what the migrations lead to, see the folder `schema` of the repository.
+//!
+//! The parts are statics, since each crate that uses a constant would get its own copy of the SQL.
 
 /// Makes a part from the files in `migrations/`.
 macro_rules! part {
@@ -19,7 +21,7 @@ macro_rules! part {
 ///
 /// Version 1 is whichever of them the configuration needs, so `waljet init` creates them one by one. After each it
 /// repeats the migrations of this list. So these must be repeatable, and must work if a table is missing.
-pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix", 2, [
+pub static RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix", 2, [
     "0011_relay_version",
     "0019_polled_partitions",
     "0030_journal",
@@ -29,7 +31,7 @@ pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix"
 ]};
 
 /// The table and the functions with which an event takes effect once.
-pub const INBOX: Part = part! { "inbox", "first_time", 1, [
+pub static INBOX: Part = part! { "inbox", "first_time", 1, [
     "0007_consumer",
     "0012_inbox_exact",
     "0018_inbox_checks",
@@ -37,7 +39,7 @@ pub const INBOX: Part = part! { "inbox", "first_time", 1, [
 ]};
 
 /// The tables of the crate `waljet-consumer` and of workers.
-pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
+pub static CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0010_consumer_tables",
     "0013_consumer_discarded",
     "0017_workers",
@@ -96,7 +98,7 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
 );
 
 /// The targets, and the tables of the deliverer.
-pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
+pub static WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0008_deliver",
     "0014_target_guard",
     "0015_target_rules",
@@ -110,7 +112,7 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
 ]};
 
 /// The table and the functions of timers.
-pub const TIMERS: Part = part! { "timers", "timer", 1, [
+pub static TIMERS: Part = part! { "timers", "timer", 1, [
     "0023_timers",
     "0029_timer_values",
     "0033_timer_schedules",
@@ -119,7 +121,7 @@ pub const TIMERS: Part = part! { "timers", "timer", 1, [
 ]};
 
 /// All parts.
-pub const PARTS: [Part; 5] = [RELAY, INBOX, CONSUMERS, WEBHOOKS, TIMERS];
+pub static PARTS: [Part; 5] = [RELAY, INBOX, CONSUMERS, WEBHOOKS, TIMERS];
 
 /// Objects of schema `waljet` that are installed together, and have one version.
 #[derive(Clone, Copy, Debug)]
