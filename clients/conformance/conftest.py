@@ -33,6 +33,13 @@ def programs(request: pytest.FixtureRequest) -> list[Program]:
     return available(long=request.config.getoption("--long"))
 
 
+@pytest.fixture(scope="session")
+def libraries(programs: list[Program], request: pytest.FixtureRequest) -> list[Program]:
+    """For code that the adapters of a language share. The short form takes only the first adapter of each."""
+    first = {program.folder: program for program in reversed(programs)}
+    return [program for program in programs if request.config.getoption("--long") or program == first[program.folder]]
+
+
 @pytest.fixture
 def consumer(service: Service) -> Iterator[Consumer]:
     """A new consumer that has no worker yet."""

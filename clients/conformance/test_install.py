@@ -27,7 +27,7 @@ each_source = pytest.mark.parametrize("source", SOURCES)
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[Postgres]:
     with temporary_folder() as folder:
-        postgres = Postgres(folder, program("WALJET_PG_BIN"), "wal_level=replica")
+        postgres = Postgres(folder, program("WALJET_PG_BIN"), "wal_level=replica", from_template=True)
         yield postgres
         postgres.crash()
 

@@ -22,8 +22,8 @@ OVERRIDES: dict[str, dict[str, object]] = {
 
 
 @pytest.fixture(scope="module")
-def fleet(service: Service, programs: list[Program]) -> Iterator[Fleet]:
-    able = [program for program in programs if "limits" not in program.lacks]
+def fleet(service: Service, libraries: list[Program]) -> Iterator[Fleet]:
+    able = [program for program in libraries if "limits" not in program.lacks]
     kinds = ["plain", "grouped", *OVERRIDES]
     with working(service, able, kinds=kinds, limits=OVERRIDES, on_dead="pass", backoff=HOUR) as fleet:
         yield fleet

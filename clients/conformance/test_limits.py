@@ -47,8 +47,8 @@ RELEASES = {"limit": "0.4.0", "backoff": "0.5.0", "on_dead": "0.5.0"}
 
 
 @pytest.fixture(scope="module")
-def able(programs: list[Program]) -> list[Program]:
-    return [program for program in programs if "limits" not in program.lacks]
+def able(libraries: list[Program]) -> list[Program]:
+    return [program for program in libraries if "limits" not in program.lacks]
 
 
 @pytest.fixture(scope="module")

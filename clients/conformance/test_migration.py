@@ -61,7 +61,7 @@ class Shop:
 
     def __init__(self, way: str, folder: Path, cleanup: contextlib.ExitStack) -> None:
         self.way, self.folder, self.cleanup = way, folder, cleanup
-        postgres = Postgres(folder, program("WALJET_PG_BIN"))
+        postgres = Postgres(folder, program("WALJET_PG_BIN"), from_template=True)
         cleanup.callback(postgres.crash)
         nats = Nats(folder, program("WALJET_NATS_SERVER"))
         cleanup.callback(nats.kill)

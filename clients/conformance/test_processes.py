@@ -46,9 +46,9 @@ def test_a_worker_whose_handlers_hang_goes_on_or_is_not_alive_and_sigterm_ends_i
         assert fleet.failing(lambda member: member.worker.wait() == -signal.SIGTERM) == []
 
 
-def test_a_worker_may_be_silent_for_as_long_as_it_has_said(service: Service, programs: list[Program]) -> None:
+def test_a_worker_may_be_silent_for_as_long_as_it_has_said(service: Service, libraries: list[Program]) -> None:
     """A frozen process stands for a handler that keeps the GIL, or blocks the event loop."""
-    with working(service, having(programs, "silence"), max_silence=300, timeout=300) as fleet:
+    with working(service, having(libraries, "silence"), max_silence=300, timeout=300) as fleet:
         gate = service.folder / "after-the-silence"
         fleet.publish(event := Event("report", {"hold": str(gate)}))
         fleet.wait_until(

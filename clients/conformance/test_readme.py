@@ -30,7 +30,7 @@ class Machine:
     def __init__(self, folder: Path, cleanup: contextlib.ExitStack, *, installed: Path | None, nats: Path) -> None:
         """Without an `installed` program, it has the one of this run, and the Python of the tests stands for pip."""
         self._folder, self._cleanup, self._uses_pip = folder, cleanup, installed is not None
-        self._postgres = Postgres(folder, program("WALJET_PG_BIN"))
+        self._postgres = Postgres(folder, program("WALJET_PG_BIN"), from_template=True)
         cleanup.callback(self._postgres.crash)
         self._nats = Nats(folder, nats)
         cleanup.callback(self._nats.kill)

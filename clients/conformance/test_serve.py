@@ -27,6 +27,12 @@ pytestmark = pytest.mark.independent
 EXAMPLE = CLIENTS.parent / "examples/serve"
 
 
+def short_form_with(source: str) -> pytest.MarkDecorator:
+    """Leaves the other source to the long form."""
+    sources = [pytest.param(name, marks=[pytest.mark.long] * (name != source)) for name in ("slot", "polling")]
+    return pytest.mark.parametrize("either", sources, indirect=True)
+
+
 @pytest.fixture(params=["slot", "polling"])
 def either(request: pytest.FixtureRequest) -> Iterator[Installation]:
     with installed(has_slot=request.param == "slot") as installation:
@@ -127,6 +133,7 @@ def connections_during_work(shop: Installation, end_of_round: Callable[[], objec
 
 
 @pytest.mark.slow
+@short_form_with("polling")
 def test_it_keeps_six_connections_for_two_consumers_with_timers_and_webhooks(either: Installation) -> None:
     either.lead()
     # The samples span two intervals of the cleanup, which needs no connection of its own while nothing is due.
@@ -135,6 +142,7 @@ def test_it_keeps_six_connections_for_two_consumers_with_timers_and_webhooks(eit
 
 
 @pytest.mark.slow
+@short_form_with("slot")
 def test_a_clean_up_takes_two_more_connections_and_gives_them_back(either: Installation) -> None:
     level = "info,waljet_postgres::connect::common=debug"
     serve = either.lead(WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="1s", RUST_LOG=level)
@@ -170,6 +178,7 @@ def test_the_steps_of_the_manual_erase_a_person(either: Installation) -> None:
 
 
 @pytest.mark.slow
+@short_form_with("slot")
 def test_two_that_start_at_the_same_moment_both_come_up(either: Installation) -> None:
     both = [either.serve(), either.serve()]
     for instance in both:
@@ -237,6 +246,7 @@ def fail_over(shop: Installation, standby: Postgres) -> None:
 
 @pytest.mark.parametrize("count", [8, pytest.param(30, marks=pytest.mark.long)])
 @pytest.mark.slow
+@short_form_with("slot")
 def test_deployments_on_empty_disks_lose_and_repeat_nothing(either: Installation, count: int) -> None:
     shop, seed = either, int(os.environ.get("WALJET_SEED", random.randrange(1 << 32)))
     print(f"WALJET_SEED={seed}")
@@ -312,7 +322,7 @@ def test_a_first_start_that_loses_a_connection_still_cleans_up() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("either", "backlog"),
-    [("polling", 3000), ("slot", 300), pytest.param("slot", 3000, marks=pytest.mark.long)],
+    [("slot", 300), *(pytest.param(source, 3000, marks=pytest.mark.long) for source in ("slot", "polling"))],
     indirect=["either"],
 )
 def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothing(
@@ -379,6 +389,7 @@ def test_it_moves_to_a_shared_server_or_cluster_and_back(either: Installation, s
 
 
 @pytest.mark.slow
+@short_form_with("slot")
 def test_an_installation_of_run_moves_to_serve(either: Installation) -> None:
     shop, nats = either, Nats(either.folder, program("WALJET_NATS_SERVER"))
     source = "wal" if shop.sql("SHOW wal_level") == [("logical",)] else "poll"
@@ -443,6 +454,7 @@ def test_its_own_server_is_refused_what_a_refill_cannot_bring_back(
     ],
 )
 @pytest.mark.slow
+@short_form_with("slot")
 def test_a_database_that_may_be_a_copy_waits_for_an_answer(
     either: Installation, kind: str, answer: tuple[str, str], slot: str | None
 ) -> None:

@@ -11,9 +11,9 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "lost", "is_killed"),
     [
-        ("slot", 0, False),
         ("polling", 15, False),
         ("slot", 15, True),
+        pytest.param("slot", 0, False, marks=pytest.mark.long),
         pytest.param("polling", 0, False, marks=pytest.mark.long),
         pytest.param("slot", 15, False, marks=pytest.mark.long),
         pytest.param("polling", 15, True, marks=pytest.mark.long),

@@ -63,7 +63,9 @@ def event_arrives(shop: Installation) -> None:
     shop.check_webhooks()
 
 
-@pytest.mark.parametrize(("source", "gigabytes", "requests"), [("slot", 3, 20), ("polling", 5, 22)])
+@pytest.mark.parametrize(
+    ("source", "gigabytes", "requests"), [pytest.param("slot", 3, 20, marks=pytest.mark.long), ("polling", 5, 22)]
+)
 def test_leader_and_standby_fit_into_the_traffic_of_a_small_plan(source: str, gigabytes: int, requests: int) -> None:
     with (
         installed(has_slot=source == "slot") as shop,

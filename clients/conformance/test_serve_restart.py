@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.independent, pytest.mark.slow]
 MIB = 1 << 20
 
 
-@pytest.mark.parametrize("source", ["slot", "polling"])
+@pytest.mark.parametrize("source", ["slot", pytest.param("polling", marks=pytest.mark.long)])
 def test_a_later_start_needs_at_most_fifteen_logins(source: str) -> None:
     with installed(has_slot=source == "slot") as shop, closing(Proxy(shop.postgres.port)) as proxy:
         command = ["--", "env", f"DATABASE_URL={shop.variables['DATABASE_URL']}", *WORKER, "billing"]

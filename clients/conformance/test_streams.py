@@ -43,10 +43,8 @@ _numbers = itertools.count()
 
 
 @pytest.fixture(scope="module")
-def able(programs: list[Program], request: pytest.FixtureRequest) -> list[Program]:
-    """The short form takes one adapter of each language."""
-    able = [program for program in programs if "stream" not in program.lacks]
-    return able if request.config.getoption("--long") else list({one.folder: one for one in reversed(able)}.values())
+def able(libraries: list[Program]) -> list[Program]:
+    return [program for program in libraries if "stream" not in program.lacks]
 
 
 @contextlib.contextmanager

@@ -45,15 +45,15 @@ def test_a_generated_value_arrives_equal_or_the_caller_is_told(consumer: Consume
     assert int(arrived) > COUNT / 2 and int(refused) > 0
 
 
-def test_a_type_that_matches_no_event_ends_the_worker(consumer: Consumer, programs: list[Program]) -> None:
+def test_a_type_that_matches_no_event_ends_the_worker(consumer: Consumer, libraries: list[Program]) -> None:
     variables = {"WORKER_HANDLERS": json.dumps([{"on": "order.>"}])}
-    for worker in [consumer.start(program, wait=False, variables=variables) for program in programs]:
+    for worker in [consumer.start(program, wait=False, variables=variables) for program in libraries]:
         assert worker.wait() != 0 and "order.>" in worker.log.read_text(), worker.name
     assert consumer.service.sql("SELECT name FROM waljet.consumer_type WHERE pattern = 'order.>'") == []
 
 
-def test_a_type_with_a_comma_is_declared_with_a_warning(consumer: Consumer, programs: list[Program]) -> None:
-    for program in programs:
+def test_a_type_with_a_comma_is_declared_with_a_warning(consumer: Consumer, libraries: list[Program]) -> None:
+    for program in libraries:
         kind = f"Paid, {program.name}"
         assert kind in consumer.start(program, kinds=[kind]).log.read_text()
 
@@ -83,9 +83,9 @@ def test_forget_warns_once_of_days_without_their_unit(service: Service) -> None:
     assert len(warnings) == 1 and "only 00:00:30" in str(warnings[0])
 
 
-def test_the_password_of_a_url_is_hidden_in_a_dead_letter(consumer: Consumer, programs: list[Program]) -> None:
+def test_the_password_of_a_url_is_hidden_in_a_dead_letter(consumer: Consumer, libraries: list[Program]) -> None:
     service, url = consumer.service, "amqp://shop:hunter2@queue.example/"
-    consumer.start(programs[0], kinds=["plain"])
+    consumer.start(libraries[0], kinds=["plain"])
     consumer.publish(event := Event("1", {"do": "reject", "queue": url}))
     number = consumer.wait_for_dead_letter(event).number
     # The conformance workers have fixed texts for their errors.

@@ -22,7 +22,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def postgres(folder: Path) -> Iterator[Postgres]:
-    postgres = Postgres(folder, program("WALJET_PG_BIN"))
+    postgres = Postgres(folder, program("WALJET_PG_BIN"), from_template=True)
     with psycopg.connect(postgres.url(), autocommit=True) as connection:
         connection.execute("CREATE ROLE shop LOGIN CREATEDB")
     yield postgres
