@@ -23,8 +23,11 @@ const NAMES: [&str; 5] =
     ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome-headless-shell"];
 
 /// No window, no first-run dialogue, and no connections except those of the page.
-const FLAGS: [&str; 10] = [
+const FLAGS: [&str; 12] = [
     "--headless",
+    // Even without a window, Chromium would render a new tab and the popups of its address bar, each in a process.
+    "--no-startup-window",
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,SpareRendererForSitePerProcess",
     "--disable-gpu",
     "--disable-quic",
     "--no-first-run",
