@@ -191,7 +191,7 @@ def test_in_another_cluster_a_repair_needs_to_know_that_it_has_the_original(*, i
         for flags in [], ["--yes", "--accept-gap"]:
             assert "waljet repair --yes --is-original" in shop.waljet("repair", *flags, code=4)
         assert shop.sql("TABLE waljet.checkpoint") == before
-        shop.waljet("repair", "--yes", "--is-original")
+        assert "rename of a consumer" in shop.waljet("repair", "--yes", "--is-original")
         assert shop.sql("SELECT gap, stream_sequence FROM waljet.checkpoint") == [(None, 20)]
         assert json.loads(shop.waljet("repair", "--yes", "--json"))["steps"] == []
 

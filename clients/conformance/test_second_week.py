@@ -1,5 +1,6 @@
 """An installation whose events expire costs its database no more than a new one, and loses nothing."""
 
+import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -95,6 +96,41 @@ def test_expired_rows_are_found_by_their_ids_and_a_daily_walk_finds_the_rest(sho
     assert shop.count(f"outbox WHERE seq > {EXPIRED}") == KEPT + 1
 
 
+@pytest.mark.parametrize("shop", ["polling", long("slot")], indirect=True)
+def test_rows_that_wait_long_for_a_snapshot_do_not_wait_for_the_daily_walk(shop: Installation) -> None:
+    grow_old(shop, lead(shop, {"WALJET_RETENTION__INTERVAL": "1h"}))
+    # No snapshot lets a changed row go while an earlier transaction is open.
+    with psycopg.connect(shop.variables["DATABASE_URL"]) as earlier:
+        earlier.execute("SELECT pg_current_xact_id()")
+        shop.sql(
+            f"""UPDATE outbox SET payload = payload WHERE seq IN (3, 15);
+            UPDATE waljet.journal SET settled_to = {EXPIRED + KEPT}"""
+        )
+        lead(shop, OFTEN)
+        shop.place()
+        wait_until_old_rows_are(shop, [3, 15])
+    shop.place()
+    wait_until_old_rows_are(shop, [])
+    wait_for("the journal", lambda: not shop.count(f"waljet.journal_page WHERE last_sequence <= {EXPIRED}"))
+    assert shop.count("deletes WHERE is_walk") == 0
+
+
+@pytest.mark.parametrize("shop", ["slot", long("polling")], indirect=True)
+def test_a_restart_after_all_events_have_expired_warns_of_no_duplicates(shop: Installation) -> None:
+    def publish_and_expire(events: int) -> None:
+        shop.place(events)
+        serve = lead(shop, SHORT_RETENTION)
+        serve.wait_until("to open the stream", lambda: "stream open" in serve.log.read_text())
+        wait_for("the cleanup", lambda: shop.count("outbox") == shop.count("waljet.journal_page") == 0)
+        assert serve.stop() == 0
+        assert "read-back-incomplete" not in serve.log.read_text()
+
+    assert lead(shop, SHORT_RETENTION).stop() == 0
+    # A process without any event has to pass on what it knows, too.
+    for events in 5, 0, 5:
+        publish_and_expire(events)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("change", "walks"),
@@ -143,6 +179,10 @@ def test_a_paused_target_keeps_only_its_own_events_and_an_erasure_reaches_them(s
         wait_for("the cleanup", lambda: shop.count("outbox") == 0)
         assert shop.count(COPIES) == copies
     assert shop.sql("SELECT state, waiting, dead_letters FROM waljet.target_status") == [("paused", 41, 0)]
+    listed = json.loads(shop.waljet("dead-letters", "list", "--target", "acme", "--json", beside=serve))
+    assert {(one["reason"], one["attempts"]) for one in listed} == {("target-paused", 0)}
+    [(copied,)] = shop.sql("SELECT event_id FROM waljet.target_event WHERE key = 'user/7'")
+    assert "waljet targets resume acme" in shop.waljet("trace", copied, beside=serve, code=3)
 
     page = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
     discard = shlex.split(re.findall(r"`waljet (dead-letters discard .*?)`", page)[0])

@@ -187,6 +187,40 @@ def test_a_restart_behind_a_pooler_is_noticed(shop: Installation, cleanup: conte
     assert "the server was restarted or replaced" in standby.log.read_text()
 
 
+@pytest.mark.skipif("WALJET_PGBOUNCER" not in os.environ, reason="needs PgBouncer")
+def test_the_journal_is_read_with_the_pinned_settings_if_a_pooler_drops_options(
+    shop: Installation, cleanup: contextlib.ExitStack
+) -> None:
+    first = shop.lead(WALJET_SERVE__NAME="production")
+    events_flow(shop)
+    assert first.stop() == 0
+    shop.sql("ALTER ROLE shop SET bytea_output = escape")
+    pooler = Pooler(shop.folder, shop.postgres, "shop", ignored="extra_float_digits, options")
+    cleanup.callback(pooler.process.kill)
+    direct, pooled = shop.variables["DATABASE_URL"], pooler.url.removesuffix("postgres") + "shop"
+    second = shop.lead(WALJET_SERVE__NAME="production", WALJET_POSTGRES__URL=pooled, WALJET_DISPATCH__DATABASES=direct)
+    events_flow(shop)
+    assert second.stored() == 20
+    assert second.stop() == 0
+    assert "the journal may lack" not in second.log.read_text()
+
+
+@pytest.mark.long
+def test_a_start_says_why_it_has_needed_the_whole_setup(shop: Installation) -> None:
+    assert shop.serve(["--", "true"]).wait() == 0
+    # Each start removes such a mark, which fails only the first time.
+    with psycopg.connect(shop.postgres.url(database="shop")) as superuser:
+        superuser.execute(
+            """CREATE SEQUENCE tries; ALTER SEQUENCE tries OWNER TO shop;
+            COMMENT ON SEQUENCE tries IS '[waljet.created: ';
+            CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql
+            AS $$ BEGIN IF nextval('public.tries') = 1 THEN RAISE 'not now' USING ERRCODE = '0A000'; END IF; END $$;
+            CREATE EVENT TRIGGER refuse ON ddl_command_start WHEN TAG IN ('COMMENT') EXECUTE FUNCTION refuse()"""
+        )
+    [line] = [line for line in shop.lead().log.read_text().splitlines() if "has needed the whole setup" in line]
+    assert "not now" in line
+
+
 def test_other_commands_follow_its_choice_of_polling(shop: Installation, cleanup: contextlib.ExitStack) -> None:
     nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
     cleanup.callback(nats.kill)

@@ -169,7 +169,7 @@ class Nats:
 class Pooler:
     """PgBouncer in transaction mode. Each transaction gets another connection to the server."""
 
-    def __init__(self, folder: Path, postgres: Postgres, role: str) -> None:
+    def __init__(self, folder: Path, postgres: Postgres, role: str, ignored: str = "extra_float_digits") -> None:
         port = free_port()
         self.url = f"postgresql://{role}@127.0.0.1:{port}/postgres"
         (folder / "roles").write_text(f'"{role}" ""\n')
@@ -177,7 +177,7 @@ class Pooler:
             f"[databases]\n* = host=127.0.0.1 port={postgres.port}\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
             "auth_type = trust\nauth_file = roles\npool_mode = transaction\nserver_round_robin = 1\n"
-            "ignore_startup_parameters = extra_float_digits\n"
+            f"ignore_startup_parameters = {ignored}\n"
             "max_client_conn = 400\ndefault_pool_size = 40\nmin_pool_size = 3\nserver_login_retry = 1\n"
         )
         for name in ("roles", "pooler.ini"):
