@@ -96,7 +96,7 @@ case $* in
     ;;
 --pairs) pairs preferably ;;
 --exact | '--exact 1'[4-9] | '--pairs 1'[4-9]) pairs exactly "${2:-}" ;;
-'--postgres 1'[4-9]) required WALJET_PG_BIN trusted_postgres "$2" "$2" ;;
+'--postgres 1'[4-9]) (required WALJET_PG_BIN trusted_postgres "$2" "$2") || die "no trusted source has PostgreSQL $2 here" ;;
 '--unpack '[a-z]*) required WALJET_UNPACKED get_package "$2" ;;
 --matrix) matrix ;;
 --nextest) required WALJET_NEXTEST get_nextest ;;
