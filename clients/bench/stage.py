@@ -156,8 +156,9 @@ class Stage:
         finally:
             for worker in workers:
                 worker.kill()
+        # A killed worker's last transaction may still run. Locking the tables in its order avoids a deadlock.
         self.service.sql(
-            "DELETE FROM waljet.consumer_declaration; TRUNCATE effect, waljet.consumer_done RESTART IDENTITY;"
+            "DELETE FROM waljet.consumer_declaration; TRUNCATE waljet.consumer_done, effect RESTART IDENTITY;"
             "DROP SCHEMA IF EXISTS graphile_worker, pgboss, pgqueuer, river, bullmq CASCADE"
         )
 
