@@ -135,8 +135,8 @@ def pgqueuer() -> None:
             order = json.loads(job.payload or b"")
             await pool.execute(INSERT % ("$1", "$2"), order["aggregate"], order["number"])
 
-        # With `max_concurrent_tasks`, each fetch would have to count the running jobs.
-        await manager.run(batch_size=100)
+        # It is faster with a limit than without one, and 1,000 gives the same rate.
+        await manager.run(batch_size=100, max_concurrent_tasks=300)
 
     uvloop.run(run())
 
