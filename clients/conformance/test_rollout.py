@@ -1,4 +1,4 @@
-"""A rolling upgrade from 0.4.0 under load, the rollback, and a second upgrade lose and repeat nothing."""
+"""A rolling upgrade under load, the rollback, and a second upgrade lose and repeat nothing."""
 
 import contextlib
 import dataclasses
@@ -30,8 +30,9 @@ MAILS = "effect JOIN outbox ON id = event_id WHERE consumer = 'mailing'"
 
 @pytest.mark.parametrize("source", ["slot", "polling"])
 @pytest.mark.parametrize("way", [Run, Serve, ServeWithSharedNats])
-def test_forward_back_and_forward_again(way: type[Deployment], source: str) -> None:
-    old, new = built("0.4.0"), Release(program("WALJET_PROGRAM"), CLIENTS)
+@pytest.mark.parametrize("earlier", ["0.4.0", "format12"])
+def test_forward_back_and_forward_again(earlier: str, way: type[Deployment], source: str) -> None:
+    old, new = built(earlier), Release(program("WALJET_PROGRAM"), CLIENTS)
     with installed(has_slot=source == "slot") as shop, contextlib.ExitStack() as cleanup:
         shop.sql(TABLES.read_text())
         deployment, stream = way(shop, old, cleanup), checks.Stream()

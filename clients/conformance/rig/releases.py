@@ -12,7 +12,8 @@ import pytest
 from .process import environment
 from .programs import CLIENTS
 
-COMMITS = {"0.2.0": "0e46b62", "0.3.0": "5d47763a", "0.4.0": "0621d164"}
+# Format 12 is no release, but a state between 0.4.0 and 0.5.0 from which an upgrade has to work, too.
+COMMITS = {"0.2.0": "0e46b62", "0.3.0": "5d47763a", "0.4.0": "0621d164", "format12": "a11812f7"}
 
 
 @dataclass(frozen=True)
@@ -34,7 +35,7 @@ def sources(version: str) -> Path:
 def built(version: str) -> Release:
     """A variable such as WALJET_PROGRAM_0_2_0 can name the program."""
     tree = sources(version)
-    if given := os.environ.get(f"WALJET_PROGRAM_{version.replace('.', '_')}"):
+    if given := os.environ.get(f"WALJET_PROGRAM_{version.replace('.', '_').upper()}"):
         return Release(Path(given).absolute(), tree / "clients")
     build = ["cargo", "build", "--locked", "--package=waljet", "--bin=waljet", "--target-dir=target"]
     subprocess.run(build, cwd=tree, env=environment(), check=True)
