@@ -1,13 +1,15 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format12`. Only commit a11812f7 may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format13`. Only release 0.5.0 may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format12 a11812f7
-//! (cd ../format12 && cargo build --package waljet --bin waljet)
+//! git worktree add ../format13 v0.5.0
+//! (cd ../format13 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format12/target/debug/waljet) cargo run --package waljet-integration --example record_format words
+//! WALJET_PROGRAM=$(realpath ../format13/target/debug/waljet) cargo run --package waljet-integration --example record_format words
 //! ```
 //!
-//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`, `built-in`. A release gets all of them.
+//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`, `built-in`, `new-outbox`, `expired`,
+//! `jobs`, `repaired`. A release gets all of them.
+//!
 //! The configurations and the events are not recorded: they are what the program is given. The libraries have
 //! `clients/conformance/public_names.py`.
 //!
@@ -34,7 +36,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::Twelve;
+const FORMAT: Format = Format::Thirteen;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -64,8 +66,14 @@ async fn main() -> Result<()> {
     if wanted("shop") {
         Box::pin(stored_by_shop(oldest().await?)).await?;
     }
-    if wanted("built-in") {
-        Box::pin(stored_with_built_in_nats(oldest().await?)).await?;
+    for part in ["built-in", "new-outbox", "expired", "jobs"].into_iter().filter(|part| wanted(part)) {
+        Box::pin(stored_in_database(oldest().await?, part)).await.with_context(|| format!("record {part}"))?;
+    }
+    if wanted("repaired") {
+        let mut rig = oldest().await?;
+        let mut shop = Shop::new(&mut rig, FORMAT).await?;
+        Box::pin(shop.make_history_of_repair(&mut rig)).await?;
+        write_both_servers(&rig, &shop, "repaired").await?;
     }
     Ok(())
 }
@@ -123,19 +131,29 @@ async fn stored_by_shop(mut rig: Rig) -> Result<()> {
     shop.until("EXISTS (SELECT FROM waljet.round)").await?;
     shop.set_timer("due", "2020-01-01").await?;
     shop.set_schedule().await?;
-    let marks = json!({ "marks": shop.marks(&rig).await?, "accepted": shop.accepted() });
-    write("shop/marks.json", &[serde_json::to_string_pretty(&marks)?])?;
-    write("shop/streams.jsonl", &read_streams(&rig).await?.iter().map(Value::to_string).collect::<Vec<_>>())?;
-    write_database(&rig, "shop")
+    write_both_servers(&rig, &shop, "shop").await
 }
 
-/// Records what `waljet serve` has stored with its built-in NATS server, when it is stopped during a backfill.
-async fn stored_with_built_in_nats(mut rig: Rig) -> Result<()> {
+/// Records a history with the built-in NATS server, of which only the database lasts.
+async fn stored_in_database(mut rig: Rig, part: &str) -> Result<()> {
     let mut shop = Shop::new(&mut rig, FORMAT).await?;
-    shop.make_built_in_history(&mut rig).await?;
+    match part {
+        "new-outbox" => shop.make_new_outbox(&rig).await?,
+        "expired" => shop.make_history_of_expiry(&mut rig).await?,
+        "jobs" => write("jobs/handler.json", &[shop.make_history_of_jobs(&mut rig).await?.to_string()])?,
+        _ => shop.make_built_in_history(&mut rig).await?,
+    }
     let marks = json!({ "marks": shop.identifiers().await? });
-    write("built-in/marks.json", &[serde_json::to_string_pretty(&marks)?])?;
-    write_database(&rig, "built-in")
+    write(&format!("{part}/marks.json"), &[serde_json::to_string_pretty(&marks)?])?;
+    write_database(&rig, part)
+}
+
+async fn write_both_servers(rig: &Rig, shop: &Shop, folder: &str) -> Result<()> {
+    let marks = json!({ "marks": shop.marks(rig).await?, "accepted": shop.accepted() });
+    write(&format!("{folder}/marks.json"), &[serde_json::to_string_pretty(&marks)?])?;
+    let streams: Vec<String> = read_streams(rig).await?.iter().map(Value::to_string).collect();
+    write(&format!("{folder}/streams.jsonl"), &streams)?;
+    write_database(rig, folder)
 }
 
 fn write_database(rig: &Rig, folder: &str) -> Result<()> {
@@ -179,7 +197,7 @@ fn codes(page: &str) -> Vec<String> {
 
 /// What `docs/reference/cli.md` does not list: arguments of every command, and commands that the help does not show.
 const UNLISTED: [&str; 5] = [
-    "waljet version --config example --log-format json",
+    "waljet version --config example --log-format json --slot example --publication example",
     "waljet docs cli",
     "waljet docs errors stream-full",
     "waljet docs man example",

@@ -3,10 +3,12 @@
 //! `integration/tests/fixtures` has a folder for each format, as the example `record_format` recorded it. The recording
 //! and the tests look at a program with the same functions, which are here.
 
+mod ages;
 mod answers;
 mod built_in;
 mod configuration;
 mod history;
+mod jobs;
 mod mailing;
 mod messages;
 mod servers;
@@ -15,7 +17,10 @@ mod shop_answers;
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use waljet_testbed::Rig;
+
+use crate::run_cli;
 
 pub use answers::{Members, answers, lacking};
 pub use configuration::{keys, shown};
@@ -50,11 +55,13 @@ pub enum Format {
     Eleven,
     /// Commit a11812f7: also the log of used quotas. A relay alone stores format 11, so its data is not recorded again.
     Twelve,
+    /// Release 0.5.0: also repairs, the first start, expiry beside a paused target, and withdrawn backfills.
+    Thirteen,
 }
 
 impl Format {
     /// Those whose commands, configurations and answers are recorded, too.
-    pub const ALL: [Self; 4] = [Self::One, Self::Two, Self::Eight, Self::Twelve];
+    pub const ALL: [Self; 5] = [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen];
 
     /// Returns the path of a file of the recording.
     #[must_use]
@@ -69,6 +76,7 @@ impl Format {
             Self::Ten => "format10",
             Self::Eleven => "format11",
             Self::Twelve => "format12",
+            Self::Thirteen => "format13",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -85,8 +93,15 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Twelve => &["parts"],
+            Self::Twelve | Self::Thirteen => &["parts"],
             Self::Four | Self::Six | Self::Nine | Self::Ten | Self::Eleven => &[],
         }
     }
+}
+
+/// Runs a command whose arguments have no spaces, and returns its output.
+pub async fn succeeds(rig: &Rig, command: &str) -> Result<String> {
+    let printed = run_cli(rig, &command.split(' ').collect::<Vec<_>>()).await?;
+    ensure!(printed.code == 0, "{command}: {}", printed.err);
+    Ok(printed.out)
 }

@@ -155,6 +155,10 @@ impl Shop {
         self.refuses.store(false, Ordering::SeqCst);
     }
 
+    pub(super) fn refuses(&self) -> bool {
+        self.refuses.load(Ordering::SeqCst)
+    }
+
     /// Commits an event.
     pub async fn commit(&self, aggregate: &str) -> Result<()> {
         let sql = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, tenant_id, payload)
@@ -278,9 +282,9 @@ impl Shop {
         let mut identifiers =
             vec![row.try_get(0)?, row.try_get(1)?, self.receiver.url("").trim_end_matches('/').to_owned()];
         if self.format >= Format::Eight {
-            // By these, `waljet serve` tells its own database from a restored dump.
-            let sql = "SELECT format('%s/%s', oid, 'waljet.installation'::regclass::oid) FROM pg_database
-                WHERE datname = current_database()";
+            // By these, `waljet serve` tells its own database from a restored dump. At first, it has only the outbox.
+            let sql = "SELECT format('%s/%s', oid, coalesce(to_regclass('waljet.installation'), 'outbox_seq_seq')::oid)
+                FROM pg_database WHERE datname = current_database()";
             identifiers.push(self.client.query_one(sql, &[]).await?.try_get(0)?);
         }
         Ok(identifiers)
@@ -288,29 +292,47 @@ impl Shop {
 
     /// Fills new servers with what its format left, and returns what the endpoint had accepted by then.
     pub async fn restore(&self, rig: &Rig) -> Result<Vec<(String, String)>> {
-        let (marks, mut changes) = self.restore_schema("shop").await?;
-        restore_streams(rig, &self.format.recorded("shop/streams.jsonl")?, &mut changes).await?;
-        let before: Vec<String> = serde_json::from_value(marks["marks"].clone())?;
-        changes.0.extend(before.into_iter().zip(self.marks(rig).await?));
-        self.restore_rows("shop", &changes).await?;
+        let marks = self.restore_both_servers(rig, "shop").await?;
         if self.format >= Format::Eleven {
             self.renew_time_of_quota(self.format).await?;
         }
         Ok(serde_json::from_value(marks["accepted"].clone())?)
     }
 
+    /// Fills new servers with a folder of the recording, and returns its marks.
+    pub async fn restore_both_servers(&self, rig: &Rig, folder: &str) -> Result<Value> {
+        let (marks, mut changes) = self.restore_schema(folder).await?;
+        restore_streams(rig, &self.format.recorded(&format!("{folder}/streams.jsonl"))?, &mut changes).await?;
+        let before: Vec<String> = serde_json::from_value(marks["marks"].clone())?;
+        changes.0.extend(before.into_iter().zip(self.marks(rig).await?));
+        self.restore_rows(folder, &changes).await?;
+        Ok(marks)
+    }
+
+    /// Fills a new database with a folder of the recording that has no streams.
+    pub async fn restore_database(&self, folder: &str) -> Result<()> {
+        let (_, changes) = self.restore_schema(folder).await?;
+        self.restore_rows(folder, &changes).await
+    }
+
     /// Creates the tables of a recording. Returns its marks, and the identifiers that replace the recorded ones.
-    pub(super) async fn restore_schema(&self, folder: &str) -> Result<(Value, Changes)> {
+    async fn restore_schema(&self, folder: &str) -> Result<(Value, Changes)> {
         let recorded = |name: &str| self.format.recorded(&format!("{folder}/{name}"));
         // A dump creates functions before the tables that they read.
         self.client.batch_execute("SET check_function_bodies = off").await?;
-        self.client.batch_execute(&recorded("schema.sql")?).await.context("create the tables")?;
+        let schema = recorded("schema.sql")?;
+        self.client.batch_execute(&schema).await.context("create the tables")?;
         let marks: Value = serde_json::from_str(&recorded("marks.json")?)?;
         let before: Vec<String> = serde_json::from_value(marks["marks"].clone())?;
-        Ok((marks, Changes(before.into_iter().zip(self.identifiers().await?).collect())))
+        let changes = Changes(before.into_iter().zip(self.identifiers().await?).collect());
+        // The mark of a new outbox has these identifiers, too.
+        if let Some(mark) = schema.lines().find(|line| line.starts_with("COMMENT ON SEQUENCE public.outbox_seq_seq")) {
+            self.client.batch_execute(&changes.apply(mark)).await?;
+        }
+        Ok((marks, changes))
     }
 
-    pub(super) async fn restore_rows(&self, folder: &str, changes: &Changes) -> Result<()> {
+    async fn restore_rows(&self, folder: &str, changes: &Changes) -> Result<()> {
         let (old_system, new_system) = changes.0.first().context("no system identifier was recorded")?;
         let rows = self.format.recorded(&format!("{folder}/rows.sql"))?;
         let rows = rows.replace(&as_in_journal(old_system)?, &as_in_journal(new_system)?);

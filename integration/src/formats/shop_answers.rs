@@ -88,6 +88,15 @@ consumers rename nobody invoicing --yes --json
 replay --from-lsn 0/1 --json
 schema --since 0.4.0";
 
+/// The same for the commands that came after format 12.
+const COMMANDS_OF_FORMAT_13: &str = "\
+repair --json
+targets accept-gap --json
+targets accept-gap --yes --json
+consumers drop-type billing no.such --yes --json
+consumers remove nobody --yes --json
+schema --since 0.5.0";
+
 /// The routes of every process.
 const ROUTES: [&str; 6] =
     ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"];
@@ -170,9 +179,13 @@ pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     let dead = "SELECT number::text FROM waljet.target_event WHERE state = 'dead'";
     let letter: String = shop.client.query_one(dead, &[]).await?.try_get(0)?;
     let mut script = Script { rig, found };
-    let later = if has_workers { LATER_COMMANDS } else { "" };
-    let latest = if format >= Format::Twelve { COMMANDS_OF_FORMAT_12 } else { "" };
-    for command in latest.lines().chain(later.lines()).chain(COMMANDS.lines()) {
+    let commands = [
+        (Format::Thirteen, COMMANDS_OF_FORMAT_13),
+        (Format::Twelve, COMMANDS_OF_FORMAT_12),
+        (Format::Eight, LATER_COMMANDS),
+        (Format::Two, COMMANDS),
+    ];
+    for command in commands.into_iter().filter(|(since, _)| format >= *since).flat_map(|(_, all)| all.lines()) {
         if has_workers && command == "consumers remove billing --json" {
             // The command refuses a consumer whose workers ask for events, or have just declared it.
             shop.stop_consumer().await?;

@@ -52,10 +52,12 @@ async fn polling_consumers_and_webhooks_keep_their_answers_metrics_tables_and_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_timers_and_sql_keep_the_interface_of_formats_8_and_12() -> Result<()> {
-    let found = Box::pin(shop_answers(newest().await?, Format::Twelve)).await?;
-    complete(&lacking(&Format::Eight.recorded("shop/answers.txt")?, &found))?;
-    complete(&lacking(&Format::Twelve.recorded("shop/answers.txt")?, &found))
+async fn workers_timers_and_sql_keep_the_interface_of_formats_8_to_13() -> Result<()> {
+    let found = Box::pin(shop_answers(newest().await?, Format::Thirteen)).await?;
+    for format in [Format::Eight, Format::Twelve, Format::Thirteen] {
+        complete(&lacking(&format.recorded("shop/answers.txt")?, &found))?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,20 +1,14 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 12 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 13 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::formats::{Format, Shop};
-use waljet_integration::{LIMIT, broker, newest, oldest, run_cli};
+use waljet_integration::formats::{Format, Shop, succeeds};
+use waljet_integration::{LIMIT, broker, newest, oldest};
 use waljet_testbed::{Rig, STREAM};
 
 use crate::dead_letters::{does, list};
 
-async fn succeeds(rig: &Rig, command: &str) -> Result<String> {
-    let printed = run_cli(rig, &command.split(' ').collect::<Vec<_>>()).await?;
-    ensure!(printed.code == 0, "{command}: {}", printed.err);
-    Ok(printed.out)
-}
-
-async fn texts(shop: &Shop, sql: &str) -> Result<Vec<String>> {
+pub(super) async fn texts(shop: &Shop, sql: &str) -> Result<Vec<String>> {
     Ok(shop.client.query(sql, &[]).await?.iter().map(|row| row.get(0)).collect())
 }
 
@@ -207,9 +201,28 @@ async fn all_parts_continue_from_format_12_without_init() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn all_parts_continue_from_format_13_without_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Thirteen, Start::WithoutInit)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_13() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Thirteen, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn serve_continues_the_backfills_and_the_attempts_of_format_12() -> Result<()> {
+    Box::pin(continues_with_built_in_nats(Format::Twelve)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_continues_the_backfills_and_the_attempts_of_format_13() -> Result<()> {
+    Box::pin(continues_with_built_in_nats(Format::Thirteen)).await
+}
+
+async fn continues_with_built_in_nats(format: Format) -> Result<()> {
     let mut rig = newest().await?;
-    let mut shop = Shop::new(&mut rig, Format::Twelve).await?;
+    let mut shop = Shop::new(&mut rig, format).await?;
     shop.restore_built_in().await?;
     let backfills = "SELECT concat_ws(' ', pattern, CASE WHEN backfill -> 'after' > '0' THEN 'has begun' END)
         FROM waljet.consumer_type WHERE backfill IS NOT NULL ORDER BY pattern";

@@ -108,6 +108,14 @@ async fn a_relay_continues_from_what_format_11_left_in_each_store() -> Result<()
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_continues_from_what_format_13_left_in_each_store() -> Result<()> {
+    for store in STORES {
+        continues(newest().await?, Format::Thirteen, store).await?;
+    }
+    Ok(())
+}
+
 /// The program looks for the words that it writes. With other words, it would choose the servers of release 0.4.0.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_notes_of_variables_keep_the_words_of_format_9() -> Result<()> {

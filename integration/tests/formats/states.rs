@@ -1,0 +1,101 @@
+//! The states that format 13 has added keep their meaning.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use waljet_integration::formats::{Format, Shop, has_all, succeeds};
+use waljet_integration::{LIMIT, newest, stored};
+use waljet_testbed::{Program, STREAM, stored_ids};
+
+use super::shop::texts;
+
+/// Waits until the only target has got so many events. Returns the versions of those since the recording.
+async fn versions_in_webhooks(shop: &Shop, delivered: u32) -> Result<Vec<u64>> {
+    shop.until(&format!("(SELECT delivered >= {delivered} AND waiting = 0 FROM waljet.target_status)")).await?;
+    Ok(shop.requests().iter().map(|request| request.number("version")).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_start_follows_the_mark_of_format_13() -> Result<()> {
+    let mut rig = newest().await?;
+    let mut shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    shop.restore_database("new-outbox").await?;
+    shop.use_serve(&mut rig)?;
+    let serve = Program::start(rig.program_options(&["serve"]))?;
+    rig.ready().await?;
+    shop.commit("late").await?;
+    stored(&rig, 3).await.with_context(|| serve.log())?;
+    let expected = texts(&shop, "SELECT id::text FROM outbox WHERE aggregate_id <> 'loaded' ORDER BY seq").await?;
+    assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, expected);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_keeps_the_copies_and_unsent_rows_and_ends_the_walk_of_format_13() -> Result<()> {
+    let mut rig = newest().await?;
+    let mut shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    shop.restore_database("expired").await?;
+    assert_eq!(texts(&shop, "SELECT walked_to::text FROM waljet.journal").await?, ["4096"]);
+    shop.add_empty_pages(250).await?;
+    shop.serve_with_expiry(&mut rig).await?;
+    shop.until("(SELECT walked_to = 0 AND walked_at > now() - interval '1 hour' FROM waljet.journal)").await?;
+    assert_eq!(texts(&shop, "SELECT aggregate_id FROM outbox").await?, ["loaded", "loaded"]);
+
+    succeeds(&rig, "targets resume paused").await?;
+    assert_eq!(versions_in_webhooks(&shop, 3).await?, [11, 12, 13]);
+    succeeds(&rig, "init --backfill").await?;
+    assert_eq!(versions_in_webhooks(&shop, 5).await?, [11, 12, 13, 1, 2]);
+    shop.stop().await
+}
+
+/// Without the note of the repair, the deliverer would find the same restore again, and stop.
+#[tokio::test(flavor = "multi_thread")]
+async fn webhooks_continue_after_a_repair_of_format_13() -> Result<()> {
+    let mut rig = newest().await?;
+    let shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    shop.restore_both_servers(&rig, "repaired").await?;
+    let mut deliverer = rig.deliverer(&[], &[])?;
+    versions_in_webhooks(&shop, 2).await.with_context(|| deliverer.log())?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    shop.commit("new").await?;
+    versions_in_webhooks(&shop, 3).await.with_context(|| deliverer.log())?;
+    let sent: Vec<String> = shop.accepted().into_iter().map(|(_, id)| id).collect();
+    let stored = stored_ids(&rig.nats.url(), STREAM).await?;
+    ensure!(stored.len() == 3 && sent == stored[1..], "{sent:?} were sent, and the stream has {stored:?}");
+    deliverer.terminate(LIMIT).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_13_once() -> Result<()> {
+    let mut rig = newest().await?;
+    let mut shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    shop.restore_jobs().await?;
+    let dropped = "SELECT concat(jsonb_array_length(former -> 'taken_back'), ' to ', former #> '{cancelled,after}')
+        FROM waljet.consumer_declaration, jsonb_array_elements(former_types) former";
+    assert_eq!(texts(&shop, dropped).await?, ["254 to 256"]);
+    shop.accept_all();
+    shop.serve_without_nats_url(&mut rig).await?;
+    let handler = Box::pin(shop.deploy_all_jobs(&rig)).await?;
+    let recorded: Value = serde_json::from_str(&Format::Thirteen.recorded("jobs/handler.json")?)?;
+    ensure!(has_all(&handler, &recorded), "revision 6 of the protocol has {recorded}, but the worker sends {handler}");
+
+    // The shelved row holds back its aggregate again, and the passed one does not.
+    shop.until("EXISTS (SELECT FROM waljet.consumer_event WHERE key = 'order/sent')").await?;
+    shop.commit("sent").await?;
+    shop.commit("bad").await?;
+    succeeds(&rig, "consumers backfill billing order.paid --yes").await?;
+    let unfinished = "FROM outbox WHERE id::text NOT IN (SELECT event_id FROM effect)";
+    // The events of one aggregate run one by one. So each step has its own time limit, which only a standstill exceeds.
+    for remaining in [200, 150, 100, 50, 3] {
+        shop.until(&format!("(SELECT count(*) {unfinished}) <= {remaining}")).await?;
+    }
+    assert_eq!(texts(&shop, &format!("SELECT aggregate_id {unfinished} ORDER BY 1")).await?, ["bad", "sent", "sent"]);
+
+    succeeds(&rig, "consumers resume billing").await?;
+    succeeds(&rig, "dead-letters retry --all --yes --consumer billing").await?;
+    shop.until(&format!("NOT EXISTS (SELECT {unfinished})")).await?;
+    let passed_last = "SELECT id::text FROM outbox ORDER BY aggregate_id, nullif(payload -> 'version', '0')";
+    let effects = "SELECT event_id FROM effect JOIN outbox ON id::text = event_id ORDER BY aggregate_id, n";
+    assert_eq!(texts(&shop, effects).await?, texts(&shop, passed_last).await?);
+    shop.stop().await
+}
