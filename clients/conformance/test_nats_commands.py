@@ -208,7 +208,7 @@ def test_the_file_that_init_prints_creates_a_stream_with_its_settings(operator: 
 def test_the_file_in_the_hint_of_seek_creates_the_lost_consumer(operator: Operator) -> None:
     operator.add_consumer()
     limited = {"WALJET_NATS__URL": operator.url.replace("//", "//limited:limited@")}
-    printed = operator.shop.waljet("seek", "--lsn", "F/0", "--consumer", "billing", "--yes", code=1, variables=limited)
+    printed = operator.shop.waljet("seek", "--time", "0s", "--consumer", "billing", "--yes", code=1, variables=limited)
     [(command, text)] = re.findall(r"(nats consumer add .*?): (\{.*\})", printed)
     (operator.shop.folder / "consumer.json").write_text(text)
     operator.shell(command)
