@@ -54,6 +54,9 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
     let targets = Targets::new(&config.relay.source.connect);
     let copy = timeout(GRACE, Box::pin(targets.kept_event(id)));
     let (OfConsumers { mut streams, kept }, copy) = join(ask_consumers(config, id, &mut results.warnings), copy).await;
+    if copy.is_err() {
+        results.warnings.push(hint!("the events that wait for targets could not be searched in time"));
+    }
     // The search of the outbox has reported a database that is away. A role need not be allowed to read the targets.
     let kept = kept.or_else(|| Some((own.clone(), copy.ok()?.ok()??)));
     streams.extend(config.dispatch.options.streams.iter().cloned());

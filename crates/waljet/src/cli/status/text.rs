@@ -133,7 +133,7 @@ fn consumer(Consumer { name, lag_seconds, waiting, dead_letters }: &Consumer) ->
 /// Says how much of the stream was read back, and what could not be found out.
 fn read_back(SinkEnd { read_back: last, read_backs: all, .. }: &SinkEnd) -> Vec<Line> {
     let read = format!("{} messages in {} read-backs and {:.1} s", all.messages, all.count, all.seconds);
-    let unknown = last.as_ref().and_then(|last| last.missing.as_ref()).map(|missing| {
+    let unknown = last.as_ref().and_then(|last| last.missing.as_ref()).filter(|_| all.unsure > 0).map(|missing| {
         ("not known", format!("{missing}; {} events were sent without knowing whether they are stored", all.unsure))
     });
     [("read back", format!("{read}, {} events found", all.found))].into_iter().chain(unknown).collect()
