@@ -142,7 +142,8 @@ async fn another_cluster_is_a_gap_until_the_address_is_corrected() -> Result<()>
     let mut rig = delivered(newest().await?, "nats").await?;
     let right = rig.postgres.url();
     // Test servers of the same version are copies of one cluster.
-    let other = Postgres::start(PostgresOptions::new(&Pair::oldest()?)).await?;
+    let other =
+        Postgres::start(PostgresOptions { fresh_initdb: true, ..PostgresOptions::new(&Pair::oldest()?) }).await?;
     rig.set("postgres.url", &other.url())?;
     rig.init().await?;
     let before = connect(&other.url()).await?.query_one(SLOT_STANDS, &[]).await?.try_get::<_, String>(0)?;
