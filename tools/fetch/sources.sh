@@ -129,7 +129,7 @@ from_go() {
 
 # from_cargo CRATE-VERSION [OPTION...]: these tools mostly wait for other programs, so they need no optimization.
 from_cargo() {
-    say "compiling $1 into $folder (once, about 2 minutes on 2 cores)"
+    say "compiling $1 into $folder (once, for several minutes)"
     crate=${1%-*}@${1##*-}
     shift
     CARGO_PROFILE_DEV_DEBUG=false cargo install --locked --debug --root "$folder" --target-dir "$folder/target" "$@" "$crate" &&
