@@ -127,8 +127,8 @@ year() {
     use_servers
     use_program release
     keep_files_in_memory
-    # A year mostly waits for leases to end, so all of them run at once.
-    stage "a year in twenty minutes" pytest --tier=long --numprocesses=10 -rP "$years" -k sixty
+    # A year mostly waits for leases to end, so several run at once. But the writers of ten years fill two slow cores.
+    stage "a year in twenty minutes" pytest --tier=long --numprocesses=$((cores < 5 ? cores * 2 + 1 : 10)) -rP "$years" -k sixty
     stage "the incidents of a year after an upgrade" pytest --tier=long --numprocesses=2 -rP "$years" -k 'not sixty'
 }
 
