@@ -76,7 +76,7 @@ fast() {
         set -- "$@" --test "$(basename "$file" .rs)"
     done
     # These are the only unit tests that start servers.
-    stage "the tests without servers" rust "$@" --filterset 'default() - test(/::(access|repeated|clean_up_lock)_tests::/)'
+    stage "the tests without servers" rust "$@" --filterset 'default() - test(/::(access|repeated|clean_up_lock|readback)_tests::/)'
 }
 
 # chosen_rust ARGUMENT...

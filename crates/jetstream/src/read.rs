@@ -38,3 +38,6 @@ pub fn open_stream<'a>(
 pub fn failed(refused: Refused, stream: &str) -> Fault {
     ApiError::from(refused).fault("read the stream", stream)
 }
+
+#[cfg(test)]
+mod readback_tests;

@@ -134,4 +134,9 @@ mod tests {
             assert!(decode(vec![kind; 25].into()).is_err_and(|error| error.field == "kind"));
         }
     }
+
+    #[test]
+    fn only_start_commit_and_abort_are_taken_between_blocks() {
+        assert_eq!(Vec::from_iter((0..=u8::MAX).filter(|kind| StreamMessage::is_kind_of(&[*kind]))), b"ASc");
+    }
 }

@@ -56,3 +56,6 @@ pub use self::servers::{
 };
 pub use self::sweep::Sweep;
 pub use self::trimming::trim;
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -209,4 +209,28 @@ mod tests {
         assert!(is_same("S b 7", true) && is_same("S b 7 7 1:1:0/20:0", false));
         assert!(!is_same("S b 7", false) && !is_same("S b 8", true));
     }
+
+    #[test]
+    fn a_mark_covers_only_the_sequences_of_its_own_stream() {
+        let known = mark("S a 7 5 1:1:0/20:0");
+        assert!(known.is_ahead_of("a", 6) && !known.is_ahead_of("a", 7) && !known.is_ahead_of("b", 6));
+        let includes = |created, sequence| known.includes(created, StoredEvent { sequence, ..known.event.unwrap() });
+        assert!(includes("a", 7) && !includes("a", 8) && includes("b", 5) && !includes("b", 4));
+        let latest = |published| StreamMark::latest(Some(&known), Some(&mark(published))).unwrap();
+        assert_eq!([latest("S b 8"), latest("S a 7 5 1:1:0/30:0")], [mark("S b 8"), known.clone()]);
+    }
+
+    #[test]
+    fn the_message_at_the_known_sequence_decides_whether_a_longer_stream_is_the_same() {
+        let known = mark("S a 7 7 1:1:0/20:0");
+        let is_same = |now, found| known.check(&StreamReading { now: mark(now), found, has_removed: true }).is_ok();
+        assert!(is_same("S b 9", Some(known.event.map(|event| event.position))) && is_same("S a 9", None));
+        assert!(!is_same("S a 7", Some(None)) && !is_same("S a 6", None) && !is_same("S b 7 6 1:1:0/10:0", None));
+    }
+
+    #[test]
+    fn the_known_event_is_read_only_if_it_is_not_the_last_one() {
+        let known = mark("S a 7 7 1:1:0/20:0");
+        assert_eq!([known.to_look_for(&known), known.to_look_for(&mark("S a 9"))], [None, known.event]);
+    }
 }

@@ -224,4 +224,32 @@ mod tests {
         assert_eq!(reading.check(300, &others(310, 320)), Ok(None));
         assert_eq!(reading.check(300, &others(310, 320)), Err(Gap::Expired { from: 301, to: 309 }));
     }
+
+    #[test]
+    fn a_check_covers_only_the_holes_that_were_there_before_the_stream_was_asked() {
+        let mut reading = Reading::new(POSITION);
+        for sequence in [101, 103, 110, 120] {
+            reading.received(sequence);
+        }
+        assert_eq!((reading.checked(), reading.read()), (101, 120));
+        let seen = Seen { removed: vec![(90, 102), (105, 112)], unread: None, ..seen(1, 120) };
+        assert_eq!(reading.check(110, &seen), Ok(None));
+        assert_eq!((reading.checked(), reading.take_removed(), reading.take_removed()), (110, Some((102, 109)), None));
+        assert_eq!(reading.check(120, &Seen { unread: Some(120), ..seen.clone() }), Ok(Some(seen.last)));
+        assert_eq!((reading.checked(), reading.take_removed()), (120, Some((111, 112))));
+    }
+
+    #[test]
+    fn removed_messages_at_the_end_count_at_the_second_check() {
+        let mut reading = Reading::new(POSITION);
+        let seen = Seen { removed: vec![(104, 105)], unread: None, ..seen(1, 105) };
+        assert_eq!((reading.check(100, &seen), reading.take_removed()), (Ok(None), None));
+        assert_eq!((reading.check(100, &seen), reading.take_removed()), (Ok(Some(seen.last)), Some((104, 105))));
+    }
+
+    #[test]
+    fn a_position_without_a_time_accepts_any_message_at_its_sequence() {
+        let seen = Seen { message: Some(Position::new(100, 8)), ..seen(1, 200) };
+        assert_eq!(can_begin(1, Position::new(100, 0), &seen), Ok(()));
+    }
 }

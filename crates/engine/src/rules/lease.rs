@@ -43,5 +43,6 @@ mod tests {
         lease.confirm(Time::from_secs(60));
         lease.confirm(Time::from_secs(1));
         assert!(lease.holds(Time::from_secs(69)));
+        assert!(!lease.holds(Time::from_secs(60) + LEASE));
     }
 }

@@ -109,11 +109,25 @@ mod tests {
         };
         assert!(counts((FIRST_STORED, "2000-01-01T00:00:00.020000Z")));
         assert!(!counts((FIRST_STORED, "2000-01-01T00:00:06.000000Z")));
+        assert!(!counts((FIRST_STORED, "2000-01-01T00:00:05.000100Z")));
         assert!(!counts(("Other", "header")));
     }
 
     #[test]
     fn the_hash_of_an_id_is_the_one_that_databases_have_stored() {
         assert_eq!(IdHash::of("foobar").0.cast_unsigned(), 0x8594_4171_f739_67e8);
+        assert!((0..1000).all(|id| IdHash::of(&id.to_string()).0 < 0));
+    }
+
+    #[test]
+    fn a_mark_follows_its_event_to_another_sequence_or_is_set_aside() {
+        let at = |sequence| Position::new(sequence, 100);
+        let by_id =
+            [("same", 3), ("moved", 4), ("passed", 7), ("later", 8)].map(|(id, mark)| (IdHash::of(id), at(mark)));
+        let mut marks = Marks::new(by_id.map(|(_, mark)| mark), by_id.into());
+        assert!(marks.take(at(3), "same") && marks.take(at(5), "moved") && !marks.take(at(6), "new"));
+        let moved = [(4, 5), (7, 7 + ASIDE)].map(|(from, to)| MovedMark { from: at(from), to: at(to) });
+        assert_eq!(marks.take_moved(at(7)), moved);
+        assert!(marks.take_moved(at(7)).is_empty() && marks.take(at(9), "passed"));
     }
 }

@@ -69,4 +69,11 @@ mod tests {
         assert_eq!(gap(Some((1, 10)), 101, 102, false), Some(Gap::Recreated));
         assert_eq!(gap(Some((1, 10)), 99, 102, false), Some(Gap::Expired { from: 1, to: 10 }));
     }
+
+    #[test]
+    fn a_mark_beyond_the_end_counts_only_in_its_own_stream() {
+        let all = Some(Gap::Expired { from: 1, to: 10 });
+        assert_eq!((gap(Some((1, 11)), 1, 101, false), gap(Some((50, 11)), 1, 101, false)), (None, all));
+        assert_eq!(gap(Some((1, 10)), 100, 102, false), all);
+    }
 }

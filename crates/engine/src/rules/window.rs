@@ -100,4 +100,18 @@ mod tests {
         assert_eq!(window.done_to(), position(20));
         assert!(window.push(position(18)));
     }
+
+    #[test]
+    fn an_unfinished_message_holds_back_a_skip_and_no_skip_goes_back() {
+        let mut window = Window::new(position(10));
+        assert!(window.push(position(11)) && window.push(position(12)) && !window.push(position(12)));
+        window.finish(12);
+        window.skip_to(position(20));
+        assert_eq!((window.done_to(), window.first(), window.last()), (position(10), Some(position(11)), 12));
+        assert_eq!([11, 12, 13].map(|sequence| window.is_unfinished(sequence)), [true, false, false]);
+        window.finish(11);
+        window.skip_to(position(11));
+        window.skip_to(Position::new(12, 0));
+        assert_eq!(window.done_to(), position(12));
+    }
 }

@@ -92,3 +92,87 @@ impl Holes {
         check
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+    use std::sync::Arc;
+
+    use waljet_fault::Fault;
+    use waljet_stream::{Archive, Excerpt, Extent, PackedHeaders};
+
+    use super::*;
+
+    fn event(bytes: usize) -> Event {
+        Event::from_parts("1".into(), "a".into(), PackedHeaders::new(&[("A", "b")]), vec![0; bytes].into())
+    }
+
+    #[test]
+    fn a_message_waits_until_the_hole_before_it_is_checked() {
+        let (mut holes, mut reading) = (Holes::new(), Reading::new(Position::new(1, 0)));
+        reading.received(3);
+        holes.push(Position::new(3, 0), event(0));
+        assert!(holes.holds_messages() && !holes.can_pop(&reading));
+        reading.check_holes(3, &Seen::default()).unwrap();
+        assert!(holes.can_pop(&reading));
+        assert_eq!((holes.pop().unwrap().0.sequence, holes.holds_messages()), (3, false));
+    }
+
+    #[test]
+    fn waiting_messages_are_limited_by_count_and_by_bytes() {
+        for (count, bytes) in [(MOST_MESSAGES, 0), (2, MOST_BYTES / 2)] {
+            let mut holes = Holes::new();
+            (0..count).for_each(|_| holes.push(Position::default(), event(bytes)));
+            assert!(holes.is_full());
+            let (position, first) = holes.pop().unwrap();
+            assert!(!holes.is_full());
+            holes.push(position, first);
+            assert!(holes.is_full());
+        }
+    }
+
+    #[tokio::test]
+    async fn the_pause_after_a_check_is_as_long_as_the_check() {
+        let (mut holes, took, before) = (Holes::new(), AFTER_FAILURE / 2, Instant::now());
+        holes.check = Some(Box::pin(async move { HoleCheck { read: 3, seen: Ok(Seen::default()), took } }));
+        assert_eq!(holes.answer().await.read, 3);
+        assert!(holes.check.is_none() && (before + took..=Instant::now() + took).contains(&holes.next_check));
+    }
+
+    /// A stream of which nothing is known.
+    #[derive(Debug)]
+    struct Unknown;
+
+    impl Archive for Unknown {
+        fn stream(&self) -> &str {
+            "S"
+        }
+
+        fn extent(&self) -> BoxFuture<'_, Result<Option<Extent>, Fault>> {
+            Box::pin(async { Ok(None) })
+        }
+
+        fn read(&self, _: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>> {
+            Box::pin(async { Ok(Excerpt::default()) })
+        }
+
+        fn ids(&self, _: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>> {
+            Box::pin(async { Ok(Excerpt::default()) })
+        }
+    }
+
+    #[tokio::test]
+    async fn the_stream_is_asked_only_about_holes_one_request_at_a_time_and_after_the_pause() {
+        let (mut holes, mut reading) = (Holes::new(), Reading::new(Position::new(1, 0)));
+        let (broker, pause_ends) =
+            (Broker::archived(Arc::new(Unknown), vec![">".into()]), Instant::now() + AFTER_FAILURE / 10);
+        holes.next_check = pause_ends;
+        for (sequence, is_asked) in [(2, false), (4, true), (6, true)] {
+            reading.received(sequence);
+            holes.begin_check(&reading, &broker);
+            assert_eq!(holes.check.is_some(), is_asked);
+        }
+        assert_eq!(holes.answer().await.read, 4);
+        assert!(Instant::now() >= pause_ends);
+    }
+}

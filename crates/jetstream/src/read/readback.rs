@@ -402,4 +402,21 @@ mod tests {
         });
         assert_eq!((collected.before, collected.first), (Some(7), None));
     }
+
+    #[test]
+    fn a_catch_up_keeps_each_published_dead_letter_beyond_the_limit() {
+        for (matching, is_late, kept) in
+            [(Matching::Id, true, 1), (Matching::Id, false, 0), (Matching::Position, true, 0)]
+        {
+            let mut collected = Collected { matching, most: 0, ..Collected::new(position(100)) };
+            let (id, late) = (Some(id_at(1)), is_late.then(|| position(1)));
+            collected.take(&stored::StoredHeaders { id, late, ..stored::StoredHeaders::default() });
+            assert_eq!(collected.whole().ids.len(), kept);
+        }
+    }
+
+    #[test]
+    fn reading_goes_on_until_enough_positions_are_known_and_the_earliest_of_them_counts() {
+        assert_eq!(collect(800, 1, 3, &[824, 808, 816, 832]), (vec![824, 808, 816], Some(808)));
+    }
 }

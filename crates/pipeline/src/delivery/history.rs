@@ -165,4 +165,12 @@ mod tests {
         history.learn(Some(LastCommit { lsn: Lsn(1), at: Timestamp(1) }));
         assert_eq!(history.last().map(|last| last.lsn), Some(Lsn(100)));
     }
+
+    #[test]
+    fn a_slot_at_the_start_of_the_last_commit_does_not_prove_it() {
+        let mut history = known(100);
+        history.has_events(Lsn(100), Timestamp(8));
+        assert!(history.connected(Lsn(100)).is_ok() && !history.is_proven());
+        assert!(history.begin(Lsn(100), Timestamp(8)).is_err());
+    }
 }

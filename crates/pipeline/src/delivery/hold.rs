@@ -183,4 +183,17 @@ mod tests {
         }
         assert!(hold.marks.len() <= 257, "{}", hold.marks.len());
     }
+
+    #[test]
+    fn only_the_checkpoint_of_the_first_position_shortens_its_wait() {
+        let now = Instant::now() + SECOND * 600;
+        for (checkpoint, released) in [(500, 500), (400, 0)] {
+            let (mut hold, stored) = (Hold::new(window(512, None)), Checkpoint::new(at(checkpoint), Timestamp(0)));
+            hold.begin(at(500), Some(&stored), Timestamp(500_000_000), now);
+            hold.begin(at(500), None, Timestamp(0), now);
+            hold.confirm(Lsn(500), now + SECOND * 5);
+            assert_eq!((hold.marks.len(), hold.step()), (1, SECOND * 2));
+            assert_eq!(hold.released(now + SECOND * 12), Lsn(released));
+        }
+    }
 }

@@ -316,3 +316,6 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         fault
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -355,3 +355,6 @@ async fn in_time(save: impl Future<Output = Result<(), Fault>>) -> Result<(), St
     let saved = timeout(LAST_SAVE, save).await.map_err(|_| format!("it took longer than {} s", LAST_SAVE.as_secs()))?;
     saved.map_err(|fault| fault.summary())
 }
+
+#[cfg(test)]
+mod tests;

@@ -353,3 +353,6 @@ impl Queue {
         self.monitor.window(self.window.len(), self.window.bytes(), oldest);
     }
 }
+
+#[cfg(test)]
+mod tests;

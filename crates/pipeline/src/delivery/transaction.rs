@@ -417,3 +417,6 @@ fn refused(origin: &EventOrigin, position: Position, error: EventError) -> Fault
     let message = format!("the event at {position} in {} cannot be published", origin.shown);
     Fault::new(code, message).hint(hint).cause(error)
 }
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use waljet_event::{OrderingKey, Position, Subject, Timestamp};
 
+use crate::dead_letter::{LetterSearch, Place};
 use crate::{Headers, OutboundMessage, RawEvent};
 
 /// Creates the message of an event with aggregate type `order`.
@@ -25,4 +26,12 @@ pub fn message(position: Position, id: &str) -> OutboundMessage {
         payload,
         received: 7,
     }
+}
+
+/// Returns a search for the messages of dead letters, which are numbered from 1.
+#[must_use]
+pub fn letter_search(places: &[Place]) -> LetterSearch {
+    let mut search = LetterSearch::default();
+    places.iter().zip(1..).for_each(|(place, number)| search.add(number, *place, None));
+    search
 }

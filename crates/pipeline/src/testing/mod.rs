@@ -18,6 +18,6 @@ pub use database::{Database, ScriptedSource, SourceFaults, Transaction, key};
 pub use dead_letters::MemoryDeadLetters;
 pub use journal::{MemoryJournal, SimulatedRows};
 pub use list_source::ListSource;
-pub use message::message;
+pub use message::{letter_search, message};
 pub use options::{monitor, options};
 pub use recovery::{Flaw, Repair};

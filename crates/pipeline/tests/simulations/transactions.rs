@@ -106,8 +106,13 @@ fn changes_that_come_again_over_another_connection_are_skipped() {
     assert!(assembler.in_transaction());
     assembler.connected(History { system_id: 7, timeline: 1 });
     assert!(!assembler.in_transaction());
-    let again = results(&mut assembler, begun.into_iter().chain([insert(OUTBOX, "b")])).unwrap();
+    let again = results(&mut assembler, begun.iter().cloned().chain([insert(OUTBOX, "b")])).unwrap();
     assert_eq!(again, ["-", "-", "seen", "b at 7:1:0/10:1"]);
+
+    // Another reader had the slot, and has not confirmed them.
+    assembler.connected(History { system_id: 7, timeline: 1 });
+    assembler.forget();
+    assert_eq!(results(&mut assembler, begun).unwrap(), ["-", "-", "a at 7:1:0/10:0"]);
 }
 
 #[test]
@@ -198,4 +203,36 @@ fn a_new_row_with_the_id_of_a_deleted_one_is_an_event() {
     assert!(replaced(OUTBOX, "order", ""), "it is in the same partition");
     assert!(replaced(OTHER, "bill", ""), "the deleted row was in another table");
     assert!(!replaced(OUTBOX, "bill", ""), "nothing distinguishes it from a moved row");
+}
+
+#[test]
+fn a_transactional_message_with_the_prefix_is_an_event_but_proves_no_publication() {
+    let message = |transactional, prefix: &'static str| {
+        let content = r#"{"id": "m", "aggregate_type": "a", "aggregate_id": "1", "event_type": "e", "payload": {}}"#;
+        SourceChange::Message { transactional, prefix: prefix.into(), content: content.into() }
+    };
+    for (tables, end) in [(1, "-"), (0, "commit 0/15")] {
+        let mut options = options();
+        options.outbox.tables.truncate(tables);
+        options.outbox.message_prefix = Some("ours".into());
+        let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
+        for [first, second] in [["m at 7:1:0/10:4", "m at 7:1:0/10:5"], ["seen", "seen"]] {
+            assembler.connected(History { system_id: 7, timeline: 1 });
+            let others =
+                [message(false, "ours"), begin(0x10), message(true, "theirs"), SourceChange::Unrelated { count: 3 }];
+            assert_eq!(results(&mut assembler, others).unwrap(), ["message", "-", "-", "-"]);
+            assert_eq!(assembler.begun(), Some(Lsn(0x10)));
+            let ours = [message(true, "ours"), message(true, "ours"), commit(0x10)];
+            assert_eq!(results(&mut assembler, ours).unwrap(), [first, second, end]);
+        }
+    }
+}
+
+#[test]
+fn an_event_counts_the_bytes_that_were_received_since_the_last_one() {
+    let mut assembler = assembler();
+    results(&mut assembler, [outbox(), begin(0x10)]).unwrap();
+    for received in [27, 7] {
+        assert!(matches!(assembler.step(insert(OUTBOX, "a"), 7), Ok(Step::Event(event)) if event.received == received));
+    }
 }

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "a missing value fails the test")]
 
 use waljet_event::Timestamp;
-use waljet_pgoutput::{Insert, LogicalMessage, ReplicaIdentity, Tuple, Value};
+use waljet_pgoutput::{Delete, Insert, LogicalMessage, OldTuple, ReplicaIdentity, Truncate, Tuple, Update, Value};
 
 use super::*;
 
@@ -120,4 +120,50 @@ fn a_commit_does_not_bring_back_an_older_description_of_a_table() {
         connection.0.described(&relation(OTHER, name));
         assert_eq!(connection.commit(7).is_some(), is_committed);
     }
+}
+
+#[test]
+fn updates_deletes_and_truncates_are_kept_only_for_the_outbox() {
+    for (relation, expected) in [(Oid(OTHER), "BRR3IC"), (Oid(OUTBOX), "BRRUDTIC")] {
+        let changes = [
+            Message::Update(Update { relation, old: None, new: Tuple::default() }),
+            Message::Delete(Delete { relation, old: OldTuple::Key(Tuple::default()) }),
+            Message::Truncate(Truncate {
+                cascade: false,
+                restart_identity: false,
+                relations: vec![Oid(OTHER), relation],
+            }),
+            row(OUTBOX, 1),
+        ];
+        let mut connection = Connection::new();
+        assert!(connection.block(7, &changes.map(|change| (7, change))));
+        assert_eq!(connection.commit(7).unwrap(), expected);
+        assert!(!connection.0.takes(b"B"), "between blocks, the messages of version 1 pass");
+    }
+}
+
+#[test]
+fn a_second_savepoint_or_description_does_not_undo_the_first() {
+    assert!(!Connection::new().block(7, &[(8, row(OTHER, 1)), (9, row(OTHER, 1)), (7, row(OUTBOX, 1))]));
+    let mut connection = Connection::new();
+    assert!(connection.block(7, &[]));
+    connection.0.described(&relation(OTHER, "renamed"));
+    connection.0.described(&relation(OTHER, "again"));
+    assert_eq!(connection.commit(7), None);
+}
+
+#[test]
+fn each_kept_message_counts_with_its_overhead() {
+    let mut connection = Connection::new();
+    assert!(connection.block(7, &[]));
+    let description = Message::Relation(relation(OUTBOX, "t")).to_bytes().unwrap().len();
+    assert_eq!(connection.0.open[&Xid(7)].bytes, 2 * (description + 2 * FRAME_OVERHEAD));
+}
+
+#[test]
+fn the_description_of_a_type_is_neither_kept_nor_counted() {
+    let (mut connection, described) =
+        (Connection::new(), Message::decode(Bytes::from_static(b"Y\0\0\0\x09s\0t\0")).unwrap());
+    assert!(connection.block(7, &[(7, described), (7, row(OUTBOX, 1))]));
+    assert_eq!(connection.commit(7).unwrap(), "BRRIC");
 }

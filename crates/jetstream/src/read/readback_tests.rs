@@ -1,0 +1,169 @@
+//! Reads back streams of a real server, whose messages the tests have written themselves.
+
+#![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
+
+use async_nats::{Client, HeaderMap, jetstream};
+use waljet_event::{History, Lsn, Position, Timestamp, headers};
+use waljet_pipeline::testing::letter_search;
+use waljet_pipeline::{IdDigest, Missing};
+use waljet_testbed::{Nats, NatsOptions as ServerOptions, Pair};
+
+use super::readback::{Collected, DISORDER, find_behind, find_dead_letters, find_recent, read_back, read_copies};
+use super::removed::remains;
+use super::tail::info_and_tail;
+use crate::connect::api::{Api, StreamInfo};
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions, StreamOptions};
+
+const STREAM: &str = "OUTBOX";
+const SPACE: &str = "outbox.>";
+
+fn position(event: u64) -> Position {
+    Position { history: History { system_id: 7, timeline: 1 }, commit_lsn: Lsn(8 * event), ordinal: 0 }
+}
+
+fn id(event: u64) -> IdDigest {
+    IdDigest::of(&event.to_string())
+}
+
+fn placed(events: impl IntoIterator<Item = u64>) -> HashSet<IdDigest> {
+    events.into_iter().map(|event| id(event).at(position(event).commit_lsn)).collect()
+}
+
+struct Server {
+    _nats: Nats,
+    options: NatsOptions,
+    client: Client,
+    api: Api,
+    stream: jetstream::stream::Stream,
+}
+
+impl Server {
+    async fn with(events: impl IntoIterator<Item = u64>) -> Self {
+        let nats = Nats::start(ServerOptions::new(&Pair::newest().unwrap())).await.unwrap();
+        let options = NatsOptions { servers: vec![nats.url()], ..NatsOptions::default() };
+        let client = async_nats::ConnectOptions::new().request_timeout(None).connect(nats.url()).await.unwrap();
+        let config =
+            jetstream::stream::Config { name: STREAM.into(), subjects: vec![SPACE.into()], ..Default::default() };
+        let mut context = jetstream::new(client.clone());
+        context.set_timeout(DEFAULT_CONNECT_TIMEOUT * 10);
+        let stream = context.create_stream(config).await.unwrap();
+        let api = Api::on_client(&client, &options, DEFAULT_CONNECT_TIMEOUT * 10);
+        let server = Self { _nats: nats, options, client, api, stream };
+        server.publish(events, None).await;
+        server
+    }
+
+    /// Publishes events, perhaps with a further header, and waits until the last one is stored.
+    async fn publish(&self, events: impl IntoIterator<Item = u64>, mark: Option<&str>) {
+        let mut events = events.into_iter().peekable();
+        while let Some(event) = events.next() {
+            let mut all = HeaderMap::new();
+            all.insert(headers::MSG_ID, event.to_string());
+            all.insert(headers::POSITION, position(event).to_string());
+            all.insert(headers::COMMIT_TIME, headers::commit_time(Timestamp(0)).unwrap());
+            mark.into_iter().for_each(|mark| all.insert(mark, "x"));
+            if events.peek().is_some() {
+                self.client.publish_with_headers("outbox.a", all, "".into()).await.unwrap();
+            } else {
+                self.client.request_with_headers("outbox.a", all, "".into()).await.unwrap();
+            }
+        }
+    }
+
+    async fn read_back(&self, from: u64, matching: Matching) -> (HashSet<IdDigest>, Option<Missing>) {
+        let (info, tail) = info_and_tail(&self.api, STREAM, SPACE).await.unwrap();
+        let (stored, report) =
+            read_back(&self.api, STREAM, SPACE, &info, &tail, &position(from), matching).await.unwrap();
+        assert_eq!((report.found, stored.through), (stored.ids.len() as u64, None));
+        (stored.ids, report.missing)
+    }
+
+    /// Returns how many messages a read-back needs after it has found the tail.
+    async fn cost(&self, from: u64) -> u64 {
+        let (info, tail) = info_and_tail(&self.api, STREAM, SPACE).await.unwrap();
+        let read = read_back(&self.api, STREAM, SPACE, &info, &tail, &position(from), Matching::Position).await;
+        read.unwrap().1.messages - tail.messages_read
+    }
+}
+
+#[tokio::test]
+async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
+    let server = Server::with(1..=4).await;
+    assert_eq!(server.read_back(3, Matching::Position).await, (placed(3..=4), None));
+    assert_eq!(server.read_back(3, Matching::Id).await, ([id(3), id(4)].into(), None));
+    assert_eq!(server.cost(5).await, 0);
+    server.publish([0], Some(headers::DEAD_LETTER)).await;
+    assert_eq!((server.read_back(5, Matching::Position).await, server.cost(5).await), (([id(0)].into(), None), 1));
+
+    server.publish(6..=8, Some(headers::REPLAY)).await;
+    assert_eq!(server.read_back(5, Matching::Id).await, ([id(0)].into(), None));
+    let info = server.api.state(STREAM).await.unwrap();
+    let (copies, report) = read_copies(&server.api, STREAM, SPACE, &info, 6).await.unwrap();
+    assert_eq!((copies.ids, report.found, report.messages), ([id(7), id(8)].into(), 2, 2));
+    assert!(!report.took.is_zero());
+    let found = find_behind(&server.api, &StreamOptions::default(), &[id(1), id(3), id(0)].into(), 1).await;
+    assert_eq!(found.unwrap(), HashMap::from([(id(3), 3), (id(0), 5)]));
+}
+
+#[tokio::test]
+async fn a_removed_message_matters_unless_an_event_before_the_position_follows_it() {
+    let server = Server::with(1..=6).await;
+    let missing = async |from| server.read_back(from, Matching::Position).await.1;
+    server.stream.delete_message(1).await.unwrap();
+    assert_eq!(
+        [missing(1).await, missing(2).await, missing(7).await],
+        [Some(Missing::Before(position(2))), None, None]
+    );
+    server.stream.delete_message(4).await.unwrap();
+    assert_eq!([missing(3).await, missing(5).await, missing(7).await], [Some(Missing::Between), None, None]);
+
+    let published = [(id(4), 4), (id(5), 5), (id(9), 5)].into();
+    let left = remains(&server.client, &server.options, &StreamOptions::default(), published).await.unwrap();
+    assert_eq!((left.events, Vec::from_iter(left.lost_dead_letters)), (vec![id(5), id(6)], vec![id(9)]));
+    server.stream.purge().await.unwrap();
+    assert_eq!(missing(7).await, Some(Missing::Everything));
+
+    // More deletions than the server can list count only if the stream removes messages by itself.
+    for (limit, first, expected) in
+        [(0, None, None), (1, None, Some(Missing::Everything)), (1, Some(position(2)), Some(Missing::Between))]
+    {
+        let (mut info, mut collected) = (StreamInfo::default(), Collected::new(position(1)));
+        (info.state.num_deleted, info.config.max_msgs_per_subject, collected.first) = (1 << 20, limit, first);
+        assert_eq!(collected.missing(&server.api, STREAM, &info).await.unwrap(), expected);
+        info.state.num_deleted = 0;
+        assert_eq!(collected.missing(&server.api, STREAM, &info).await.unwrap(), None);
+    }
+}
+
+#[tokio::test]
+async fn events_far_before_the_end_are_found() {
+    let last = DISORDER as u64 + 1500;
+    let server = Server::with(1..=last).await;
+    assert!(server.read_back(2, Matching::Position).await == (placed(2..=last), None));
+    assert!(server.cost(last).await < last, "the search for a late position does not read the whole stream");
+    let search = letter_search(&[2, last, last + 1].map(|event| (position(event).commit_lsn, 0, Timestamp(0))));
+    assert_eq!(find_dead_letters(&server.api, &StreamOptions::default(), &search).await.unwrap(), [(1, 2), (2, last)]);
+    let received = || server.client.statistics().in_messages.load(Ordering::Relaxed);
+    let before = received();
+    find_recent(&server.api, &StreamOptions::default(), &[id(last)].into()).await.unwrap();
+    assert!((1..last / 2).contains(&(received() - before)), "a recent event needs only a short search");
+    let (before, search) = (received(), letter_search(&[(position(last).commit_lsn, 0, Timestamp(0))]));
+    find_dead_letters(&server.api, &StreamOptions::default(), &search).await.unwrap();
+    assert!(received() - before < last, "a dead letter is not stored long before its position");
+    let found = find_recent(&server.api, &StreamOptions::default(), &[id(1), id(last)].into()).await;
+    assert_eq!(found.unwrap(), HashMap::from([1, last].map(|event| (id(event), position(event)))));
+}
+
+#[tokio::test]
+async fn all_events_remain_until_a_purge_and_a_dead_letter_proves_nothing_about_them() {
+    let server = Server::with(1..=2).await;
+    let left = remains(&server.client, &server.options, &StreamOptions::default(), HashMap::new()).await.unwrap();
+    assert_eq!(left.events, [id(1), id(2)]);
+    // Only a dead letter remains, so nothing shows where the removed events were.
+    server.publish([0], Some(headers::DEAD_LETTER)).await;
+    server.stream.purge().sequence(3).await.unwrap();
+    assert_eq!(server.read_back(3, Matching::Position).await, ([id(0)].into(), Some(Missing::Everything)));
+}

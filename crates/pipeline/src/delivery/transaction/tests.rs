@@ -1,0 +1,86 @@
+//! What the steps do not show outside the crate. The other tests are in `tests/simulations/transactions.rs`.
+
+use waljet_pgoutput::Value;
+
+use super::*;
+use crate::ColumnLayout;
+use crate::log::tests::Log;
+use crate::testing::options;
+
+const TABLE: Oid = Oid(1);
+const COLUMNS: [&str; 7] = ["id", "aggregate_type", "aggregate_id", "event_type", "payload", "xid", "created_at"];
+
+/// An assembler in transaction 1, which knows the second of two outbox tables.
+fn begun(commit_lsn: u64, moves: Moves, columns: &[&str]) -> Assembler {
+    let mut options = options();
+    options.outbox.tables.push(crate::OutboxTable { name: "second".into(), ..options.outbox.tables[0].clone() });
+    let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
+    let columns =
+        columns.iter().map(|name| ColumnLayout { name: (*name).into(), now: None, type_oid: Oid(25) }).collect();
+    assembler.layout(&TableLayout {
+        table: TABLE,
+        outbox: Some("public.second".into()),
+        moves,
+        columns,
+        unclear: Vec::new(),
+    });
+    assembler.begin(Lsn(commit_lsn), Timestamp(0), Xid(1)).unwrap();
+    assembler
+}
+
+fn tuple(texts: &[&str]) -> Tuple {
+    texts.iter().map(|text| Value::Text(text.as_bytes())).collect()
+}
+
+fn row(xid: &str) -> Tuple {
+    tuple(&["a", "order", "1", "paid", "{}", xid, "2000-01-01T00:00:01Z"])
+}
+
+/// Returns the event of a row that was written in the first second of 2000.
+pub(crate) fn event_at(commit_lsn: u64) -> Arc<OutboundMessage> {
+    let step = begun(commit_lsn, Moves::Never, &COLUMNS).insert(TABLE, &row("7"));
+    let Ok(Step::Event(event)) = step else { panic!("{step:?}") };
+    event
+}
+
+#[test]
+fn one_warning_tells_of_rows_that_may_have_been_moved() {
+    let log = Log::start();
+    for (moves, deleted, xid, is_event, warning) in [
+        (Moves::Never, Some(&["a", "bill"][..]), "7", true, None),
+        (Moves::Whole, None, "7", true, None),
+        (Moves::Whole, Some(&[]), "7", true, Some("another transaction wrote")),
+        (Moves::Whole, Some(&["a", "order"]), "", true, None),
+        (Moves::Whole, Some(&["a", "bill"]), "", false, Some("is not published again")),
+        (Moves::AsInsert, None, "1", true, None),
+        (Moves::AsInsert, None, "", true, Some("is published again")),
+    ] {
+        let mut assembler = begun(16, moves, &COLUMNS);
+        for warning in [warning, None] {
+            if let Some(key) = deleted {
+                assembler.step(SourceChange::Delete { table: TABLE, key: tuple(key) }, 1).unwrap();
+            }
+            assert_eq!(
+                matches!(assembler.insert(TABLE, &row(xid)), Ok(Step::Event(_))),
+                is_event,
+                "{moves:?} {deleted:?}"
+            );
+            log.assert_new(warning.as_slice());
+        }
+    }
+}
+
+#[test]
+fn only_an_event_of_a_catch_up_has_the_age_of_its_row() {
+    for (commit_lsn, has_age) in [(16, false), (15, true)] {
+        let event = event_at(commit_lsn);
+        assert_eq!(event.row.age.as_ref().map(|age| &*age.time), has_age.then_some("2000-01-01T00:00:01.000000Z"));
+    }
+}
+
+#[test]
+fn a_row_without_a_mapped_column_is_refused_and_still_names_its_table() {
+    let step = begun(16, Moves::Never, &["id"]).insert(TABLE, &tuple(&["a"]));
+    let Ok(Step::Refused(event)) = step else { panic!("{step:?}") };
+    assert!(String::from_utf8_lossy(&event.raw.context.unwrap()).contains("public.second"));
+}

@@ -1,0 +1,414 @@
+//! The journal's rules at their exact limits, which the simulations rarely meet.
+
+#![allow(clippy::single_range_in_vec_init, reason = "sets of sequences are lists of ranges")]
+
+mod refills;
+mod requests;
+
+use std::cell::RefCell;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use waljet_event::{History, Lsn, Position, Timestamp};
+use waljet_fault::{Code, Fault};
+
+use super::comparison::{Relation, compare, valid_plan};
+use super::recorder::PAGE;
+use super::*;
+use crate::log::tests::Log;
+use crate::testing::{Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryJournal, message};
+use crate::{Checkpoint, Confirmed, OutboundMessage, Placement, Sink, Visible, error};
+
+fn event(number: u64) -> OutboundMessage {
+    message(Position { commit_lsn: Lsn(8 * number), ..Position::default() }, &number.to_string())
+}
+
+fn entry(sequence: u64) -> Entry {
+    Entry::of(&event(sequence), false, sequence, Timestamp(0))
+}
+
+/// The database of a cache that has no readers.
+#[derive(Debug)]
+struct NoReaders;
+
+impl Backing for NoReaders {
+    fn readers(&self) -> Call<'_, Vec<ReaderPosition>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn has_rows<'a>(&'a self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+        Box::pin(async { Ok(vec![true; entries.len()]) })
+    }
+}
+
+/// A cache that a refill gives two events.
+pub(crate) fn cache() -> Cache {
+    Cache::new(Capacity(16 * stored_size(&event(1))), NoReaders)
+}
+
+fn page(range: RangeInclusive<u64>) -> Page {
+    let mut writer = PageWriter::new(*range.start(), Source::Sent);
+    range.for_each(|sequence| writer.push(&entry(sequence), None));
+    writer.finish(0)
+}
+
+pub(crate) struct Servers {
+    broker: Broker,
+    journal: MemoryJournal,
+    pub(crate) recorder: Arc<Recorder>,
+}
+
+impl Servers {
+    /// The stream has so many events, and the journal has read them from there.
+    pub(crate) async fn with(events: u64) -> Self {
+        let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::ZERO, 0);
+        let journal = MemoryJournal::new(&MemoryCheckpoints::new(0.0, 0), 0.0, 0);
+        let servers = Self { recorder: Arc::new(Recorder::new(journal.clone(), broker.clone())), broker, journal };
+        servers.recorder.attach(Mismatch::IsGap).await.unwrap();
+        servers.publish(1..=events).await;
+        servers.recorder.write_up_to(events).await.unwrap();
+        servers
+    }
+
+    async fn publish(&self, numbers: RangeInclusive<u64>) {
+        let mut sink = self.broker.sink();
+        publisher::open(&mut sink).await.unwrap();
+        for (number, token) in numbers.zip(0..) {
+            sink.send(token, &Arc::new(event(number)), Placement::ALONE).await.unwrap();
+            sink.ack().await.unwrap();
+        }
+    }
+
+    pub(crate) fn note(&self, sequences: RangeInclusive<u64>) {
+        self.recorder.note(sequences.map(|sequence| (entry(sequence), None)));
+    }
+
+    pub(crate) async fn recorded_to(&self) -> u64 {
+        self.recorder.recorded_to().await
+    }
+
+    pub(crate) async fn head(&self) -> Head {
+        self.journal.head().await.unwrap().unwrap()
+    }
+
+    async fn change(&self, change: Change) {
+        self.journal.change(change).await.unwrap();
+    }
+
+    async fn pages(&self) -> Vec<(RangeInclusive<u64>, Source)> {
+        self.journal
+            .pages(1, usize::MAX)
+            .await
+            .unwrap()
+            .iter()
+            .map(|page| (page.range.clone(), page.source()))
+            .collect()
+    }
+
+    async fn relation(&self) -> Relation {
+        compare(&self.journal, &self.head().await, &self.broker, &self.broker.state().await.unwrap()).await.unwrap()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_transaction_fills_pages_and_a_written_page_does_not_grow() {
+    let servers = Servers::with(0).await;
+    let full_page = async || timeout(Duration::from_secs(1), servers.recorder.full_page()).await.ok();
+    assert!(!servers.recorder.has_notes());
+    servers.note(1..=PAGE - 1);
+    assert_eq!((full_page().await, servers.recorder.has_notes()), (None, true));
+    let (full, ()) = tokio::join!(biased; full_page(), async { servers.note(PAGE..=PAGE + 2) });
+    assert_eq!(full, Some(PAGE));
+    servers.recorder.write_up_to(PAGE).await.unwrap();
+    assert_eq!(full_page().await, None);
+    tokio::join!(biased; servers.recorder.write_notes(), async { servers.note(PAGE + 3..=PAGE + 3) }).0.unwrap();
+    servers.recorder.write_notes().await.unwrap();
+    assert_eq!(
+        servers.pages().await,
+        [1..=PAGE, PAGE + 1..=PAGE + 2, PAGE + 3..=PAGE + 3].map(|range| (range, Source::Sent))
+    );
+    assert!(!servers.recorder.has_notes());
+}
+
+#[tokio::test(start_paused = true)]
+async fn sequences_without_notes_are_read_from_the_stream_in_few_pages() {
+    let servers = Servers::with(0).await;
+    servers.publish(1..=6).await;
+    servers.note(2..=2);
+    servers.note(5..=6);
+    servers.recorder.write_notes().await.unwrap();
+    servers.broker.go_back(0, PAGE as usize + 1);
+    servers.recorder.write_up_to(PAGE + 7).await.unwrap();
+    assert_eq!(
+        servers.pages().await,
+        [(1..=4, Source::ReadBack), (5..=6, Source::Sent), (7..=PAGE + 6, Source::ReadBack)]
+    );
+    assert_eq!(servers.recorder.write_up_to(PAGE + 8).await.unwrap_err().code, error::JOURNAL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_journal_ends_before_a_lost_message_unless_the_checkpoint_has_passed_it() {
+    for (checkpointed, is_written) in [(3, false), (4, true)] {
+        let servers = Servers::with(2).await;
+        servers.change(Change::Holes("0".into(), Vec::new())).await;
+        servers.publish(3..=6).await;
+        servers.broker.lose(4..=4);
+        servers.recorder.set_checkpointed(checkpointed);
+        assert_eq!(servers.recorded_to().await, checkpointed);
+        assert_eq!(servers.recorder.write_up_to(6).await.is_ok(), is_written);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_recorder_follows_another_writer_only_for_the_same_stream() {
+    for (created, expected) in [(None, (Status::On, 3)), (Some("later"), (Status::Unavailable, 0))] {
+        let servers = Servers::with(0).await;
+        servers.journal.add(&page(1..=3), &servers.head().await.created).await.unwrap();
+        if let Some(created) = created {
+            servers.change(Change::Continue(created.into(), 0)).await;
+        }
+        servers.note(1..=2);
+        servers.recorder.write_notes().await.unwrap();
+        assert_eq!((servers.recorder.status(), servers.recorder.written_up_to().await), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_journal_continues_after_another_creation_time_and_begins_anew_after_an_accepted_loss() {
+    let servers = Servers::with(5).await;
+    servers.broker.change_creation_time();
+    servers.recorder.attach(Mismatch::IsGap).await.unwrap();
+    let head = servers.head().await;
+    assert_eq!((head.created, head.end), (servers.broker.mark().created, 5));
+
+    servers.broker.lose_settings();
+    servers.broker.remove(1..=2);
+    servers.broker.go_back(1, 0);
+    assert_eq!(servers.recorder.attach(Mismatch::IsGap).await.unwrap_err().code, error::STREAM_WENT_BACK);
+    servers.recorder.attach(Mismatch::IsAccepted).await.unwrap();
+    let head = servers.head().await;
+    assert_eq!(
+        (head.floor, servers.recorder.written_up_to().await, head.history),
+        (3, 2, servers.broker.mark().created)
+    );
+
+    let log = Log::start();
+    for lines in [&["WARN continuing without a journal"][..], &[]] {
+        servers.recorder.do_without(Fault::new(Code::halt("denied"), "denied")).unwrap();
+        log.assert_new(lines);
+    }
+    assert_eq!(servers.recorder.status(), Status::Unavailable);
+    servers.recorder.stop();
+    assert_eq!(servers.recorder.status(), Status::Off);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_journal_without_events_keeps_its_history_only_in_a_stream_that_continues_it() {
+    for continues in [true, false] {
+        let servers = Servers::with(0).await;
+        let history = servers.head().await.history;
+        if continues {
+            servers.broker.recreate_for_refill();
+        } else {
+            servers.broker.recreate(0);
+        }
+        servers.recorder.attach(Mismatch::IsGap).await.unwrap();
+        assert_eq!(servers.head().await.history == history, continues);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_leaves_a_long_backlog_of_pages_to_the_upkeep() {
+    let servers = Servers::with(2).await;
+    for (more, written) in [(16 * PAGE, 2), (1, 16 * PAGE + 3)] {
+        servers.broker.go_back(0, more as usize);
+        servers.recorder.attach(Mismatch::IsGap).await.unwrap();
+        assert_eq!(servers.recorder.written_up_to().await, written);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_at_the_end_are_reported_until_the_journal_has_them() {
+    let servers = Servers::with(1).await;
+    let has_copies = async |last| {
+        servers.recorder.look_for_copies(last).await.unwrap();
+        servers.recorder.take_new_copies()
+    };
+    servers.publish(2..=2).await;
+    servers.broker.replay(2);
+    assert!(!has_copies(2).await && has_copies(4).await);
+    servers.recorder.write_up_to(4).await.unwrap();
+    assert!(!has_copies(4).await);
+    assert_eq!(servers.head().await.deleted, [3..=4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_common_event_says_more_about_a_stream_than_its_creation_time() {
+    let servers = Servers::with(2).await;
+    // The last page has no event.
+    servers.broker.go_back(0, 2);
+    servers.recorder.write_up_to(4).await.unwrap();
+    servers.broker.go_back(3, 0);
+    servers.publish(7..=9).await;
+    assert_eq!(servers.relation().await, Relation::Other);
+
+    let before = servers.broker.state().await.unwrap();
+    servers.broker.recreate_for_refill();
+    assert!(compare(&servers.journal, &servers.head().await, &servers.broker, &before).await.is_err());
+    assert_eq!(servers.relation().await, Relation::New);
+    servers.broker.begin_at(2).await.unwrap();
+    assert_eq!(servers.relation().await, Relation::Same);
+    servers.broker.recreate(1);
+    servers.broker.remove(1..=1);
+    assert_eq!(servers.relation().await, Relation::Other);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_plan_counts_while_the_stream_follows_it_or_has_a_hole_in_its_place() {
+    let servers = Servers::with(1).await;
+    let is_valid = async |planned, restarts: Option<&str>, holes: &[_]| {
+        let head = Head {
+            plan: Some(page(planned)),
+            servers: restarts.map(Into::into),
+            holes: holes.to_vec(),
+            ..servers.head().await
+        };
+        valid_plan(&head, &servers.broker, &servers.broker.state().await.unwrap()).await.unwrap().is_some()
+    };
+    assert!(is_valid(2..=2, None, &[]).await);
+    servers.publish(2..=2).await;
+    assert!(is_valid(2..=4, None, &[]).await && !is_valid(2..=2, None, &[]).await);
+    servers.publish(9..=9).await;
+    assert!(!is_valid(2..=4, None, &[]).await);
+    servers.broker.lose(3..=3);
+    assert!(is_valid(2..=4, Some("0"), &[]).await && is_valid(2..=4, Some("1"), &[3..=3]).await);
+    assert!(!is_valid(2..=4, Some("1"), &[]).await && !is_valid(2..=4, None, &[]).await);
+}
+
+/// Each change of the checkpoint shows the next of these. Transaction 9 is the witness.
+struct Checkpoints(RefCell<Vec<Checkpoint>>);
+
+impl Surveyor for Checkpoints {
+    async fn checkpoint(&self) -> Result<Option<Checkpoint>, Fault> {
+        Ok(self.0.borrow().first().cloned())
+    }
+    async fn checkpoint_changed(&self) {
+        self.0.borrow_mut().remove(0);
+    }
+    async fn survey(&self) -> Result<Survey, Fault> {
+        Ok(Survey { limits: [("outbox".into(), Limit::Time(1))].into(), witness: Some(9) })
+    }
+    async fn dead_letters_in_broker(&self, _: &Checkpoint) -> Result<Vec<String>, Fault> {
+        Ok(Vec::new())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_boundary_waits_for_its_witness_in_the_same_history_and_is_due_when_the_floor_passes_it() {
+    let checkpoint = |timeline, stream: &str, snapshot: &str| Checkpoint {
+        stream: stream.parse().ok(),
+        visible: Some(Visible { snapshot: snapshot.into(), after: Lsn::ZERO }),
+        ..Checkpoint::new(Confirmed { history: History { system_id: 7, timeline }, lsn: Lsn(1) }, Timestamp(0))
+    };
+    let (servers, good) = (Servers::with(0).await, checkpoint(1, "S a 8", "10:10:"));
+    let with_gap = Checkpoint { gap: Some("gap".into()), ..good.clone() };
+    for later in [with_gap, checkpoint(2, "S a 8", "10:10:"), checkpoint(1, "S b 8", "10:10:"), good] {
+        assert!(Boundary::is_due(&servers.journal).await.unwrap());
+        Boundary::draw(&servers.journal, &Checkpoints(vec![checkpoint(1, "S a 5", "9:9:"), later].into()))
+            .await
+            .unwrap();
+    }
+    for (floor, is_due) in [(6, false), (7, true)] {
+        servers.change(Change::RaiseFloor(floor, None)).await;
+        assert_eq!(Boundary::is_due(&servers.journal).await.unwrap(), is_due);
+    }
+    let (drawn, _) = servers.journal.boundary().await.unwrap().unwrap();
+    assert_eq!(Boundary::from_json(Some(&drawn.to_json()), 5), drawn);
+}
+
+#[test]
+fn a_page_can_be_cut_and_counts_its_trimmed_entries() {
+    assert_eq!((page(3..=7).up_to(5), page(3..=7).up_to(2)), (Some(page(3..=5)), None));
+    assert_eq!(page(3..=7).dropped(&[entry(3), entry(5), entry(6)], &(4..=9)), 2);
+    assert_eq!(page(3..=7).dropped(&[entry(3)], &(1..=5)), 2);
+    assert_eq!(page(3..=7).oldest_row_at, Some(Timestamp(0)));
+    assert_eq!((sequences::count(&[3..=7, 9..=9]), sequences::after(&[3..=7], 5)), (6, vec![6..=7]));
+}
+
+#[test]
+fn origins_shapes_and_uuids_keep_their_stored_forms() {
+    assert!(
+        [Origin::Row, Origin::Retried, Origin::Parked].into_iter().all(|origin| Origin::of(origin.header()) == origin)
+    );
+    assert_eq!(entry(1).shape, 220);
+    assert!(!entry(1).is_same_event(&Entry { id: "2".into(), ..entry(1) }));
+    assert!(!entry(1).is_same_event(&Entry { id: "1".into(), ..entry(2) }));
+    let uuid = |last| page::uuid(&format!("01234567-89ab-cdef-0123-456789abcde{last}"));
+    assert_eq!(['f', 'g', ':', 'F'].map(uuid), [Some(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef), None, None, None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_is_limited_by_its_bytes_and_also_if_it_is_read_back() {
+    let servers = Servers::with(0).await;
+    servers
+        .recorder
+        .note((1..=3).map(|sequence| (Entry { id: "x".repeat(128 * 1024).into(), ..entry(sequence) }, None)));
+    servers.recorder.write_notes().await.unwrap();
+    assert_eq!(servers.pages().await, [(1..=2, Source::Sent), (3..=3, Source::Sent)]);
+
+    let servers = Servers::with(2).await;
+    servers.broker.go_back(0, PAGE as usize + 1);
+    servers.recorder.write_up_to(PAGE + 3).await.unwrap();
+    assert_eq!(
+        servers.pages().await,
+        [1..=2, 3..=PAGE + 2, PAGE + 3..=PAGE + 3].map(|range| (range, Source::ReadBack))
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_recorder_knows_the_plan() {
+    let servers = Servers::with(2).await;
+    servers.recorder.plan(2, Some(page(3..=4))).await.unwrap();
+    servers.recorder.stop();
+    servers.recorder.attach(Mismatch::IsAccepted).await.unwrap();
+    assert_eq!((servers.recorder.planned_to(), servers.head().await.end), (4, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_journal_takes_the_history_that_the_stream_names() {
+    let (broker, journal) =
+        (Servers::with(0).await.broker, MemoryJournal::new(&MemoryCheckpoints::new(0.0, 0), 0.0, 0));
+    let history = broker.mark().created;
+    broker.recreate_for_refill();
+    Recorder::new(journal.clone(), broker).attach(Mismatch::IsGap).await.unwrap();
+    assert_eq!(journal.head().await.unwrap().unwrap().history, history);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_message_among_copies_is_a_hole_unless_the_stream_is_a_cache() {
+    for is_cache in [false, true] {
+        let servers = Servers::with(2).await;
+        servers.change(Change::Holes("0".into(), Vec::new())).await;
+        servers.publish(3..=6).await;
+        servers.broker.replay(3);
+        servers.broker.lose(4..=4);
+        let recorder = Recorder::new(servers.journal.clone(), servers.broker.clone());
+        let recorder = if is_cache { recorder.with_cache(cache()) } else { recorder };
+        recorder.attach(Mismatch::IsGap).await.unwrap();
+        assert_eq!(recorder.write_up_to(9).await.is_ok(), is_cache);
+    }
+}
+
+#[test]
+fn a_uuid_takes_sixteen_bytes_and_is_read_as_it_was_written() {
+    let entry = Entry { id: "01234567-89ab-cdef-0123-456789abcdef".into(), origin: Origin::Parked, ..entry(16) };
+    let mut writer = PageWriter::new(16, Source::ReadBack);
+    writer.push(&entry, None);
+    let page = writer.finish(20);
+    assert_eq!((page.bytes.len(), page.oldest_row_at, page.dropped(&[], &(1..=20))), (23, None, 0));
+    let plan = Page::from_plan(&page.to_plan()).unwrap();
+    assert_eq!((plan.entries(), plan.range), (Some(vec![entry]), 16..=20));
+    assert_eq!(Page { bytes: vec![3], ..page }.entries(), None, "it has the form of a later version");
+}
