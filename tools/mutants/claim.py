@@ -102,5 +102,6 @@ def judge(copy: Copy, schema: str) -> tuple[str, str]:
     if ran.returncode == 0:
         return "survived", "test_claim.py passes"
     if failure := re.search(r"(?m)^FAILED \S+?::(.*)", ran.stdout):
-        return "caught", failure[1]
+        # A run that was suspended for long ends like this, too, so it proves nothing about the mutant.
+        return "timeout" if "from pytest-timeout" in ran.stdout else "caught", failure[1]
     sys.exit(f"{ran.stdout}mutants: the tests of waljet.claim could not run")
