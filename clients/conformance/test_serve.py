@@ -322,7 +322,7 @@ def test_a_first_start_that_loses_a_connection_still_cleans_up() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("either", "backlog"),
-    [("slot", 300), *(pytest.param(source, 3000, marks=pytest.mark.long) for source in ("slot", "polling"))],
+    [("polling", 3000), ("slot", 300), pytest.param("slot", 3000, marks=pytest.mark.long)],
     indirect=["either"],
 )
 def test_growth_ends_but_a_paused_consumer_and_a_target_that_is_down_lose_nothing(
