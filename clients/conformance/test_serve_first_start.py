@@ -20,6 +20,7 @@ WITH_WORKER = ("--", sys.executable, str(Path(__file__).parent / "rig/history_wo
 LOAD = """INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, created_at)
     SELECT 'order', 77, 'changed', jsonb_build_object('aggregate', 77, 'version', n), now() - interval '30 days'
     FROM generate_series(%s::int, %s::int) n"""
+both_sources = pytest.mark.parametrize("shop", ["slot", "polling"], indirect=True)
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def run_repair(shop: Installation, text: str, rows: int, beside: Instance | None
         assert shop.waljet(*command.split(), beside=beside).startswith(f"{expected} rows")
 
 
-@pytest.mark.parametrize("shop", ["slot", "polling"], indirect=True)
+@both_sources
 def test_early_events_come_first_and_loaded_rows_wait_for_the_printed_command(shop: Installation) -> None:
     shop.sql(waljet.schema())
     shop.place(10)
@@ -92,7 +93,7 @@ def test_a_start_that_is_killed_while_it_waits_for_a_transaction_is_resumed(shop
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("shop", ["slot", "polling"], indirect=True)
+@both_sources
 @pytest.mark.parametrize("fault", ["kill", "lost connections"])
 def test_a_start_is_interrupted_among_more_events_than_the_store_holds(shop: Installation, fault: str) -> None:
     shop.variables["WALJET_SERVE__MAX_STORE"] = "12MiB"
@@ -163,7 +164,7 @@ def test_rows_that_another_relay_may_have_published_stay_unpublished(shop: Insta
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("shop", ["slot", "polling"], indirect=True)
+@both_sources
 def test_it_starts_with_few_connections_and_serves_a_consumer_from_its_declaration(shop: Installation) -> None:
     with psycopg.connect(shop.postgres.url(), autocommit=True) as superuser:
         shop.sql(waljet.schema())
