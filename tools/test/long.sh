@@ -184,9 +184,8 @@ outage_of_a_provider() { stage "the outage of a provider" pytest --tier=long -rP
 share() {
     parts=16
     if [ $# = 0 ]; then
-        # The hash of the files, so that a new message, or a merge that changes no file, keeps the number.
-        tree=$(git rev-parse 'HEAD^{tree}') || die "git finds no commit here; give a number, such as ./test --share 7"
-        set -- $((0x$(echo "$tree" | cut -c 1-6)))
+        number=$(number_of_commit) || die "git finds no commit here; give a number, such as ./test --share 7"
+        set -- "$number"
     fi
     case $* in
     '' | *[!0-9]* | 0?* | ??????????*) die "--share wants a number from 0 to 999999999, such as --share 7" ;;

@@ -15,6 +15,35 @@ both_tiers() {
     side_by_side second_tier_of_rust rest_of_second_tier
 }
 
+# part_of_second_tier [PART]: the short form of the second tier.
+part_of_second_tier() {
+    parts=8
+    if [ $# = 0 ]; then
+        number=$(number_of_commit) || die "git finds no commit here; name a part, such as ./test --part 3"
+        set -- $((number % parts + 1))
+    fi
+    case $* in [1-"$parts"]) part=$1 ;; *) die "--part wants a number from 1 to $parts, such as --part 3" ;; esac
+    use_everything debug
+    side_by_side build_tests install_libraries
+    keep_files_in_memory
+    side_by_side part_of_rust part_of_libraries
+    echo "this was part $part of $parts of the second tier; ./test --all runs all of it" >>"$work/summary"
+}
+
+# Each part has the tests of the recorded interfaces and formats, because any change can break those.
+part_of_rust() {
+    filter=$(awk "NR % $parts == $part % $parts || /^formats::/" .config/second-tier.txt | filter_of_names)
+    stage "Rust, part $part of the second tier" rust --workspace --filterset "default() & ($filter)"
+}
+
+part_of_libraries() {
+    stage "Python, Go and conformance, part $part of the second tier" \
+        pytest_tier second $((cores + 1)) --partition="$part/$parts"
+}
+
+# It comes from the hash of the files, so that a new message, or a merge that changes no file, keeps the number.
+number_of_commit() { tree=$(git rev-parse 'HEAD^{tree}') && echo $((0x$(echo "$tree" | cut -c 1-6))); }
+
 build_tests() { build "the tests" --workspace --tests --example conformance-worker; }
 
 # This happens before the tests, so that their time limits do not include it. If it fails, the tests say why.

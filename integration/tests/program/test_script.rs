@@ -23,10 +23,11 @@ esac
 
 /// The runners for Python, TypeScript and mutants say that they cannot run here.
 const SET_UP: &str = r#"
-mkdir -p tools/mutants src clients/conformance clients/typescript integration/tests/polling
+mkdir -p .config examples tools/mutants src clients/conformance clients/typescript integration/tests/polling
 cp "$0/test" . && cp -R "$0/tools/test" "$0/tools/access.sh" tools
 printf '[package]\nname = "empty"\nedition = "2021"\n[workspace]\n' >Cargo.toml
 touch src/lib.rs integration/tests/polling/suites
+echo 'fn main() {}' >examples/conformance-worker.rs && cargo generate-lockfile --quiet --offline
 echo target >.gitignore
 echo '[ "$1" = --matrix ] || echo WALJET_NEXTEST=$PWD/nextest' >tools.sh
 echo 'exit 77' | tee tools/mutants/run clients/conformance/run >clients/typescript/run
@@ -103,6 +104,26 @@ fn the_last_line_counts_passed_failed_and_skipped_tests() -> Result<()> {
 
     let run = repository.test("--fast", &[("FAILS_WITH", "--workspace")])?;
     assert_eq!((run.code, run.out.lines().last()), (Some(1), Some("test: 0 passed, 1 failed, 1 skipped")));
+    Ok(())
+}
+
+#[test]
+fn each_test_of_the_second_tier_is_in_one_part_and_those_of_the_formats_are_in_all() -> Result<()> {
+    let repository = Repository::create("parts")?;
+    let names: Vec<String> = (0..20).map(|number| format!("slow::test_{number}")).collect();
+    fs::write(repository.0.join(".config/second-tier.txt"), format!("# Slow.\nformats::old\n{}\n", names.join("\n")))?;
+    let mut calls = String::new();
+    for part in 1..=8 {
+        let run = repository.test(&format!("--part {part}"), &[])?;
+        ensure!(run.code == Some(0), "{}", run.err);
+        calls += &run.out;
+    }
+    let runs_of = |name: &str| calls.matches(&format!("test(={name})")).count();
+    assert_eq!(names.iter().map(|name| runs_of(name)).collect::<Vec<_>>(), [1; 20]);
+    assert_eq!(runs_of("formats::old"), 8);
+
+    let run = repository.test("--part 9", &[])?;
+    ensure!(run.code == Some(1) && run.err.contains("a number from 1 to 8"), "{}", run.err);
     Ok(())
 }
 
