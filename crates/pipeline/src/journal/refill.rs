@@ -104,7 +104,7 @@ pub enum Obstacle {
     NotCovered(u64),
     /// The message at this sequence has no row, and may have come from another relay, which has to store it again.
     MayBeOfAnotherRelay(u64),
-    /// Other messages have got sequences of the journal.
+    /// Other messages have got sequences of the journal, or nothing in the stream rules that out.
     SequencesAreUsed,
     /// The stream is refilled, but the broker has also lost dead letters.
     DeadLettersAreLost,
@@ -122,7 +122,7 @@ impl fmt::Display for Obstacle {
             Self::MayBeOfAnotherRelay(sequence) => {
                 write!(f, "the outbox has no row for message {sequence}, which another relay may have published")
             }
-            Self::SequencesAreUsed => f.write_str("other messages have got the sequences of the lost ones"),
+            Self::SequencesAreUsed => f.write_str("other messages may have taken the sequences of the lost ones"),
             Self::DeadLettersAreLost => f.write_str("NATS has lost dead letters, too, which the journal does not have"),
         }
     }

@@ -83,6 +83,17 @@ async fn missing_rows_need_consent_and_deleted_messages_do_not() {
     assert_eq!(servers.counts(7, Consent::Given, &[]).await, Err(Obstacle::NotCovered(7)));
 }
 
+/// An empty sequence may have had another message, which somebody has deleted.
+#[tokio::test(start_paused = true)]
+async fn a_stream_with_another_creation_time_is_recognized_only_if_it_has_its_last_event() {
+    for (gone, expected) in [(&[5], Ok((0, 0))), (&[6], Err(Obstacle::SequencesAreUsed))] {
+        let servers = Servers::after_loss().await;
+        assert_eq!(servers.counts(6, Consent::Given, gone).await, Ok((3, 1)));
+        servers.broker.change_creation_time();
+        assert_eq!(servers.counts(6, Consent::None, &[]).await, expected);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn after_the_checkpoint_a_refill_ends_at_a_missing_row_and_keeps_the_rest_as_a_plan() {
     for (gone, stream, end, plan) in
