@@ -183,6 +183,9 @@ def test_a_paused_target_keeps_only_its_own_events_and_an_erasure_reaches_them(s
     assert {(one["reason"], one["attempts"]) for one in listed} == {("target-paused", 0)}
     [(copied,)] = shop.sql("SELECT event_id FROM waljet.target_event WHERE key = 'user/7'")
     assert "waljet targets resume acme" in shop.waljet("trace", copied, beside=serve, code=3)
+    with psycopg.connect(shop.variables["DATABASE_URL"]) as blocker:
+        blocker.execute("LOCK waljet.target_event")
+        assert "for targets could not be searched in time" in shop.waljet("trace", copied, beside=serve, code=3)
 
     page = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
     discard = shlex.split(re.findall(r"`waljet (dead-letters discard .*?)`", page)[0])

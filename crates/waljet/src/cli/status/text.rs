@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_running_relay_is_shown_with_its_reason_and_remedy() {
-        let status = json!({
+        let mut json = json!({
             "version": "0.1.0", "ready": false, "reason": "sink: no stream [stream-missing]",
             "hint": "waljet init", "consumers": [{ "name": "billing", "lag_seconds": 0.5, "dead_letters": 1 }],
             "source": { "state": "open", "received_lsn": "0/20", "confirmed_lsn": "0/10", "fault": null },
@@ -207,8 +207,11 @@ mod tests {
             "postgres": { "server_version": "18.1", "slot": null },
             "nats": { "server": "n1", "server_version": "2.12.0", "stream": "OUTBOX" },
         });
-        let answer = Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap()));
-        let status = Status::of_relay("the relay at 127.0.0.1:9464".to_owned(), answer, Vec::new());
+        let status_of = |json: &serde_json::Value| {
+            let answer = Answer::Relay(Box::new(RunningRelay::parse(&json.to_string()).unwrap()));
+            Status::of_relay("the relay at 127.0.0.1:9464".to_owned(), answer, Vec::new())
+        };
+        let status = status_of(&json);
         let expected = "\
 from          the relay at 127.0.0.1:9464
 ready         no: publishing: no stream [stream-missing]
@@ -232,6 +235,10 @@ slot          does not exist, or cannot be read
         assert_eq!(text(&status, Style::Plain), expected);
         let red = "\n\u{1b}[1;31mready         no: publishing: no stream [stream-missing]\u{1b}[0m\nhint ";
         assert!(text(&status, Style::Colour).contains(red));
+
+        // Removed messages do not matter if no event was sent that they may have contained.
+        json["sink"]["read_backs"]["unsure"] = 0.into();
+        assert!(!text(&status_of(&json), Style::Plain).contains("not known"));
     }
 
     #[test]
