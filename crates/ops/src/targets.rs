@@ -290,7 +290,7 @@ impl<'a> Targets<'a> {
         })
     }
 
-    /// Lets the events of a target wait in the stream.
+    /// Lets the events of a target wait.
     pub fn pause(&'a self, name: &'a str) -> Operation<'a, Pause> {
         Box::pin(async move {
             self.store.pause(&self.find(name).await?.0).await?;

@@ -48,7 +48,7 @@ enum Command {
     },
     /// Send one signed event of the type waljet.test, and show the response; exit code 1 unless it is a success
     Test(Named),
-    /// Send nothing to a target; its events wait in the stream
+    /// Send nothing to a target; its events wait until you resume it
     Pause(Named),
     /// End the pause of a target, or try an unhealthy target again at once
     Resume(Named),
