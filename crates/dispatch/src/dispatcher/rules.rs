@@ -16,6 +16,7 @@
 //! | [`Prefetch`] | which events belong in memory |
 //! | [`Blame`] | whether a failure is the fault of the event or of its worker |
 //! | [`Crashes`] | which events were running when a worker died together with the last owner |
+//! | [`RollCall`] | whether the workers of the last owner have said what they still run |
 //! | [`RunningJobs`] | whether the [long jobs](long_jobs) of former owners still run |
 //!
 //! Only [`Tasks`] and [`Declared`] get the [`Flow`] to change, because only they may take an event out of it. The other
