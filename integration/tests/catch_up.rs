@@ -78,8 +78,10 @@ async fn slot_is_lost(mut rig: Rig, store: &str) -> Result<()> {
     sql_on(&rig, DROP_SLOT).await?;
     // These are in no slot at all.
     commit_singly(&client, UNSTORED / 2).await?;
-    let all: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;
     rig.start_relay()?;
+    // The load continues, so only a count after the catch-up's snapshot includes all rows that it can have read.
+    wait_for("the catch-up to begin", LIMIT, async || anyhow::Ok(rig.log().contains(BEGUN))).await?;
+    let all: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;
     rig.ready().await?;
     let log = rig.log();
     let line = log.lines().find(|line| line.contains("catching up from the table")).context("no catch-up")?;
@@ -87,7 +89,8 @@ async fn slot_is_lost(mut rig: Rig, store: &str) -> Result<()> {
     // Rows that were stored long before are not even read, unless it is uncertain whether the database is still the same.
     let looked: i64 =
         line.split("\"rows\":").nth(1).and_then(|rest| rest.split(',').next()).context("rows")?.parse()?;
-    ensure!(looked >= i64::from(UNSTORED) && (looked < all || store == "nats"), "{looked} of {all}: {line}");
+    let most = if store == "nats" { all } else { all - i64::from(OLD) };
+    ensure!((i64::from(UNSTORED)..=most).contains(&looked), "{looked} of {all}: {line}");
     judge(&rig, workload).await?;
     // The next start needs no catch-up.
     rig.relay()?.terminate(LIMIT)?;
