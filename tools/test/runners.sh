@@ -31,6 +31,12 @@ filter_of_names() { sed '/^#/d; s/.*/test(=&) |/' && echo 'none()'; }
 
 # rust ARGUMENT...: runs those Rust tests that the arguments choose, and that can run here.
 rust() {
+    # `cargo test` takes this option after `--`. nextest refuses it there, and `nextest list` lacks it.
+    no_capture=
+    for argument; do
+        shift
+        case $argument in --nocapture | --no-capture) no_capture=1 ;; *) set -- "$@" "$argument" ;; esac
+    done
     list_rust "$@" || return 1
     find_unrunnable "$stage/chosen" | sort >"$stage/unrunnable"
     [ ! -s "$stage/chosen" ] || ! cmp -s "$stage/chosen" "$stage/unrunnable" || return 77
@@ -40,7 +46,7 @@ rust() {
         set -- "$@" --skip "$name"
     done
     echo "profile.default.junit.path = '$stage/junit.xml'" >"$stage/nextest.toml"
-    counted nextest run --tool-config-file "waljet:$stage/nextest.toml" "$@"
+    counted nextest run ${no_capture:+--no-capture} --tool-config-file "waljet:$stage/nextest.toml" "$@"
 }
 
 # each_of NAME...: runs these integration tests, one by one, so that a name without a test is an error.

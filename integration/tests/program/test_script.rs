@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 
 /// It knows two tests, of which one needs a browser. The other one fails if the arguments contain `$FAILS_WITH`.
 const NEXTEST: &str = r#"#!/bin/sh
+case $* in *" -- "*--nocapture*) exit 96 ;; esac
 [ "$2" != list ] || exec printf 'main plain\nmain status_page::the_page_works\n'
 echo "umask=$(umask)"
 env
@@ -104,6 +105,13 @@ fn the_last_line_counts_passed_failed_and_skipped_tests() -> Result<()> {
 
     let run = repository.test("--fast", &[("FAILS_WITH", "--workspace")])?;
     assert_eq!((run.code, run.out.lines().last()), (Some(1), Some("test: 0 passed, 1 failed, 1 skipped")));
+    Ok(())
+}
+
+#[test]
+fn nocapture_works_where_cargo_test_takes_it() -> Result<()> {
+    let run = Repository::create("capture")?.test("--test main -- --nocapture plain", &[])?;
+    ensure!(matches!(run.calls_of_nextest()[..], [call] if call.contains(" --no-capture ")), "{}", run.err);
     Ok(())
 }
 
