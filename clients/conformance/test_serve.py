@@ -499,3 +499,12 @@ def test_a_database_that_may_be_a_copy_waits_for_an_answer(
         shop.place(5)
         wait_for("the new events", lambda: shop.count("effect") >= 45)
         assert (shop.count("effect"), len(shop.target.requests)) == (45, 20)
+
+
+def test_status_counts_a_new_dead_letter_in_the_line_of_its_consumer(shop: Installation) -> None:
+    serve = shop.lead()
+    serve.wait_until("to cache the consumers", lambda: len(serve.status().get("consumers", [])) == 2)
+    shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'changed')")
+    shop.wait_for_rows("waljet.consumer_event WHERE dead", 2)
+    status = shop.waljet("status", beside=serve)
+    assert re.findall(r"in its database, (\d+) dead letter", status) == ["1", "1"], status

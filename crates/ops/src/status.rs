@@ -160,9 +160,10 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         relay.report.failures = Box::pin(failures(config, &relay.report.problems)).await;
         relay.report.given_up = given_up;
         relay.report.answer = match relay.report.answer {
-            // A process does not store what the database has anyway.
-            Answer::Relay(stored) if config.relay.has_own_broker => {
-                Answer::Relay(Box::new(stored.with("consumers", &consumers)))
+            Answer::Relay(said) => {
+                // A process does not store what the database has anyway.
+                let said = if config.relay.has_own_broker { said.with("consumers", &consumers) } else { *said };
+                Answer::Relay(Box::new(said.with_counts_of(&consumers)))
             }
             answer => answer,
         };

@@ -15,6 +15,7 @@ use waljet_pipeline::journal::{Holder, Holes, LateReader};
 use waljet_relay::readers::Hold;
 
 use crate::PartStatus;
+use crate::consumers::ConsumerState;
 
 #[derive(Debug, Deserialize)]
 pub struct RunningRelay {
@@ -34,6 +35,23 @@ impl RunningRelay {
     /// Adds a member that the relay has not sent.
     pub(crate) fn with(mut self, name: &str, value: &impl Serialize) -> Self {
         self.whole.entry(name).or_insert_with(|| serde_json::json!(value));
+        self.with_details_parsed_again()
+    }
+
+    /// Takes the counts of a newer reading. The relay's are from a cache, so they can lack a dead letter that the
+    /// problems in the same status name.
+    pub(crate) fn with_counts_of(mut self, consumers: &[ConsumerState]) -> Self {
+        for cached in self.whole.get_mut("consumers").and_then(Value::as_array_mut).into_iter().flatten() {
+            let is_same = |new: &&ConsumerState| cached["name"] == new.name && cached["database"] == new.database;
+            if let Some(new) = consumers.iter().find(is_same) {
+                cached["waiting"] = new.waiting.into();
+                cached["dead_letters"] = new.dead_letters.into();
+            }
+        }
+        self.with_details_parsed_again()
+    }
+
+    fn with_details_parsed_again(mut self) -> Self {
         self.details = RelayDetails::deserialize(&self.whole).unwrap_or(self.details);
         self
     }
