@@ -195,6 +195,30 @@ async fn a_catch_up_that_loses_its_lock_begins_again_and_duplicates_nothing() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_second_relay_finishes_the_catch_up_of_a_frozen_one_once_that_is_killed() -> Result<()> {
+    let (mut rig, workload) = killed(newest().await?, "postgres").await?;
+    workload.stop().await;
+    sql_on(&rig, DROP_SLOT).await?;
+    large_transaction(&rig.postgres.url(), UNSTORED, 10).await?;
+    let before = rig.stored().await?;
+    room_for(&rig, Some(1_000)).await?;
+    rig.start_relay()?;
+    let has_stored_some = async || anyhow::Ok(rig.log().contains(BEGUN) && rig.stored().await? > before + 500);
+    wait_for("a part of the catch-up", LIMIT, has_stored_some).await?;
+    rig.relay()?.signal(libc::SIGSTOP)?;
+    room_for(&rig, None).await?;
+
+    let second = rig.second_relay()?;
+    let logs = async |what| {
+        wait_for(what, LIMIT, async || anyhow::Ok(second.log().contains(what))).await.with_context(|| second.log())
+    };
+    logs("if that process hangs, kill it").await?;
+    rig.relay()?.kill()?;
+    logs(CAUGHT_UP).await?;
+    rig.compare().await?.check()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_is_lost_under_a_running_relay_is_caught_up_without_a_restart() -> Result<()> {
     let mut rig = newest().await?;
     rig.set("postgres.on_gap", "catch-up")?;

@@ -168,6 +168,15 @@ impl Standby {
         self.says("replication started")
     }
 
+    /// Waits until it takes over, or says that the other relay has to be killed first. Returns whether it says so.
+    pub(super) async fn asks_for_kill(&self) -> Result<bool> {
+        let requests = || self.log().matches("if that process hangs, kill it").count();
+        let before = requests();
+        let has_decided = async || anyhow::Ok(self.streams() || requests() > before);
+        wait_for("the second relay to take over", LIMIT, has_decided).await.with_context(|| self.log())?;
+        Ok(!self.streams())
+    }
+
     /// Waits until it has taken over.
     pub(super) async fn taken_over(&self) -> Result<()> {
         let streams = async || Ok::<_, anyhow::Error>(self.streams());

@@ -146,20 +146,26 @@ async fn relay(fault: Fault, bench: &mut Bench, random: &mut fastrand::Rng) -> R
         }
         Takeover | Zombie => {
             let mut standby = bench.standby().await?;
-            if fault == Takeover {
-                bench.kill_relay().await?;
-            } else {
+            let mut is_frozen = fault == Zombie;
+            if is_frozen {
                 bench.rig.relay()?.signal(libc::SIGSTOP)?;
+                // An earlier fault may have started a catch-up, whose lock ends only with its process.
+                if standby.asks_for_kill().await? {
+                    bench.rig.relay()?.kill()?;
+                    is_frozen = false;
+                }
+            } else {
+                bench.kill_relay().await?;
             }
             standby.taken_over().await?;
             pause(random, 1_000).await;
-            if fault == Zombie {
+            if is_frozen {
                 bench.rig.relay()?.signal(libc::SIGCONT)?;
                 pause(random, 1_000).await;
             }
             standby.program.kill()?;
             bench.second_log.push_str(&standby.log());
-            if fault == Takeover { bench.rig.relay()?.start_again() } else { Ok(()) }
+            if is_frozen { Ok(()) } else { bench.rig.relay()?.start_again() }
         }
         _ => {
             bench.kill_relay().await?;

@@ -16,7 +16,7 @@ use crate::source::polling::check_not_polled;
 use crate::source::replication::watch::LOOK_AGAIN;
 
 /// While this exists, no other relay of this slot starts a catch-up. It is an advisory lock of a session, so it ends
-/// with the process.
+/// with the process. It does not expire: a frozen relay that wakes up could drop the slot that its successor has made.
 #[derive(Debug)]
 pub struct CatchUpLock {
     control: Control,
@@ -42,7 +42,7 @@ impl CatchUpLock {
             control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
             let sql = format!("SELECT pg_try_advisory_lock({}) AS taken", catch_up_key(slot));
             if !flag(&control.row("lock the catch-up", &sql).await?, "taken") {
-                let what = format!("another relay runs a catch-up for slot {slot:?}");
+                let what = format!("another relay runs a catch-up for slot {slot:?}; if that process hangs, kill it");
                 return Err(Fault::new(SLOT_ACTIVE, what));
             }
             check_not_polled(&control, slot).await?;
