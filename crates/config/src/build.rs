@@ -57,6 +57,7 @@ pub(super) fn build(values: &Effective) -> Config {
             row_headers: outbox.message_prefix.is_some()
                 || outbox.tables.iter().any(|table| table.columns.headers.is_some()),
             atomic: values.is("publisher.mode", "atomic"),
+            notes: values.bool("nats.notes"),
             ..StreamOptions::default()
         },
         lane: LaneOptions {

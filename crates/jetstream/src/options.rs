@@ -219,6 +219,8 @@ pub struct StreamOptions {
     pub row_headers: bool,
     /// Whether transactions are stored as a whole ([`ModeChoice::Atomic`]). The stream must allow it.
     pub atomic: bool,
+    /// Whether waljet may write into its settings. A service that creates it at each start fails after any change.
+    pub notes: bool,
 }
 
 /// The broker's own default, which is longer than a restart of the relay.
@@ -236,6 +238,7 @@ impl Default for StreamOptions {
             max_msg_size: None,
             row_headers: true,
             atomic: false,
+            notes: true,
         }
     }
 }

@@ -18,6 +18,13 @@ pub(super) const KEYS: &[Key] = &[
         "The stream. `waljet init` creates it if it is missing, and `waljet run` checks it.",
     ),
     key(
+        "nats.notes",
+        Kind::Bool,
+        "true",
+        "Whether waljet notes in the stream's settings that it can refill the stream. Turn this off if [your service \
+         sets up the stream](../advanced/setup.md#a-stream-that-your-service-sets-up).",
+    ),
+    key(
         "nats.replicas",
         Kind::Integer { min: 1, max: 5 },
         "1",
