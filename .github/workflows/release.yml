@@ -150,7 +150,7 @@ jobs:
       - name: Create the release, unless somebody has done that
         run: |
           gh release view "$GITHUB_REF_NAME" >/dev/null ||
-            gh release create "$GITHUB_REF_NAME" --verify-tag --notes "CHANGELOG.md says what is new. docs/start/install.md describes the files."
+            gh release create "$GITHUB_REF_NAME" --verify-tag --notes "CHANGELOG.md says what is new. docs/contributing/packages.md describes the files."
       - run: gh release upload "$GITHUB_REF_NAME" --clobber -- *
 
   pages:

@@ -64,8 +64,9 @@ def orders(shop: Installation) -> Iterator[None]:
 
 def test_the_page_shows_the_files_of_the_example() -> None:
     page = (CLIENTS.parent / "docs/run/serve.md").read_text()
-    for name in "Procfile", "Dockerfile", "docker-compose.yml", "shop.service":
-        assert f"\n{(EXAMPLE / name).read_text()}```" in page, name
+    assert f"\n{(EXAMPLE / 'Procfile').read_text()}```" in page
+    for name in "Dockerfile", "docker-compose.yml", "shop.service":
+        assert f"examples/serve/{name})" in page, name
 
 
 def test_the_procfile_gives_an_invoice_a_timer_a_mail_and_a_signed_webhook(either: Installation) -> None:

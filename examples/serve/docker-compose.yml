@@ -8,7 +8,6 @@ services:
     stop_grace_period: 45s
     environment:
       DATABASE_URL: ${DATABASE_URL:?}
-      WALJET_SERVE__NAME: production
       WALJET_DELIVER__MASTER_KEY: ${WEBHOOKS_KEY:?}
       WALJET_ADMIN__LISTEN: 0.0.0.0:9464
     ports:
