@@ -40,6 +40,7 @@ pub use connect::server_error::ServerError;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
+pub use outbox::candidates::{event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
 pub use outbox::columns::{TableColumn, table_columns};
 pub use outbox::limits::{AgeColumns, survey_tables};

@@ -1,5 +1,6 @@
 //! Reads and deletes rows of the outbox tables with SQL.
 
+pub(crate) mod candidates;
 pub(crate) mod clean_up_lock;
 #[cfg(test)]
 mod clean_up_lock_tests;
