@@ -23,6 +23,7 @@ use super::origin::ValueOrigin;
 use super::resolve::{Effective, Entry};
 use super::servers::Servers;
 use super::value::Value;
+use super::values::column_names;
 use super::{Config, Log, check, deliver, libpq, otlp};
 
 /// Builds the result from values that have been checked.
@@ -247,20 +248,18 @@ fn build_headers(values: &Effective) -> HeaderOptions {
 }
 
 /// The keys of the columns that events are made of.
-const COLUMN_KEYS: [&str; 9] =
-    ["id", "aggregate_type", "aggregate_id", "event_type", "payload", "headers", "tenant_id", "schema_version", "xid"];
-
-/// Splits `name|earlier name` of a renamed column. Returns the current name, and a pair (current, earlier) for each
-/// earlier name.
-fn names(column: &str) -> (String, Vec<(String, String)>) {
-    if constant(column).is_some() || !column.contains('|') {
-        return (column.to_owned(), Vec::new());
-    }
-    let mut names = column.split('|').map(|name| name.trim().to_owned());
-    let now = names.next().unwrap_or_default();
-    let earlier = names.map(|earlier| (now.clone(), earlier)).collect();
-    (now, earlier)
-}
+const COLUMN_KEYS: [&str; 10] = [
+    "id",
+    "aggregate_type",
+    "aggregate_id",
+    "event_type",
+    "subject",
+    "payload",
+    "headers",
+    "tenant_id",
+    "schema_version",
+    "xid",
+];
 
 /// Builds `[outbox]` and `[[outbox.tables]]`; the presets have filled in the columns.
 fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> OutboxOptions {
@@ -271,15 +270,16 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
         all.into_iter().map(str::to_owned).collect::<Vec<_>>()
     };
     let table = |(prefix, TableName { schema, name }): (String, TableName)| {
-        let text = |column: &str| names(&values.text(&format!("{prefix}.columns.{column}"))).0;
-        let text_if = |column: &str| Some(names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
-        let earlier = |key: &&str| Some(names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
+        let text = |column: &str| column_names(&values.text(&format!("{prefix}.columns.{column}"))).0;
+        let text_if = |column: &str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
+        let earlier = |key: &&str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
         let renamed = values.list(&format!("{prefix}.columns.renamed"));
-        let renamed = renamed.iter().flat_map(|column| names(column).1);
+        let renamed = renamed.iter().flat_map(|column| column_names(column).1);
         let columns = Columns {
             id: text("id"),
             aggregate_type: text_if("aggregate_type").unwrap_or_else(|| Columns::NO_AGGREGATE_TYPE.to_owned()),
             aggregate_id: text("aggregate_id"),
+            allows_null_key: values.is(&format!("{prefix}.null_key"), "own"),
             event_type: text("event_type"),
             payload: text("payload"),
             headers: text_if("headers"),

@@ -1,5 +1,6 @@
 //! Checks combinations of keys, and values that have a syntax of their own.
 
+mod bounds;
 mod polling;
 
 use std::collections::HashSet;
@@ -16,6 +17,7 @@ use super::origin::ValueOrigin;
 use super::resolve::{Effective, TABLES};
 use super::token;
 use super::value::{Value, table_text};
+use super::values::column_names;
 use crate::secret::{Printable, has_ambiguous_comma, has_split_url, port_of, printable_urls};
 
 /// Ways to log in to NATS, of which one can be used.
@@ -52,10 +54,17 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let text = |path: &str| effective.plain(path);
     let refuse = text("route.unsafe_token").as_deref() == Some("refuse");
     let unsafe_token = if refuse { UnsafeToken::Refuse } else { UnsafeToken::Escape };
-    let route = Route::new(&text("route.subject").unwrap_or_default(), unsafe_token)?;
+    let mut route = Route::new(&text("route.subject").unwrap_or_default(), unsafe_token)?;
+    let bounds = effective.list(bounds::KEY);
+    if !bounds.is_empty() {
+        route = route.within(bounds.into());
+    }
     let mut own = Vec::new();
     for (prefix, table) in tables(effective) {
-        if let Some(template) = text(&format!("{prefix}.subject")) {
+        let column = |key: &str| Some(column_names(&effective.text_if(&format!("{prefix}.columns.{key}"))?).0);
+        if let Some(subject) = column("subject") {
+            own.push((table.to_string(), Template::of_column(&subject, &column("event_type").unwrap_or_default())));
+        } else if let Some(template) = text(&format!("{prefix}.subject")) {
             own.push((table.to_string(), template.parse()?));
         }
     }
@@ -170,8 +179,7 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
     }
     for (section, _) in tables.iter().filter(|(section, _)| values.is(&format!("{section}.columns.aggregate_type"), ""))
     {
-        let own = format!("{section}.subject");
-        let path = if values.plain(&own).is_some() { &own } else { "route.subject" };
+        let Some(path) = &bounds::template_key(values, section) else { continue };
         let template = values.plain(path).and_then(|text| text.parse::<Template>().ok());
         if template.is_some_and(|template| template.needs_aggregate_type()) {
             let absent = format!("{section}.columns.aggregate_type is \"\": there is no such column");
@@ -213,17 +221,21 @@ fn types_of_rules(values: &Effective, faults: &mut Vec<Fault>) {
 /// The subject templates are valid, and so are the headers that every event gets.
 fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     let before = faults.len();
-    for path in values.entries.iter().map(|entry| &entry.path).filter(|path| path.ends_with(".subject")) {
+    let is_template = |path: &&String| path.ends_with(".subject") && !path.ends_with(".columns.subject");
+    for path in values.entries.iter().map(|entry| &entry.path).filter(is_template) {
         let template = values.plain(path).unwrap_or_default();
         if let Some(error) = (!template.is_empty()).then(|| template.parse::<Template>().err()).flatten() {
             let what = format!("expected a template such as outbox.{{event_type}}, found {template:?}");
             faults.push(values.wrong(path, &what).cause(error));
         }
     }
+    let sections: Vec<String> = tables(values).into_iter().map(|(section, _)| section).collect();
+    bounds::check(values, &sections, faults);
     if faults.len() == before
         && let Err(error) = route(values)
     {
-        faults.push(values.wrong("route.subject", "expected subjects that one stream can take").cause(error));
+        let fault = values.wrong("route.subject", "expected subjects that one stream can take").cause(error);
+        faults.push(fault.hint("give all templates the same first token, or list their prefixes in route.subjects"));
     }
     for number in 0..values.count(RULES) {
         let (subject, drop) = (format!("{RULES}.{number}.subject"), format!("{RULES}.{number}.drop"));
@@ -469,6 +481,24 @@ mod tests {
         );
         assert_eq!(with("{event_type}").len(), 1);
         assert_eq!(with("events.{event_type}"), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_subject_column_needs_filters_that_a_stream_can_have() {
+        let with =
+            |more: &str| faults(&format!("postgres.url = 'postgres://a@b/c'\noutbox.columns.subject = 't'\n{more}"));
+        assert!(with("route = { subjects = ['a.>', 'b.*'], rules = [{ subject = 'b.{id}' }] }").is_empty());
+        for (more, expected) in [
+            ("", "it needs route.subjects"),
+            ("route.subjects = ['>']", "expected a filter such as"),
+            ("route.subjects = ['a.>', 'a.b']", "do not overlap"),
+            ("route.subjects = ['a.>']\nnats.inbox_prefix = 'a.replies'", "includes the replies"),
+            ("route = { subjects = ['a.>'], rules = [{ subject = 'b.{id}' }] }", "outside route.subjects"),
+            ("route.subjects = ['a.>']\noutbox.tables = [{ table = 'more' }]", "outside route.subjects"),
+        ] {
+            let found = with(more);
+            assert!(matches!(&found[..], [fault] if fault.contains(expected)), "{more}: {found:?}");
+        }
     }
 
     #[test]

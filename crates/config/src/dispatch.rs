@@ -22,13 +22,13 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     let databases = libpq::databases(values, "dispatch.databases");
     let names_databases = !databases.is_empty();
     let options = Options {
-        databases: or_one(databases, &relay.source.connect.direct()),
+        databases: or_default(databases, &[relay.source.connect.direct()]),
         journal: relay.against_journal().is_none().then(|| relay.source.connect.clone()),
         archive: waljet_relay::journal::archive(relay),
         nats: relay.nats.clone(),
         stream: relay.stream.stream.clone(),
         streams: values.list("dispatch.streams"),
-        subjects: or_one(values.list("dispatch.subjects"), &relay.stream.subject_space),
+        subjects: or_default(values.list("dispatch.subjects"), relay.stream.subject_space.filters()),
         max_moved_events: values.size("dispatch.max_moved_events"),
         queued_bytes: None,
         drain_timeout: relay.drain_timeout,
@@ -36,6 +36,6 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     Dispatch { options, names_databases, listen: values.listen("dispatch.listen") }
 }
 
-fn or_one<T: Clone>(all: Vec<T>, default: &T) -> Vec<T> {
-    if all.is_empty() { vec![default.clone()] } else { all }
+fn or_default<T: Clone>(all: Vec<T>, default: &[T]) -> Vec<T> {
+    if all.is_empty() { default.to_vec() } else { all }
 }

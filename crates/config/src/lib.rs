@@ -278,7 +278,7 @@ mod tests {
         };
         assert_eq!(config.relay.headers, headers);
         assert_eq!(config.relay.drain_timeout, waljet_pipeline::DEFAULT_DRAIN_TIMEOUT);
-        assert_eq!(config.relay.route.subject_space(), "outbox.>");
+        assert_eq!(config.relay.route.subject_space(), "outbox.>".into());
         assert_eq!(config.admin_listen.as_deref(), Some("127.0.0.1:9464"));
     }
 
@@ -321,7 +321,7 @@ mod tests {
             config.relay.headers.cloud_events.as_ref().map(|options| options.mode),
             Some(CloudEventMode::Structured)
         );
-        assert_eq!(config.relay.stream.subject_space, "outbox.>");
+        assert_eq!(config.relay.stream.subject_space, "outbox.>".into());
     }
 
     #[test]

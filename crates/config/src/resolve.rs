@@ -307,7 +307,14 @@ fn default(key: &Key, path: String) -> Entry {
 /// Fills in the column names that the preset of a table stands for.
 fn apply_preset(effective: &mut Effective, table: &str) {
     let Some(Value::Text(preset)) = effective.value(&format!("{table}.preset")).cloned() else { return };
-    for (name, column) in preset_columns(Columns::preset(&preset)) {
+    let mut columns = Columns::preset(&preset);
+    let has_type = effective.is_set(&format!("{table}.columns.event_type"))
+        || effective.entry(&format!("{table}.preset")).is_some_and(|entry| entry.origin != ValueOrigin::Default);
+    // If nothing else names the type, the subject is the whole type.
+    if let Some(subject) = effective.text_if(&format!("{table}.columns.subject")).filter(|_| !has_type) {
+        (columns.aggregate_type, columns.event_type) = (String::new(), subject);
+    }
+    for (name, column) in preset_columns(columns) {
         let path = format!("{table}.columns.{name}");
         let entry = effective.places.get(&path).and_then(|place| effective.entries.get_mut(*place));
         if let Some(entry) = entry.filter(|entry| entry.value.is_none() && !effective.faulty.contains(&path)) {

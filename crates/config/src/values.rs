@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use waljet_jetstream::Secret;
-use waljet_pipeline::FromColumn;
+use waljet_pipeline::{FromColumn, constant};
 
 use super::origin::ValueOrigin;
 use super::resolve::Effective;
@@ -140,4 +140,16 @@ impl Effective {
     pub fn urls(&self, path: &str) -> Vec<String> {
         if let Some(Value::Urls(urls)) = self.value(path) { urls.clone() } else { Vec::new() }
     }
+}
+
+/// Splits `name|earlier name` of a renamed column. Returns the current name, and a pair (current, earlier) for each
+/// earlier name.
+pub(super) fn column_names(column: &str) -> (String, Vec<(String, String)>) {
+    if constant(column).is_some() || !column.contains('|') {
+        return (column.to_owned(), Vec::new());
+    }
+    let mut names = column.split('|').map(|name| name.trim().to_owned());
+    let now = names.next().unwrap_or_default();
+    let earlier = names.map(|earlier| (now.clone(), earlier)).collect();
+    (now, earlier)
 }

@@ -101,7 +101,8 @@ pub fn test_consumer<'a>(
         // An invalid query must be reported before anything starts.
         session.first_column("run the query of --effects", &request.effects).await?;
         let database = DatabaseProxy::start(&request.database).await?;
-        let stream = TrialStream::create(&relay.nats, &relay.stream.stream, &relay.stream.subject_space).await?;
+        let stream =
+            TrialStream::create(&relay.nats, &relay.stream.stream, relay.stream.subject_space.filters()).await?;
         let test = Test { request, seed, events, session, database, stream, reporter };
         let report = test.run(&mut shutdown).await;
         let name = test.stream.name().to_owned();

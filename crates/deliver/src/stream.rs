@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, unfold};
 use tokio::time::Instant;
+use waljet_event::SubjectSpace;
 use waljet_fault::Remedy::AcceptWebhookGap;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
@@ -35,18 +36,18 @@ pub struct Source {
     pub(crate) context: Context,
     requests: Requests,
     pub(crate) stream: String,
-    subjects: String,
+    subjects: SubjectSpace,
 }
 
 impl Source {
     /// Names a stream and the subjects of events. `api_prefix` is usually `$JS.API`.
     #[must_use]
-    pub fn new(client: async_nats::Client, api_prefix: &str, (stream, subjects): (&str, &str)) -> Self {
+    pub fn new(client: async_nats::Client, api_prefix: &str, (stream, subjects): (&str, &SubjectSpace)) -> Self {
         Self {
             requests: Requests::new(client.clone(), api_prefix),
             context: jetstream::with_prefix(client, api_prefix),
             stream: stream.to_owned(),
-            subjects: subjects.to_owned(),
+            subjects: subjects.clone(),
         }
     }
 

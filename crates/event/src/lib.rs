@@ -17,6 +17,7 @@ mod position;
 mod rate;
 mod replayed;
 mod subject;
+mod subject_space;
 mod timestamp;
 
 pub use lsn::{Lsn, ParseLsnError};
@@ -26,4 +27,5 @@ pub use position::{History, ParsePositionError, Position};
 pub use rate::Rate;
 pub use replayed::{original_id, replayed_id};
 pub use subject::{InvalidSubject, Subject};
+pub use subject_space::SubjectSpace;
 pub use timestamp::Timestamp;

@@ -38,7 +38,8 @@ impl Subject {
         if len > Self::MAX_LEN { Err(InvalidSubject::TooLong(len)) } else { Ok(()) }
     }
 
-    fn check(text: &str) -> Result<(), InvalidSubject> {
+    /// Checks a text like [`new`](Self::new), without taking it.
+    pub fn check(text: &str) -> Result<(), InvalidSubject> {
         Self::check_len(text.len())?;
         if text.split('.').any(str::is_empty) {
             return Err(InvalidSubject::EmptyToken);

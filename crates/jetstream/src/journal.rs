@@ -359,8 +359,10 @@ impl JournaledStream for StreamOfJournal {
     }
 }
 
+/// Returns a subject that the stream stores. A filter with a wildcard has one that no event uses.
 fn filler_subject(options: &StreamOptions) -> String {
-    options.subject_space.replace(['*', '>'], "_filler")
+    let filter = options.subject_space.filters().iter().max_by_key(|filter| filter.contains(['*', '>']));
+    filter.map(|filter| filter.replace(['*', '>'], "_filler")).unwrap_or_default()
 }
 
 /// Empties a stream of nats-server 2.9, and uses up its next sequences without a filler for each. That server takes the

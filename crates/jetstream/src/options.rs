@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use waljet_event::SubjectSpace;
 use waljet_fault::{Action, Fault};
 
 use crate::error;
@@ -203,7 +204,7 @@ pub struct StreamOptions {
     /// Its name.
     pub stream: String,
     /// The subjects that events are routed to, such as `outbox.>`.
-    pub subject_space: String,
+    pub subject_space: SubjectSpace,
     /// How many servers store it.
     pub replicas: usize,
     /// How long the broker remembers message ids.
@@ -230,7 +231,7 @@ impl Default for StreamOptions {
     fn default() -> Self {
         Self {
             stream: "OUTBOX".to_owned(),
-            subject_space: "outbox.>".to_owned(),
+            subject_space: "outbox.>".into(),
             replicas: 1,
             duplicate_window: DEFAULT_DUPLICATE_WINDOW,
             max_age: None,

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use async_nats::Client;
 use futures_util::future::BoxFuture;
+use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
 use waljet_stream::reader::{Access, Stream};
 use waljet_stream::{Archive, Refused, Requests};
@@ -25,7 +26,7 @@ use crate::options::NatsOptions;
 pub fn open_stream<'a>(
     client: &Client,
     nats: &NatsOptions,
-    (stream, space): (&'a str, &'a str),
+    (stream, space): (&'a str, impl Into<SubjectSpace>),
     archive: Option<Arc<dyn Archive>>,
     after: u64,
 ) -> BoxFuture<'a, Result<Stream, Fault>> {

@@ -59,7 +59,7 @@ pub struct Progress {
 impl TrialStream {
     /// Creates a stream with this name and these subjects. If another stream already has the name or the subjects, the
     /// new stream gets a different name, and its messages still have the same subjects.
-    pub async fn create(nats: &NatsOptions, name: &str, subjects: &str) -> Result<Self, Fault> {
+    pub async fn create(nats: &NatsOptions, name: &str, subjects: &[String]) -> Result<Self, Fault> {
         let client = connect(nats).await?;
         let servers = addresses(nats, &[])?;
         let server = servers.first().ok_or_else(|| Fault::new(error::OPTIONS, "nats.url names no server"))?;
@@ -92,7 +92,7 @@ impl TrialStream {
         self.name = format!("{}_TEST_{}", self.name, random());
         self.prefix = format!("waljet-test.{}.", self.name);
         let own = format!("{}>", self.prefix);
-        let mut settings = settings(&self.name, &own);
+        let mut settings = settings(&self.name, std::slice::from_ref(&own));
         settings["subject_transform"] = json!({ "src": own, "dest": ">" });
         let created = self.api.create_stream(&self.name, &settings).await;
         created.map_err(|error| error.fault("create the stream of the test", &self.name))?;
@@ -167,10 +167,10 @@ impl TrialStream {
 
 /// The settings are different for each test: if they were the same, the broker would accept the existing stream of
 /// another test.
-fn settings(name: &str, subjects: &str) -> serde_json::Value {
+fn settings(name: &str, subjects: &[String]) -> serde_json::Value {
     let description = format!("made by waljet test-consumer, which removes it; test {}", random());
     json!({
-        "name": name, "subjects": [subjects], "description": description, "retention": "limits", "storage": "file",
+        "name": name, "subjects": subjects, "description": description, "retention": "limits", "storage": "file",
     })
 }
 

@@ -1,7 +1,7 @@
 //! The durable consumers of the stream, for `waljet consumers` and `waljet check`.
 
 use waljet_config::Config;
-use waljet_event::filter::{covers, overlap};
+use waljet_event::filter::overlap;
 use waljet_fault::{Check, Hint, hint, shell_word};
 
 use crate::consumers::ConsumerState;
@@ -39,16 +39,16 @@ pub(crate) fn checks(config: &Config, stream: &DurableConsumers) -> Vec<Check> {
     let (own, name) = (&config.relay.stream.subject_space, &config.relay.stream.stream);
     // A whole type can have any number of tokens.
     let has_whole_types = config.relay.tables().any(|(table, _)| table.columns.has_whole_type());
-    let written: Vec<String> = if has_whole_types { vec![own.clone()] } else { config.relay.route.filters().collect() };
+    let written: Vec<String> = if has_whole_types { own.filters().to_vec() } else { config.relay.route.filters() };
     // Other publishers may use the stream, too.
-    let foreign = stream.times.bounds.subjects.iter().filter(|subject| !covers(own, subject));
+    let foreign = stream.times.bounds.subjects.iter().filter(|subject| !own.covers(subject));
     let mut checks = Vec::new();
     for consumer in &stream.consumers {
         let warning =
             |what: String, hint: Hint| Check::warning("consumer", format!("{:?}: {what}", consumer.name), hint);
         let matches = |filter: &String| {
             written.iter().any(|subject| overlap(filter, subject))
-                || !covers(own, filter) && foreign.clone().any(|subject| overlap(filter, subject))
+                || !own.covers(filter) && foreign.clone().any(|subject| overlap(filter, subject))
         };
         if let Some(filter) = consumer.subjects.iter().find(|filter| !matches(filter)) {
             let what =

@@ -49,7 +49,7 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> Outcome<Permissions> {
     let mut all = Permissions::default();
     let publish = &mut all.publish;
 
-    add(publish, "publish events", [relay.stream.subject_space.clone()]);
+    add(publish, "publish events", relay.stream.subject_space.filters().to_vec());
     add(publish, "check the account", api.requests(&["INFO", "STREAM.NAMES"], ""));
     add(publish, "create the stream", api.requests(&["STREAM.CREATE.{}"], stream));
     add(publish, "read the stream", api.requests(&READ, stream));

@@ -100,7 +100,8 @@ pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'
         // The built-in server loses all other streams at each start, and may be on another machine.
         if plan.events > 0 && !relay.has_own_broker {
             // Some dry runs also work without NATS.
-            let found = waljet_jetstream::copiers(&relay.nats, &plan.stream, &plan.subjects, None).await;
+            let (stream, subjects) = prepared.destination();
+            let found = waljet_jetstream::copiers(&relay.nats, stream, subjects.clone(), None).await;
             plan.copied_to = found.unwrap_or_else(|_| vec![Copier::Unknown]);
         }
         Ok(Replay { plan, prepared, names_events, is_strict })
@@ -275,7 +276,7 @@ impl Plan {
             omitted: found.omitted,
             conflict: prepared.conflict.as_ref().map(|fault| fault.message.clone()),
             stream: stream.to_owned(),
-            subjects: subjects.to_owned(),
+            subjects: subjects.to_string(),
             copied_to: Vec::new(),
             rate: prepared.rate(),
             result: None,

@@ -71,7 +71,7 @@ pub struct Placement {
 /// Finds the place, and moves the consumer.
 pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> {
     Box::pin(async move {
-        let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), relay.stream.subject_space.as_str());
+        let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), &relay.stream.subject_space);
         let client = waljet_jetstream::connect(nats).await?;
         let events = kept_events(relay, &client, 0).await?;
         let found = match &request.target {
@@ -104,8 +104,8 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             request.effect.confirm(&format!("consumer {name:?} {what}, and its clients would have to bind again"))
         });
         if confirmed.is_ok() {
-            let filter = request.subject.as_deref().unwrap_or(space);
-            waljet_jetstream::place_consumer(&client, nats, (stream, filter), &name, before.as_ref(), to).await?;
+            let subjects = request.subject.as_deref().map_or_else(|| space.clone(), Into::into);
+            waljet_jetstream::place_consumer(&client, nats, (stream, &subjects), &name, before.as_ref(), to).await?;
         }
         place.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
         Ok(Outcome::of(place).remarks(warning).and(confirmed))

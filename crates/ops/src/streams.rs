@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 use waljet_config::Config;
+use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, NatsOptions};
@@ -23,7 +24,7 @@ pub(crate) struct Streams {
     journal: Option<Arc<dyn Journal>>,
     archive: Option<Arc<dyn Archive>>,
     /// The subjects of the archive's messages.
-    space: String,
+    space: SubjectSpace,
 }
 
 /// A stream with the consumers that NATS keeps. Those of a built-in server are seen only beside its process.
@@ -60,13 +61,13 @@ impl Streams {
     }
 
     /// Opens a stream, to read the messages that were published to the subjects of `space`.
-    pub(crate) async fn open(&self, name: &str, space: &str) -> Result<Stream, Fault> {
-        self.observe(name, space, 0).await
+    pub(crate) async fn open(&self, name: &str, space: impl Into<SubjectSpace>) -> Result<Stream, Fault> {
+        self.observe(name, space.into(), 0).await
     }
 
     /// Opens a stream with all its subjects, [as far as it matters](Stream::observe) for a reader at a position.
     pub(crate) async fn open_after(&self, name: &str, position: u64) -> Result<Stream, Fault> {
-        self.observe(name, ">", position).await
+        self.observe(name, ">".into(), position).await
     }
 
     /// Returns the last sequence of a stream.
@@ -74,7 +75,7 @@ impl Streams {
         Ok(self.open_after(name, u64::MAX).await?.bounds.last)
     }
 
-    async fn observe(&self, name: &str, space: &str, after: u64) -> Result<Stream, Fault> {
+    async fn observe(&self, name: &str, space: SubjectSpace, after: u64) -> Result<Stream, Fault> {
         let access = match self.client().await? {
             Some(client) => Access::Nats(self.requests(client), name),
             None => Access::Archive(self.only_archive(name)?, &self.space),
@@ -91,7 +92,7 @@ impl Streams {
     }
 
     /// Finds a stream, to read whole events.
-    pub(crate) async fn events(&self, name: &str, subjects: &str) -> Result<Stream, Fault> {
+    pub(crate) async fn events(&self, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Stream, Fault> {
         match self.client().await? {
             Some(client) => Box::pin(Stream::open(self.requests(client), name, subjects)).await,
             None => Box::pin(Stream::archived(self.only_archive(name)?, subjects)).await,

@@ -92,7 +92,10 @@ pub use message::options::{
 pub use message::outbound::OutboundMessage;
 pub use message::outbox::{EventError, OutboxEvent, PackedRow, RawEvent};
 pub use message::restorer::Restorer;
-pub use message::route::{InvalidTemplate, Pattern, Route, RouteError, Rule, Template, UnsafeToken, matches_pattern};
+pub use message::route::{
+    InvalidFilter, InvalidTemplate, Pattern, Route, RouteError, Rule, Template, UnsafeToken, check_subject_filter,
+    matches_pattern,
+};
 pub use message::{binary, cloud_event, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
 pub use observer::{Delivery, Observer};

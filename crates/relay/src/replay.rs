@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
-use waljet_event::{Timestamp, headers, pasted};
+use waljet_event::{SubjectSpace, Timestamp, headers, pasted};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_jetstream::{ModeChoice, SeekResult, SeekTarget};
@@ -441,7 +441,8 @@ async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<Re
     if let Some(template) = &request.subject {
         config = routed(config, template)?;
         let client = waljet_jetstream::connect(&config.nats).await?;
-        let space = &config.stream.subject_space;
+        // The subjects of a template have one prefix.
+        let space = config.stream.subject_space.single_filter().unwrap_or_default();
         let stream = waljet_jetstream::stream_of(&client, &config.nats, space).await?;
         if let Some(named) = request.stream.as_ref().filter(|named| **named != stream) {
             let what = format!("stream {named:?} does not take subjects of {space:?}: {stream:?} does");
@@ -492,7 +493,7 @@ impl Prepared {
     }
 
     /// The stream, and the subjects in it.
-    pub fn destination(&self) -> (&str, &str) {
+    pub fn destination(&self) -> (&str, &SubjectSpace) {
         (&self.config.stream.stream, &self.config.stream.subject_space)
     }
 

@@ -96,6 +96,6 @@ async fn other_faults_are_left_alone_without_asking_the_broker() {
 
 #[test]
 fn a_replay_may_have_its_own_subjects() {
-    assert_eq!(routed(options(), "again.{event_type}").unwrap().stream.subject_space, "again.>");
+    assert_eq!(routed(options(), "again.{event_type}").unwrap().stream.subject_space, "again.>".into());
     assert_eq!(routed(options(), "{event_type}").unwrap_err().code, REPLAY);
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;
+use waljet_event::SubjectSpace;
 use waljet_event::filter::overlap;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Fault, hint};
@@ -251,8 +252,8 @@ impl Broker {
         Self { only_ids_to: sequence, ..self }
     }
 
-    pub(crate) fn with_subjects(&self, filter: &str) -> Self {
-        Self { subjects: vec![filter.to_owned()], ..self.clone() }
+    pub(crate) fn with_subjects(&self, space: impl Into<SubjectSpace>) -> Self {
+        Self { subjects: space.into().filters().to_vec(), ..self.clone() }
     }
 
     pub(crate) fn has_archive(&self) -> bool {

@@ -1,16 +1,19 @@
 //! The subjects under which a stream stores messages: with a subject transform, these differ from the published ones.
 
 use serde_json::Value;
-use waljet_event::filter::{covers, of_destination, overlap};
+use waljet_event::SubjectSpace;
+use waljet_event::filter::{covers, of_destination};
 
 /// Returns filters for all subjects under which a stream stores the messages that were published below `space`.
 #[must_use]
-pub fn places(space: &str, transform: Option<&Value>) -> Vec<String> {
-    match transformed(transform) {
-        Some((from, to)) if covers(from, space) => vec![to],
-        Some((from, to)) if overlap(from, space) => vec![space.to_owned(), to],
-        _ => vec![space.to_owned()],
+pub fn places(space: impl Into<SubjectSpace>, transform: Option<&Value>) -> Vec<String> {
+    let space = space.into();
+    let mut filters = space.filters().to_vec();
+    if let Some((from, to)) = transformed(transform).filter(|(from, _)| space.overlaps(from)) {
+        filters.retain(|filter| !covers(from, filter));
+        filters.push(to);
     }
+    filters
 }
 
 /// Returns filters for the subjects that a transform changes, and for its results.

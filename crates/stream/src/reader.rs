@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
+use waljet_event::SubjectSpace;
 use waljet_fault::{Fault, hint};
 
 pub use self::range::Records;
@@ -63,8 +64,8 @@ impl Stream {
     /// # Errors
     ///
     /// There is none, or it cannot be read by position.
-    pub async fn open(requests: Requests, name: &str, subjects: &str) -> Result<Self, Fault> {
-        Self::inspecting(Broker::find(requests, Some(name.to_owned()), vec![subjects.to_owned()]).await?).await
+    pub async fn open(requests: Requests, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Self, Fault> {
+        Self::inspecting(Broker::find(requests, Some(name.to_owned()), subjects.into().filters().to_vec()).await?).await
     }
 
     /// Takes the stream of an archive, without a connection to NATS. It ends where the archive does.
@@ -72,8 +73,8 @@ impl Stream {
     /// # Errors
     ///
     /// There is no journal yet, or it cannot be read.
-    pub async fn archived(archive: Arc<dyn Archive>, subjects: &str) -> Result<Self, Fault> {
-        Self::inspecting(Broker::archived(archive, vec![subjects.to_owned()])).await
+    pub async fn archived(archive: Arc<dyn Archive>, subjects: impl Into<SubjectSpace>) -> Result<Self, Fault> {
+        Self::inspecting(Broker::archived(archive, subjects.into().filters().to_vec())).await
     }
 
     pub(crate) async fn inspecting(broker: Broker) -> Result<Self, Fault> {

@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use waljet_event::filter::covers;
-use waljet_event::{Lsn, Timestamp};
+use waljet_event::{Lsn, SubjectSpace, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -203,7 +202,7 @@ impl Run<'_> {
 
     /// The position of another relay is not known, so only time can separate a missing event from one in flight.
     async fn other_stream(&mut self, name: &str) -> Result<(), Fault> {
-        let mut reader = self.open(name, ">").await?;
+        let mut reader = self.open(name, &">".into()).await?;
         let last = reader.stream.bounds.last;
         // A service that calls the broker itself may do so before its commit.
         sleep(self.options.wait).await;
@@ -225,7 +224,7 @@ impl Run<'_> {
         Ok(self.expect_rows(i64::MAX).await?)
     }
 
-    async fn open(&mut self, stream: &str, subjects: &str) -> Result<Reading, Fault> {
+    async fn open(&mut self, stream: &str, subjects: &SubjectSpace) -> Result<Reading, Fault> {
         self.report.against = format!("stream {stream}");
         let (nats, client) = (&self.config.nats, Box::pin(waljet_jetstream::connect(&self.config.nats)).await?);
         let found = open_stream(&client, nats, (stream, subjects), archive(self.config), 0).await.map_err(|fault| {
@@ -243,11 +242,11 @@ impl Run<'_> {
         self.collector.has_subjects = !changes_subjects;
         self.collector.subjects = per_subject.filter(|_| !self.collector.other_relay).map(Subjects::new);
         // The server is faster without a filter.
-        let is_all = found.bounds.subjects.iter().all(|stored| covers(subjects, stored));
-        let filter = if is_all { Some(">".to_owned()) } else { (!changes_subjects).then(|| subjects.to_owned()) };
+        let is_all = found.bounds.subjects.iter().all(|stored| subjects.covers(stored));
+        let filter = if is_all { Some(">") } else { subjects.single_filter().filter(|_| !changes_subjects) };
         Ok(Reading {
             client,
-            filter,
+            filter: filter.map(str::to_owned),
             next: found.bounds.first,
             stream: if is_all { found.with_subjects(">") } else { found },
         })

@@ -11,6 +11,7 @@ mod migrations;
 mod producers;
 mod retention;
 mod routes;
+mod subject_column;
 mod values;
 
 use anyhow::{Context, Result, ensure};

@@ -142,6 +142,13 @@ pub(super) const KEYS: &[Key] = &[
         "any",
         "`json`: an event whose payload is not JSON becomes a dead letter.",
     ),
+    key(
+        "outbox.null_key",
+        Kind::Choice(&["refuse", "own"]),
+        "refuse",
+        "What happens to a row whose `aggregate_id` is NULL or empty. `refuse`: it becomes a dead letter. `own`: its \
+         event gets a key of its own, so it waits for no other event.",
+    ),
     unset(
         "outbox.id_prefix",
         Kind::Prefix,
@@ -174,6 +181,12 @@ pub(super) const KEYS: &[Key] = &[
     unset("outbox.columns.aggregate_id", Kind::Column, "The id of the aggregate, such as `42`."),
     unset("outbox.columns.event_type", Kind::Column, "What happened, such as `created`."),
     unset(
+        "outbox.columns.subject",
+        Kind::OptionalColumn,
+        "A column with the whole subject, such as `orders.created`. It replaces `route.subject`, and needs \
+         `route.subjects`. If you set neither `event_type` nor a preset, the subject is also the type.",
+    ),
+    unset(
         "outbox.columns.payload",
         Kind::Column,
         "The body of the message; the column can have any type. After you \
@@ -183,7 +196,7 @@ pub(super) const KEYS: &[Key] = &[
     unset(
         "outbox.columns.headers",
         Kind::OptionalColumn,
-        "A JSON object whose strings, numbers and booleans become headers.",
+        "A JSON object whose strings, numbers and booleans become headers. The column can also be text or `bytea`.",
     ),
     unset("outbox.columns.tenant_id", Kind::OptionalColumn, "The tenant."),
     unset("outbox.columns.schema_version", Kind::OptionalColumn, "The version of the payload's schema."),
@@ -217,6 +230,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key("outbox.tables.*.preset", Kind::Choice(&Columns::PRESETS), "waljet", "As `outbox.preset`."),
     key("outbox.tables.*.payload_format", Kind::Choice(&["any", "json"]), "any", "As `outbox.payload_format`."),
+    key("outbox.tables.*.null_key", Kind::Choice(&["refuse", "own"]), "refuse", "As `outbox.null_key`."),
     unset(
         "outbox.tables.*.id_prefix",
         Kind::Prefix,
@@ -232,6 +246,7 @@ pub(super) const KEYS: &[Key] = &[
     unset("outbox.tables.*.columns.aggregate_type", Kind::OptionalColumn, "As `outbox.columns.aggregate_type`."),
     unset("outbox.tables.*.columns.aggregate_id", Kind::Column, "As `outbox.columns.aggregate_id`."),
     unset("outbox.tables.*.columns.event_type", Kind::Column, "As `outbox.columns.event_type`."),
+    unset("outbox.tables.*.columns.subject", Kind::OptionalColumn, "As `outbox.columns.subject`."),
     unset("outbox.tables.*.columns.payload", Kind::Column, "As `outbox.columns.payload`."),
     unset("outbox.tables.*.columns.headers", Kind::OptionalColumn, "As `outbox.columns.headers`."),
     unset("outbox.tables.*.columns.tenant_id", Kind::OptionalColumn, "As `outbox.columns.tenant_id`."),
@@ -247,6 +262,13 @@ pub(super) const KEYS: &[Key] = &[
         "The template for subjects. These names in braces are replaced: `id`, `aggregate_type`, `aggregate_id`, \
          `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, and `header.NAME` for a \
          header of the row. `{partition:N}` divides the aggregates into N groups, and gives the group's number.",
+    ),
+    unset(
+        "route.subjects",
+        Kind::List,
+        "Filters for all subjects of this relay, such as `orders.>`. An event with another subject becomes a dead \
+         letter. Workers and webhooks read these subjects, so leave out those of other publishers. If it is not set, \
+         the common prefix of the templates applies.",
     ),
     key(
         "route.unsafe_token",

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
 use waljet_stream::answer::{self, EncodedMessage, NO_STREAM, parse};
 use waljet_stream::{Part, RefillNote, Requests, Selection};
@@ -305,6 +306,17 @@ impl Api {
         }
         let names: Names = self.request("STREAM.NAMES", json!({ "subject": filter }).to_string().into()).await?;
         Ok(names.streams.unwrap_or_default())
+    }
+
+    /// Returns the names of the streams that store any subject of `space`.
+    pub(crate) async fn streams_in(&self, space: &SubjectSpace) -> Result<Vec<String>, ApiError> {
+        let mut names = Vec::new();
+        for filter in space.filters() {
+            names.extend(self.streams_on(filter).await?);
+        }
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
     }
 
     /// Returns the names of the account's streams.

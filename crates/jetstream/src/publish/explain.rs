@@ -6,12 +6,13 @@ use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use waljet_event::SubjectSpace;
 use waljet_fault::{Action, Fault, Hint, shell_word};
 use waljet_stream::answer::NO_STREAM;
 
 use crate::connect::api::Api;
 use crate::connect::api_error::ApiError;
-use crate::{error, subject};
+use crate::error;
 
 /// How the acknowledgements are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +29,7 @@ pub(crate) struct Unanswered {
     pub(crate) event: String,
     pub(crate) stream: String,
     /// The subjects that the stream has to store.
-    pub(crate) space: String,
+    pub(crate) space: SubjectSpace,
     pub(crate) silence: Silence,
 }
 
@@ -86,7 +87,7 @@ async fn explain(api: &Api, Unanswered { event, stream, space, silence }: &Unans
         return fault(error::STREAM_NO_ACK, format!("stream {stream:?} sends no acknowledgements (no_ack)"))
             .hint(format!("nats stream edit {} --ack", shell_word(stream)));
     }
-    if !config.subjects.iter().any(|filter| subject::covers(filter, space)) {
+    if !space.is_within(&config.subjects) {
         let subjects = config.subjects.join(", ");
         return fault(error::STREAM_SUBJECTS, format!("stream {stream:?} stores only {subjects}"));
     }

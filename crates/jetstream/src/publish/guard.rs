@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use memchr::memmem::Finder;
 use tokio::time::Instant;
-use waljet_event::Position;
+use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Ack, StoredEvent, StreamMark, StreamReading};
 use waljet_stream::answer::{AnswerError, parse};
@@ -37,7 +37,7 @@ use crate::connect::api::StreamInfo;
 use crate::connect::api_error::ApiError;
 use crate::connect::link::Delivery;
 use crate::connect::stored::stored;
-use crate::{error, subject};
+use crate::error;
 
 /// The end of the reply subject of a request for the stream's information.
 const CHECK: &str = ".look";
@@ -57,7 +57,7 @@ pub(crate) const TOGETHER: Duration = Duration::from_millis(5);
 pub(crate) struct Rules {
     /// The stream, and the subjects that it must store.
     pub(crate) stream: String,
-    pub(crate) space: String,
+    pub(crate) space: SubjectSpace,
     /// When the stream was created.
     pub(crate) created: String,
     /// The subject of the request.
@@ -325,11 +325,11 @@ impl Guard {
 }
 
 /// Returns an error if the stream accepts no events, or not all of them.
-pub(crate) fn check_accepts(info: &StreamInfo, stream: &str, space: &str) -> Result<(), Fault> {
+pub(crate) fn check_accepts(info: &StreamInfo, stream: &str, space: &SubjectSpace) -> Result<(), Fault> {
     let filters = &info.config.subjects;
     let (code, what) = if info.config.sealed {
         (error::STREAM_SEALED, format!("stream {stream:?} is sealed and never accepts messages again"))
-    } else if !filters.iter().any(|filter| subject::covers(filter, space)) {
+    } else if !space.is_within(filters) {
         (error::STREAM_SUBJECTS, format!("stream {stream:?} stores {}, expected {space}", filters.join(", ")))
     } else {
         return Ok(());

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use async_nats::Client;
 use tokio::time::{Instant, timeout};
-use waljet_event::Position;
+use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Opened, PublisherMode, ReadBack, StreamMark, StreamReading};
 
 use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::client::{Connection, Reconnect, addresses};
 use crate::connect::link::{self, Link};
+use crate::error;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, ModeChoice, NatsOptions, StreamOptions, shown};
 use crate::publish::atomic::Units;
 use crate::publish::fast::{Batches, Rules};
@@ -26,7 +27,6 @@ use crate::read::readback::{read_back, read_copies};
 use crate::read::removed::front_removed;
 use crate::read::tail;
 use crate::read::tail::Tail;
-use crate::{error, subject};
 
 /// How long connecting to the stream's leader may delay a generation. Any other server will do, too.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
@@ -265,10 +265,9 @@ pub async fn works_with_other_publishers(
 
 /// Returns whether the stream also stores other subjects than ours. One that lacks ours says nothing about the mode that
 /// it needs once it is corrected, which can happen while it is opened.
-fn shared(info: &StreamInfo, space: &str) -> bool {
+fn shared(info: &StreamInfo, space: &SubjectSpace) -> bool {
     let filters = &info.config.subjects;
-    filters.iter().any(|filter| subject::covers(filter, space))
-        && filters.iter().any(|filter| !subject::covers(space, filter))
+    space.is_within(filters) && filters.iter().any(|filter| !space.covers(filter))
 }
 
 /// Updates the snapshot for a new generation.

@@ -160,12 +160,12 @@ impl JetStreamSink {
 
     /// Handles a refusal by the server. It comes before the answers to later messages.
     fn refused_by_server(&mut self, violation: &Violation) {
-        let space = &self.stream.subject_space;
+        let filters = self.stream.subject_space.filters();
         if violation.permission == "publish"
-            && subject::covers(space, &violation.subject)
+            && let Some(filter) = filters.iter().find(|filter| subject::covers(filter, &violation.subject))
             && let Some(generation) = &mut self.generation
         {
-            generation.ending.get_or_insert(Ending::known(None, violation.fault(space)));
+            generation.ending.get_or_insert(Ending::known(None, violation.fault(filter)));
         }
     }
 

@@ -14,7 +14,7 @@ use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 
 use tokio::time::Instant;
-use waljet_event::Position;
+use waljet_event::{Position, SubjectSpace};
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{IdDigest, ReadBack, StoredIds};
@@ -40,7 +40,7 @@ pub(crate) const DISORDER: usize = MAX_WINDOW;
 pub(crate) async fn read_back(
     api: &Api,
     stream: &str,
-    space: &str,
+    space: &SubjectSpace,
     info: &StreamInfo,
     tail: &Tail,
     from: &Position,
@@ -91,7 +91,7 @@ pub(crate) async fn read_back(
 pub(crate) async fn read_copies(
     api: &Api,
     stream: &str,
-    space: &str,
+    space: &SubjectSpace,
     info: &StreamInfo,
     behind: u64,
 ) -> Result<(StoredIds, ReadBack), Fault> {

@@ -74,17 +74,17 @@ impl Server {
     }
 
     async fn read_back(&self, from: u64, matching: Matching) -> (HashSet<IdDigest>, Option<Missing>) {
-        let (info, tail) = info_and_tail(&self.api, STREAM, SPACE).await.unwrap();
+        let (info, tail) = info_and_tail(&self.api, STREAM, &SPACE.into()).await.unwrap();
         let (stored, report) =
-            read_back(&self.api, STREAM, SPACE, &info, &tail, &position(from), matching).await.unwrap();
+            read_back(&self.api, STREAM, &SPACE.into(), &info, &tail, &position(from), matching).await.unwrap();
         assert_eq!((report.found, stored.through), (stored.ids.len() as u64, None));
         (stored.ids, report.missing)
     }
 
     /// Returns how many messages a read-back needs after it has found the tail.
     async fn cost(&self, from: u64) -> u64 {
-        let (info, tail) = info_and_tail(&self.api, STREAM, SPACE).await.unwrap();
-        let read = read_back(&self.api, STREAM, SPACE, &info, &tail, &position(from), Matching::Position).await;
+        let (info, tail) = info_and_tail(&self.api, STREAM, &SPACE.into()).await.unwrap();
+        let read = read_back(&self.api, STREAM, &SPACE.into(), &info, &tail, &position(from), Matching::Position).await;
         read.unwrap().1.messages - tail.messages_read
     }
 }
@@ -101,7 +101,7 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
     server.publish(6..=8, Some(headers::REPLAY)).await;
     assert_eq!(server.read_back(5, Matching::Id).await, ([id(0)].into(), None));
     let info = server.api.state(STREAM).await.unwrap();
-    let (copies, report) = read_copies(&server.api, STREAM, SPACE, &info, 6).await.unwrap();
+    let (copies, report) = read_copies(&server.api, STREAM, &SPACE.into(), &info, 6).await.unwrap();
     assert_eq!((copies.ids, report.found, report.messages), ([id(7), id(8)].into(), 2, 2));
     assert!(!report.took.is_zero());
     let found = find_behind(&server.api, &StreamOptions::default(), &[id(1), id(3), id(0)].into(), 1).await;

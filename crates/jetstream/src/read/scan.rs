@@ -8,6 +8,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Duration, Instant};
+use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
 use waljet_stream::{Cursor, Message, Part, Selection, places};
 
@@ -78,7 +79,7 @@ pub(crate) struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     /// Creates a reader for the messages of `stream` below `space`.
-    pub(crate) fn new(api: &'a Api, stream: &'a str, space: &'a str, info: &'a StreamInfo) -> Self {
+    pub(crate) fn new(api: &'a Api, stream: &'a str, space: &SubjectSpace, info: &'a StreamInfo) -> Self {
         let filters = places(space, info.config.subject_transform.as_ref());
         let size = info.state.bytes / info.state.messages.max(1);
         let at_once = (BYTES_AT_ONCE / size.max(1)).clamp(1, AT_ONCE);
@@ -87,7 +88,7 @@ impl<'a> Scan<'a> {
 
     /// Creates a reader for all messages of `stream`.
     pub(crate) fn of_all_subjects(api: &'a Api, stream: &'a str, info: &'a StreamInfo) -> Self {
-        Self { filters: vec![">".to_owned()], ..Self::new(api, stream, ">", info) }
+        Self { filters: vec![">".to_owned()], ..Self::new(api, stream, &">".into(), info) }
     }
 
     /// Returns how many messages were read so far.

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use waljet_event::{Position, Timestamp};
+use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_word};
 use waljet_pipeline::IdDigest;
@@ -33,7 +33,7 @@ const RESET_SINCE: Version = (2, 14, 0);
 pub async fn ids_since(
     client: &Client,
     nats: &NatsOptions,
-    (stream, space): (&str, &str),
+    (stream, space): (&str, &SubjectSpace),
     from: &Position,
 ) -> Result<HashSet<IdDigest>, Fault> {
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
@@ -45,7 +45,7 @@ pub async fn ids_since(
 pub async fn commits(
     client: &Client,
     nats: &NatsOptions,
-    (stream, space): (&str, &str),
+    (stream, space): (&str, &SubjectSpace),
 ) -> Result<HashMap<IdDigest, (Position, Timestamp)>, Fault> {
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
@@ -113,7 +113,7 @@ pub async fn consumer(
 pub async fn place_consumer(
     client: &Client,
     nats: &NatsOptions,
-    (stream, space): (&str, &str),
+    (stream, space): (&str, &SubjectSpace),
     name: &str,
     before: Option<&Consumer>,
     sequence: u64,

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use async_nats::Client;
 use futures_util::future::BoxFuture;
-use waljet_event::Position;
+use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault, shell_word};
 use waljet_pipeline::{StoredEvent, StreamMark};
 
@@ -51,7 +51,7 @@ pub fn read_tail<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
     stream: &'a str,
-    subject_space: &'a str,
+    subject_space: &'a SubjectSpace,
 ) -> BoxFuture<'a, Result<Tail, Fault>> {
     Box::pin(async move {
         let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
@@ -137,7 +137,7 @@ pub fn stream_of<'a>(
 ///
 /// If the last sequence were older than the tail, the broker would refuse the first message, and the second one would
 /// take its sequence.
-pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &str) -> Result<(StreamInfo, Tail), Fault> {
+pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &SubjectSpace) -> Result<(StreamInfo, Tail), Fault> {
     let mut attempt = 0;
     loop {
         attempt += 1;
@@ -154,7 +154,7 @@ pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &str) -> Resul
 }
 
 /// Finds the last message with a position.
-async fn locate(api: &Api, stream: &str, space: &str, info: &StreamInfo) -> Result<Tail, Fault> {
+async fn locate(api: &Api, stream: &str, space: &SubjectSpace, info: &StreamInfo) -> Result<Tail, Fault> {
     let state = &info.state;
     if state.messages == 0 || state.last_seq == 0 {
         return Ok(Tail::default());
@@ -167,8 +167,10 @@ async fn locate(api: &Api, stream: &str, space: &str, info: &StreamInfo) -> Resu
     // A relay of another version is not another publisher.
     let copies = last.as_ref().is_some_and(|last| last.copy.is_some());
     let other_publisher = !copies && last.is_some_and(|last| !last.unreadable);
-    let below =
-        if api.may_end_leaf_connection(info) { None } else { api.last_message(stream, space).await.map_err(failed)? };
+    let below = match space.single_filter().filter(|_| !api.may_end_leaf_connection(info)) {
+        Some(filter) => api.last_message(stream, filter).await.map_err(failed)?,
+        None => None,
+    };
     if let Some(tail) = below.as_ref().and_then(ours) {
         return Ok(Tail { other_publisher, copies, ..tail });
     }

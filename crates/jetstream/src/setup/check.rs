@@ -64,7 +64,9 @@ pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture
         checks.extend(settings(&info, options));
         checks.extend(fullness(&info, &options.stream));
         if !info.config.no_ack && !info.config.sealed {
-            checks.push(permission::check(&server.version, nats, &options.subject_space).await);
+            for filter in options.subject_space.filters() {
+                checks.push(permission::check(&server.version, nats, filter).await);
+            }
         }
         checks
     })
@@ -97,15 +99,20 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
     if let Some(wide) = filters.iter().find(|filter| subject::overlap(filter, &inboxes) || *filter == ">") {
         let what = format!("stream {stream:?} stores {wide:?}, which includes replies of the broker");
         let fault = Fault::new(error::STREAM_CAPTURES_REPLIES, what);
-        checks.push(Check::fault("stream subjects", fault.hint(set_subjects(stream, space))));
-    } else if filters.iter().any(|filter| subject::covers(filter, space)) {
+        checks.push(Check::fault("stream subjects", fault.hint(set_subjects(stream, space.filters()))));
+    } else if space.is_within(filters) {
         checks.push(Check::good("stream subjects", format!("{taken} covers {space}")));
     } else {
         let what = format!("stream {stream:?} stores {taken}, expected {space}");
         let fault = Fault::acting(error::STREAM_SUBJECTS, Action::Halt, what);
         // The command replaces the list, and the other subjects may be those of another relay.
-        let kept = filters.iter().filter(|filter| !subject::covers(space, filter));
-        let all = kept.chain([space]).map(String::as_str).collect::<Vec<_>>().join(",");
+        let kept = filters.iter().filter(|filter| !space.covers(filter));
+        let mut all: Vec<String> = kept.cloned().collect();
+        for own in space.filters() {
+            if !all.iter().any(|filter| subject::covers(filter, own)) {
+                all.push(own.clone());
+            }
+        }
         let hint = hint!(
             "if another relay uses this stream, set nats.stream to a new name and run {}; otherwise: {}",
             Init,
@@ -117,13 +124,13 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
 }
 
 /// Returns the command that replaces the subjects of a stream.
-fn set_subjects(stream: &str, subjects: &str) -> String {
-    format!("nats stream edit {} --subjects={}", shell_word(stream), shell_word(subjects))
+fn set_subjects(stream: &str, subjects: &[String]) -> String {
+    format!("nats stream edit {} --subjects={}", shell_word(stream), shell_word(&subjects.join(",")))
 }
 
 /// Finds other streams with the same subjects.
 async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
-    let mut others = api.streams_on(&options.subject_space).await.ok()?;
+    let mut others = api.streams_in(&options.subject_space).await.ok()?;
     others.retain(|name| *name != options.stream);
     if others.is_empty() {
         return None;
@@ -138,9 +145,10 @@ async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
 /// configured.
 fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
     let (stream, space, name) = (&options.stream, &options.subject_space, "publisher mode");
-    let others = info.config.subjects.iter().map(String::as_str).filter(|filter| !subject::covers(space, filter));
+    let others = info.config.subjects.iter().map(String::as_str).filter(|filter| !space.covers(filter));
     let others: Vec<&str> = others.collect();
-    let narrow = format!("give the outbox a stream of its own, or narrow this one: {}", set_subjects(stream, space));
+    let narrow =
+        format!("give the outbox a stream of its own, or narrow this one: {}", set_subjects(stream, space.filters()));
     if options.atomic {
         return match atomic::unsupported(server, info, stream) {
             None if others.is_empty() => Check::good(name, "atomic: each transaction in one batch"),

@@ -5,13 +5,13 @@ use std::fmt;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde_json::Value;
+use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
 
 use crate::connect::api::Api;
 use crate::connect::client::{Connection, Reconnect};
 use crate::options::NatsOptions;
 use crate::setup::provision::Inherited;
-use crate::subject::overlap;
 
 /// Something that NATS passes the messages of a stream on to. Scripts rely on the serialized names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -51,7 +51,7 @@ impl fmt::Display for Copier {
 pub fn copiers<'a>(
     nats: &'a NatsOptions,
     stream: &'a str,
-    subjects: &'a str,
+    subjects: SubjectSpace,
     inherited: Option<&'a Inherited>,
 ) -> BoxFuture<'a, Result<Vec<Copier>, Fault>> {
     Box::pin(async move {
@@ -64,13 +64,14 @@ pub fn copiers<'a>(
         };
         // Filters see the subjects that the stream has stored.
         let is_transformed = config.as_ref().is_some_and(|config| config.subject_transform.is_some());
-        Ok(find(&api, stream, if is_transformed { ">" } else { subjects }, republish).await)
+        let subjects = if is_transformed { ">".into() } else { subjects };
+        Ok(find(&api, stream, &subjects, republish).await)
     })
 }
 
 /// Like [`copiers`], for a stream with this setting `republish`.
-pub(super) async fn find(api: &Api, stream: &str, subjects: &str, republish: Option<&Value>) -> Vec<Copier> {
-    let selects = |filter: &Value| filter.as_str().is_none_or(|filter| filter.is_empty() || overlap(filter, subjects));
+pub(super) async fn find(api: &Api, stream: &str, subjects: &SubjectSpace, republish: Option<&Value>) -> Vec<Copier> {
+    let selects = |filter: &Value| filter.as_str().is_none_or(|filter| filter.is_empty() || subjects.overlaps(filter));
     let copies = |origin: &Value| {
         let transforms = origin["subject_transforms"].as_array();
         origin["name"] == stream

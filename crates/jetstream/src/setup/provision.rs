@@ -58,7 +58,7 @@ pub fn plan(options: &StreamOptions, version: Option<Version>) -> StreamSettings
     let nanos = |duration: std::time::Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
     StreamSettings {
         name: options.stream.clone(),
-        subjects: vec![options.subject_space.clone()],
+        subjects: options.subject_space.filters().to_vec(),
         retention: "limits",
         storage: "file",
         discard: if options.max_bytes.is_some() { "new" } else { "old" },
@@ -203,7 +203,7 @@ async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description:
         format!("could not create stream {name:?}: the broker answered {description:?} (error {err_code})");
     let (code, hint) = match err_code {
         10065 => {
-            let others = api.streams_on(&options.subject_space).await.unwrap_or_default().join(", ");
+            let others = api.streams_in(&options.subject_space).await.unwrap_or_default().join(", ");
             message = format!(
                 "could not create stream {name:?} on {:?}: stream {others} already stores such subjects",
                 options.subject_space

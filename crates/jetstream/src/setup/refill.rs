@@ -24,7 +24,7 @@ pub fn check_for_refill<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture
         let info = api.state(stream).await?;
         let mut checks = Vec::from_iter(denied(&info.config, stream));
         checks.extend(lacks_room(&info, stream));
-        let copiers = copiers::find(&api, stream, ">", info.config.republish.as_ref()).await;
+        let copiers = copiers::find(&api, stream, &">".into(), info.config.republish.as_ref()).await;
         checks.extend(copiers.iter().map(|copier| copied_again(copier, stream)));
         Ok(checks)
     })

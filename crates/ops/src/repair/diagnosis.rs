@@ -180,7 +180,7 @@ impl Repair {
             }
         });
         let inherited = journal::for_new_stream(relay).await?;
-        self.copiers = waljet_jetstream::copiers(&relay.nats, name, ">", inherited.as_ref()).await?;
+        self.copiers = waljet_jetstream::copiers(&relay.nats, name, ">".into(), inherited.as_ref()).await?;
         self.copiers.retain(Copier::repeats_refill);
         Ok(())
     }

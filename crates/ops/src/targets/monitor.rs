@@ -9,7 +9,7 @@ use waljet_config::Config;
 use waljet_deliver::error::TABLES;
 use waljet_deliver::{Overview, TargetRow, TargetStatus, Targets, Totals};
 use waljet_dispatch::Problem;
-use waljet_event::Timestamp;
+use waljet_event::{SubjectSpace, Timestamp};
 use waljet_fault::{Fault, Hint};
 use waljet_stream::reader::Stream;
 
@@ -130,7 +130,7 @@ fn start(config: &Arc<Config>, schedule: Schedule) -> Cache<Snapshot> {
 
 impl Webhooks {
     /// Returns when the first event was stored that the deliverer has not read. No target counts such events yet.
-    pub(crate) async fn unread_since(&self, stream: &Stream, subjects: &str) -> Option<Timestamp> {
+    pub(crate) async fn unread_since(&self, stream: &Stream, subjects: &SubjectSpace) -> Option<Timestamp> {
         let head =
             self.head.filter(|head| *head < stream.bounds.last && self.owner.is_some() && self.target_count > 0)?;
         // The next reading of the stream reports a fault of NATS.

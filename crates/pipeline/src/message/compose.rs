@@ -244,7 +244,7 @@ fn read<'a>(
 ) -> Result<(&'a EventOrigin, OutboxEvent<'a>, bool), EventError> {
     let raw = row.columns();
     if let Some(origin) = origins.iter().find(|origin| origin.context.as_deref() == raw.context) {
-        let (event, simple) = raw.read_texts(&origin.columns)?;
+        let (event, simple) = raw.read_texts(&origin.columns, &origin.ids)?;
         return Ok((origin, event, simple));
     }
     let context = match raw.context {
@@ -254,7 +254,7 @@ fn read<'a>(
     let named = |origin: &&EventOrigin| context.table.as_ref() == Some(&origin.name);
     // The table of a dead letter may no longer be configured.
     let origin = origins.iter().find(named).or(origins.first()).ok_or(EventError::Context)?;
-    let (event, simple) = raw.read_texts(&origin.columns)?;
+    let (event, simple) = raw.read_texts(&origin.columns, &origin.ids)?;
     Ok((origin, OutboxEvent { columns: context.columns, ..event }, simple))
 }
 
@@ -300,7 +300,8 @@ pub fn preview(making: &MessageOptions, dead_letter: &DeadLetter) -> Result<Subj
     composer.message(event, *position, *commit_time, subject.as_deref()).map(|message| message.subject)
 }
 
-/// Makes the messages of rows that no database has, as they would be published.
+/// Makes the messages of rows that no database has, as they would be published. If they lack the column with the
+/// subject, their type is their subject.
 ///
 /// # Errors
 ///
@@ -311,5 +312,11 @@ pub fn samples<'a>(
 ) -> Result<Vec<OutboundMessage>, EventError> {
     let MessageOptions { outbox, route, headers } = making.clone();
     let mut composer = Composer::new(&outbox, route, headers);
-    rows.into_iter().map(|(event, position, time)| composer.message(event, position, time, None)).collect()
+    let needs_column =
+        composer.origins.first().is_some_and(|origin| composer.route.template_of(&origin.name).is_column());
+    let message = |(event, position, time): (&RawEvent, _, _)| {
+        let subject = event.event_type.as_deref().filter(|_| needs_column && event.context.is_none());
+        composer.message(event, position, time, subject.map(String::from_utf8_lossy).as_deref())
+    };
+    rows.into_iter().map(message).collect()
 }

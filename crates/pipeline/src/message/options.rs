@@ -72,6 +72,8 @@ pub struct Columns {
     pub aggregate_type: String,
     /// The second half of the ordering key.
     pub aggregate_id: String,
+    /// Whether a row without a value there gets a key of its own, instead of becoming a dead letter.
+    pub allows_null_key: bool,
     /// What happened.
     pub event_type: String,
     /// The message body.
@@ -168,6 +170,7 @@ impl Columns {
             id: id.into(),
             aggregate_type: aggregate_type.into(),
             aggregate_id: aggregate_id.into(),
+            allows_null_key: false,
             event_type: "event_type".into(),
             payload: "payload".into(),
             headers: None,

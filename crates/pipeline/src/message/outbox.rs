@@ -16,7 +16,7 @@ pub(crate) use self::origin::{Context, EventOrigin};
 pub use self::packed::PackedRow;
 use crate::message::row_headers;
 use crate::message::row_headers::RowHeader;
-use crate::{Columns, IdDigest};
+use crate::{Columns, EventIds, IdDigest};
 
 /// One event with the values of its row: slices of the received data.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,15 +110,17 @@ impl<'a> RawEvent<&'a [u8]> {
     ///
     /// The row can never be published; `names` are the names of its columns.
     pub fn read(&self, names: &Columns) -> Result<OutboxEvent<'a>, EventError> {
-        self.read_texts(names).map(|(event, _)| event)
+        self.read_texts(names, &EventIds::Plain).map(|(event, _)| event)
     }
 
     /// Reads the event like [`read`](Self::read), and returns whether all of its texts are [simple](headers::is_plain).
     /// This costs nothing more, because the texts are checked anyway.
-    pub(crate) fn read_texts(&self, names: &Columns) -> Result<(OutboxEvent<'a>, bool), EventError> {
+    pub(crate) fn read_texts(&self, names: &Columns, ids: &EventIds) -> Result<(OutboxEvent<'a>, bool), EventError> {
         let mut simple = true;
+        let id = required_text(self.id, &names.id, &mut simple)?;
+        let is_id = |value: &str| value == id || ids.event_id(value) == id;
         let event = OutboxEvent {
-            id: required_text(self.id, &names.id, &mut simple)?,
+            id,
             aggregate_type: match self.aggregate_type {
                 Some([]) if names.has_whole_type() => "",
                 value => required_text(value, &names.aggregate_type, &mut simple)?,
@@ -126,7 +128,7 @@ impl<'a> RawEvent<&'a [u8]> {
             aggregate_id: required_text(self.aggregate_id, &names.aggregate_id, &mut simple)?,
             event_type: required_text(self.event_type, &names.event_type, &mut simple)?,
             payload: self.payload,
-            row_headers: row_headers(self.headers, names.headers.as_deref().unwrap_or("headers"), &mut simple)?,
+            row_headers: row_headers(self.headers, names.headers.as_deref().unwrap_or("headers"), is_id, &mut simple)?,
             tenant_id: optional_text(self.tenant_id, names.tenant_id.as_deref().unwrap_or("tenant_id"), &mut simple)?,
             schema_version: optional_text(
                 self.schema_version,
@@ -191,9 +193,14 @@ impl<T: AsRef<[u8]>> RawEvent<T> {
     }
 }
 
-fn row_headers<'a>(json: Option<&'a [u8]>, name: &str, simple: &mut bool) -> Result<Vec<RowHeader<'a>>, EventError> {
+fn row_headers<'a>(
+    json: Option<&'a [u8]>,
+    name: &str,
+    is_id: impl Fn(&str) -> bool,
+    simple: &mut bool,
+) -> Result<Vec<RowHeader<'a>>, EventError> {
     let Some(json) = json else { return Ok(Vec::new()) };
-    row_headers::read_row_headers(json, simple).map_err(|error| EventError::Headers(name.to_owned(), error))
+    row_headers::read_row_headers(json, is_id, simple).map_err(|error| EventError::Headers(name.to_owned(), error))
 }
 
 /// Returns a text that is allowed in a header. Sets `simple` to false if the text is not [simple](headers::is_plain).

@@ -1,5 +1,6 @@
 //! Chooses the subject that an event is published to.
 
+mod bounds;
 #[cfg(test)]
 mod properties;
 mod template;
@@ -7,9 +8,10 @@ mod token;
 
 use std::fmt;
 
-use waljet_event::Subject;
 pub use waljet_event::matches_pattern;
+use waljet_event::{Subject, SubjectSpace};
 
+pub use self::bounds::{InvalidFilter, check_subject_filter};
 pub use self::template::{InvalidTemplate, RouteError, Template};
 pub use self::token::UnsafeToken;
 use crate::OutboxEvent;
@@ -19,6 +21,8 @@ use crate::OutboxEvent;
 ///
 /// Whatever a row contains, the subject begins with the literal prefix of its template. It has as many tokens as the
 /// template, unless the table has no aggregate type: that token is then left out, and the dots of the type stay.
+///
+/// A route with [bounds](Self::within) can also take whole subjects from a column, and can have several prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     template: Template,
@@ -26,6 +30,8 @@ pub struct Route {
     /// The templates of tables that have their own, by table name.
     tables: Vec<(String, Template)>,
     rules: Vec<Rule>,
+    /// The configured filters, outside which no event is published.
+    bounds: Option<SubjectSpace>,
 }
 
 /// A rule for some events. If several rules match an event, the first one applies.
@@ -73,16 +79,25 @@ impl Pattern {
 impl Route {
     /// Reads a template, for all events.
     pub fn new(template: &str, unsafe_token: UnsafeToken) -> Result<Self, InvalidTemplate> {
-        Ok(Self { template: template.parse()?, unsafe_token, tables: Vec::new(), rules: Vec::new() })
+        Ok(Self { template: template.parse()?, unsafe_token, tables: Vec::new(), rules: Vec::new(), bounds: None })
+    }
+
+    /// Limits the subjects to [checked](check_subject_filter) filters.
+    #[must_use]
+    pub fn within(self, bounds: SubjectSpace) -> Self {
+        Self { bounds: Some(bounds), ..self }
     }
 
     /// Adds the templates of tables that have their own, and rules.
     ///
     /// # Errors
     ///
-    /// The subjects have no common first token, so that no stream filter could select exactly them.
+    /// The route has no bounds, and its subjects have no common first token from which a filter could be made.
     pub fn with(self, tables: Vec<(String, Template)>, rules: Vec<Rule>) -> Result<Self, InvalidTemplate> {
         let route = Self { tables, rules, ..self };
+        if route.bounds.is_some() {
+            return Ok(route);
+        }
         let space = route.template.subject_space();
         let apart = |other: &&Template| {
             let (Some((a, _)), other) = (space.split_once('.'), other.subject_space()) else {
@@ -103,8 +118,12 @@ impl Route {
     }
 
     /// Returns filters that together match every subject that it can write, such as `outbox.*.*`.
-    pub fn filters(&self) -> impl Iterator<Item = String> {
-        self.templates().map(Template::filter)
+    #[must_use]
+    pub fn filters(&self) -> Vec<String> {
+        match &self.bounds {
+            Some(bounds) => bounds.filters().to_vec(),
+            None => self.templates().map(Template::filter).collect(),
+        }
     }
 
     fn templates(&self) -> impl Iterator<Item = &Template> {
@@ -130,9 +149,14 @@ impl Route {
         self.tables.iter().find(|(name, _)| name == table).map_or(&self.template, |(_, template)| template)
     }
 
-    /// Returns one filter for all possible subjects: the literal tokens that all templates begin with, and `>`.
+    /// Returns all possible subjects.
     #[must_use]
-    pub fn subject_space(&self) -> String {
+    pub fn subject_space(&self) -> SubjectSpace {
+        self.bounds.clone().unwrap_or_else(|| vec![self.common_filter()].into())
+    }
+
+    /// Returns one filter for all templates: the literal tokens that they begin with, and `>`.
+    fn common_filter(&self) -> String {
         let spaces: Vec<String> = self.templates().map(Template::subject_space).collect();
         let whole = &spaces[0];
         if spaces.iter().all(|space| space == whole) {
@@ -150,15 +174,10 @@ impl Route {
     ///
     /// # Errors
     ///
-    /// It is not a valid subject, or it is outside the route's prefix.
+    /// It is not a valid subject, or it is not one of the route.
     pub fn admit(&self, subject: &str) -> Result<Subject, RouteError> {
-        let space = self.subject_space();
-        let inside = match space.strip_suffix('>') {
-            Some(prefix) => subject.starts_with(prefix),
-            None => subject == space,
-        };
-        let subject = Subject::new(subject)?;
-        if inside { Ok(subject) } else { Err(RouteError::Outside(space)) }
+        check_within(&self.subject_space(), subject)?;
+        Ok(Subject::from_checked(subject.into()))
     }
 
     /// Appends the subject of an event of a table to `text`. Returns `false` if a rule drops the event, unless it
@@ -179,7 +198,12 @@ impl Route {
             return Ok(false);
         }
         let template = rule.and_then(|rule| rule.subject.as_ref()).unwrap_or_else(|| self.template_of(table));
-        template.write(event, self.unsafe_token, text).map(|()| true)
+        let begin = text.len();
+        template.write(event, self.unsafe_token, text)?;
+        if let Some(bounds) = &self.bounds {
+            check_within(bounds, &text[begin..])?;
+        }
+        Ok(true)
     }
 
     /// Returns the subject of an event of a table, whether or not a rule drops it.
@@ -192,6 +216,11 @@ impl Route {
         self.write(event, table, true, &mut text)?;
         Ok(Subject::from_checked(text.into()))
     }
+}
+
+fn check_within(space: &SubjectSpace, subject: &str) -> Result<(), RouteError> {
+    Subject::check(subject)?;
+    if space.covers(subject) { Ok(()) } else { Err(RouteError::Outside(space.clone())) }
 }
 
 impl fmt::Display for Route {
@@ -228,6 +257,34 @@ mod tests {
     }
 
     #[test]
+    fn a_column_is_the_whole_subject_within_the_bounds_unless_a_rule_matches() {
+        let bounds = SubjectSpace::from(vec!["orders.>".to_owned(), "payments.*".to_owned()]);
+        let events = Pattern { event_type: vec!["legacy".to_owned()], ..Pattern::default() };
+        let rule = Rule { events, subject: Some("payments.{aggregate_id}".parse().unwrap()) };
+        for type_column in ["topic", "type"] {
+            let tables = vec![(TABLE.to_owned(), Template::of_column("topic", type_column))];
+            let route = route("outbox.{id}").within(bounds.clone()).with(tables, vec![rule.clone()]).unwrap();
+            let subject = |topic: &str| {
+                let columns = vec![("topic".to_owned(), topic.to_owned())];
+                let event_type = if type_column == "topic" { topic } else { "Created" };
+                route.subject(&OutboxEvent { columns, ..event("", event_type) }, TABLE).map(|made| made.to_string())
+            };
+            for topic in ["orders.created", "orders.42.100%", "payments.zapłacono"] {
+                assert_eq!(subject(topic).unwrap(), topic);
+            }
+            for topic in ["orders", "payments.card.taken", "outbox.1", "_WALJET_WORK.billing"] {
+                assert_eq!(subject(topic), Err(RouteError::Outside(bounds.clone())));
+            }
+            for topic in ["orders.>", "orders.*", "orders.a b", "orders.a\r\n", "orders..a", "$JS.API.INFO"] {
+                assert!(matches!(subject(topic), Err(RouteError::Subject(_))), "{topic:?}");
+            }
+            assert!(matches!(subject(""), Err(RouteError::Empty(_))));
+            assert_eq!(route.subject(&event("", "legacy"), TABLE).unwrap().as_str(), "payments.42");
+            assert_eq!(route.with_template("again.{id}").unwrap().subject_space(), "again.>".into());
+        }
+    }
+
+    #[test]
     fn a_whole_type_keeps_its_dots_and_stays_below_the_prefix() {
         let usual = route("outbox.{aggregate_type}.{event_type}");
         for (whole_type, subject) in [
@@ -255,14 +312,14 @@ mod tests {
     fn the_default_template_makes_three_tokens() {
         let route = route("outbox.{aggregate_type}.{event_type}");
         assert_eq!(route.subject(&event("order", "created"), TABLE).unwrap().as_str(), "outbox.order.created");
-        assert_eq!(route.subject_space(), "outbox.>");
+        assert_eq!(route.subject_space().to_string(), "outbox.>");
         assert_eq!(route.to_string(), "outbox.{aggregate_type}.{event_type}");
     }
 
     #[test]
     fn the_subject_space_is_the_literal_tokens_before_the_first_field() {
-        assert_eq!(route("a.b.x-{id}.c").subject_space(), "a.b.>");
-        assert_eq!(route("fixed.subject").subject_space(), "fixed.subject");
+        assert_eq!(route("a.b.x-{id}.c").subject_space().to_string(), "a.b.>");
+        assert_eq!(route("fixed.subject").subject_space().to_string(), "fixed.subject");
     }
 
     #[test]
@@ -355,7 +412,7 @@ mod tests {
         assert_eq!(subject(&event("order", "paid"), "billing.x"), Err(RouteError::Empty("column.currency".into())));
         // An event that an operator retries has a subject although a rule drops it.
         assert_eq!(subject(&event("order", "noise"), TABLE).unwrap(), "outbox.all.noise");
-        assert_eq!(route.subject_space(), "outbox.>");
+        assert_eq!(route.subject_space().to_string(), "outbox.>");
         assert_eq!((route.columns_of("billing.x"), route.columns_of(TABLE)), (vec!["currency"], vec![]));
     }
 
@@ -363,7 +420,7 @@ mod tests {
     fn the_subject_space_is_the_longest_common_prefix() {
         let with = |template: &str, other: &str| {
             let other = vec![("t".to_owned(), other.parse().unwrap())];
-            route(template).with(other, Vec::new()).map(|route| route.subject_space())
+            route(template).with(other, Vec::new()).map(|route| route.subject_space().to_string())
         };
         assert_eq!(with("a.b.{id}", "a.b.c.{id}").unwrap(), "a.b.>");
         assert_eq!(with("a.b", "a.c").unwrap(), "a.>");

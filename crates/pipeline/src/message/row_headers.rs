@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
-use waljet_event::headers::{DUE_TIME, is_plain};
+use waljet_event::headers::{DUE_TIME, MSG_ID, is_plain};
 
 /// Prefixes that rows must not use, in upper or lower case.
 const RESERVED_PREFIXES: [&str; 2] = ["nats-", "waljet-"];
@@ -45,17 +45,26 @@ pub type RowHeader<'a> = (Cow<'a, str>, Cow<'a, str>);
 /// Reads the JSON object of a row's headers column.
 ///
 /// Strings are used unchanged, numbers and booleans as JSON writes them. Null members are skipped. Of several members
-/// with the same name, the last one counts.
+/// with the same name, the last one counts. Libraries also write `[]`, `null` or an empty text if there are no headers.
 pub fn parse_row_headers(json: &[u8]) -> Result<Vec<RowHeader<'_>>, HeaderError> {
-    read_row_headers(json, &mut true)
+    read_row_headers(json, |_| false, &mut true)
 }
 
 /// Reads them like [`parse_row_headers`], and sets `simple` to false if a value is not [simple](is_plain).
-pub(crate) fn read_row_headers<'a>(json: &'a [u8], simple: &mut bool) -> Result<Vec<RowHeader<'a>>, HeaderError> {
-    if json == b"{}" {
+///
+/// A `Nats-Msg-Id` whose value `is_id` of the row is left out, because the message gets that header anyway.
+pub(crate) fn read_row_headers<'a>(
+    json: &'a [u8],
+    is_id: impl Fn(&str) -> bool,
+    simple: &mut bool,
+) -> Result<Vec<RowHeader<'a>>, HeaderError> {
+    if matches!(json.trim_ascii(), b"{}" | b"[]" | b"null" | b"") {
         return Ok(Vec::new());
     }
-    let members = members(json).ok_or(HeaderError::NotAnObject)?;
+    let mut members = members(json).ok_or(HeaderError::NotAnObject)?;
+    members.retain(|(name, value)| {
+        !(name.eq_ignore_ascii_case(MSG_ID) && matches!(member_text(name, value.get()), Ok(Some(id)) if is_id(&id)))
+    });
     if members.len() > FEW {
         return many_headers(members, simple);
     }
@@ -279,7 +288,7 @@ mod tests {
     fn what_is_no_object_of_scalars_is_refused() {
         assert_eq!(parse(r#"{"x":{"y":1}}"#), Err(HeaderError::Nested("x".into())));
         assert_eq!(parse(r#"{"x":[]}"#), Err(HeaderError::Nested("x".into())));
-        for json in ["", "[]", "1", "null", "{", r#""x""#] {
+        for json in ["[1]", "1", "{", r#""x""#] {
             assert_eq!(parse(json), Err(HeaderError::NotAnObject), "{json}");
         }
     }

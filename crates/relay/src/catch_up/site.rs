@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{info, warn};
-use waljet_event::{Lsn, Timestamp};
+use waljet_event::{Lsn, SubjectSpace, Timestamp};
 use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
@@ -77,7 +77,7 @@ impl Servers {
     }
 
     /// The stream, and the subject filter of its events.
-    pub(super) fn subjects(&self) -> (&str, &str) {
+    pub(super) fn subjects(&self) -> (&str, &SubjectSpace) {
         (&self.config.stream.stream, &self.config.stream.subject_space)
     }
 }

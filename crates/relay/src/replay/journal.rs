@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 use tracing::error;
-use waljet_event::{Lsn, Position, Timestamp, filter};
+use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{SeekTarget, StreamOfJournal};
@@ -256,7 +256,7 @@ impl Range {
                     };
                     // The subject that an operator has given to a dead letter does not follow --subject.
                     let subject = message.subject.as_str();
-                    if entry.origin == Origin::Row || filter::covers(&config.stream.subject_space, subject) {
+                    if entry.origin == Origin::Row || config.stream.subject_space.covers(subject) {
                         feed.push(message).await;
                     } else {
                         error!(code = %REPLAY, id = &*entry.id, "event omitted: its subject was edited");

@@ -45,7 +45,7 @@ impl Service<'_> {
             publication = (!config.polls()).then_some(&*config.source.publication),
             tables = config.table_names(),
             stream = config.stream.stream,
-            subjects = config.stream.subject_space,
+            subjects = config.stream.subject_space.to_string(),
             "starting"
         );
         let control = relay.pipeline.source().control();

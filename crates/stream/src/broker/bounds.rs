@@ -3,8 +3,8 @@
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use waljet_event::Timestamp;
 use waljet_event::headers::parse_commit_time;
+use waljet_event::{SubjectSpace, Timestamp};
 
 use super::store::Observed;
 use super::{Broker, Info};
@@ -45,12 +45,12 @@ impl Broker {
     pub(crate) async fn observe(
         requests: &Requests,
         name: &str,
-        space: &str,
+        space: &SubjectSpace,
         after: u64,
     ) -> Result<(Self, Bounds), Refused> {
         let (store, info) = Observed::open(requests.clone(), name).await?;
         // All subjects also means those that were stored before the stream got its transform.
-        let filters = places(space, info.config.subject_transform.as_ref().filter(|_| space != ">"));
+        let filters = places(space, info.config.subject_transform.as_ref().filter(|_| !space.covers(">")));
         let mut broker = Self::new(Arc::new(store), name.to_owned(), filters);
         broker.archive = requests.archive.clone().filter(|shared| shared.archive.stream() == name);
         broker.awaits_refill = false;
@@ -60,10 +60,10 @@ impl Broker {
 
     pub(crate) async fn observe_archive(
         archive: &Arc<dyn Archive>,
-        subjects: &str,
-        space: &str,
+        subjects: &SubjectSpace,
+        space: &SubjectSpace,
     ) -> Result<(Self, Bounds), Refused> {
-        let mut broker = Self { awaits_refill: false, ..Self::archived(Arc::clone(archive), vec![space.to_owned()]) };
+        let mut broker = Self { awaits_refill: false, ..Self::archived(Arc::clone(archive), space.filters().to_vec()) };
         let bounds = match broker.measure(0).await {
             // No relay has begun the journal yet.
             Err(Refused::NotFound) => {
@@ -72,7 +72,7 @@ impl Broker {
             }
             bounds => bounds?,
         };
-        Ok((broker, Bounds { subjects: vec![subjects.to_owned()], ..bounds }))
+        Ok((broker, Bounds { subjects: subjects.filters().to_vec(), ..bounds }))
     }
 
     /// Reads the bounds. The archive is asked only if the message after a sequence has left the store.

@@ -4,8 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use waljet_event::Timestamp;
-use waljet_event::filter::covers;
+use waljet_event::{SubjectSpace, Timestamp};
 use waljet_fault::Fault;
 
 use super::{Explain, Stream};
@@ -22,7 +21,7 @@ pub enum Access<'a> {
     /// In NATS under this name, and in the archive of the requests.
     Nats(Requests, &'a str),
     /// Without NATS, in an archive whose messages have these subjects.
-    Archive(Arc<dyn Archive>, &'a str),
+    Archive(Arc<dyn Archive>, &'a SubjectSpace),
 }
 
 /// Each of these fails with any fault of a request, and may be cancelled.
@@ -32,11 +31,19 @@ impl Stream {
     ///
     /// The stream may seem to begin anywhere up to `after`, so that watching a reader which keeps up costs the database
     /// nothing.
-    pub fn observe<'a>(access: Access<'a>, space: &'a str, after: u64, explain: Explain) -> Answer<'a, Self> {
+    pub fn observe(
+        access: Access<'_>,
+        space: impl Into<SubjectSpace>,
+        after: u64,
+        explain: Explain,
+    ) -> Answer<'_, Self> {
+        let space = space.into();
         Box::pin(async move {
             let (name, opened) = match &access {
-                Access::Nats(requests, name) => (*name, Broker::observe(requests, name, space, after).await),
-                Access::Archive(archive, all) => (archive.stream(), Broker::observe_archive(archive, all, space).await),
+                Access::Nats(requests, name) => (*name, Broker::observe(requests, name, &space, after).await),
+                Access::Archive(archive, all) => {
+                    (archive.stream(), Broker::observe_archive(archive, all, &space).await)
+                }
             };
             let (broker, bounds) = opened.map_err(|refused| explain(refused, name))?;
             let stream = Self::of(broker, bounds.created.unwrap_or_default().0);
@@ -66,18 +73,19 @@ impl Stream {
         Box::pin(async move { self.records(sequence..sequence.saturating_add(1), detail).next_message().await })
     }
 
-    /// Returns sequence and time of the first message with a subject of `filter`, at or after a sequence. After a long
+    /// Returns sequence and time of the first message with a subject of `space`, at or after a sequence. After a long
     /// run of other subjects in the archive, it may name one of those.
-    pub fn next<'a>(&'a self, filter: &'a str, mut sequence: u64) -> Answer<'a, Option<(u64, Timestamp)>> {
+    pub fn next(&self, space: impl Into<SubjectSpace>, mut sequence: u64) -> Answer<'_, Option<(u64, Timestamp)>> {
+        let space = space.into();
         self.answer(async move {
             // Only the rows have the subjects.
-            if !self.bounds.subjects.iter().all(|subjects| covers(filter, subjects))
+            if !self.bounds.subjects.iter().all(|subjects| space.covers(subjects))
                 && let Some(excerpt) = self.broker.excerpt_after(sequence.saturating_sub(1)).await?
             {
-                let wanted = excerpt.messages.iter().find(|message| covers(filter, &message.subject));
+                let wanted = excerpt.messages.iter().find(|message| space.covers(&message.subject));
                 sequence = wanted.map_or(excerpt.last + 1, |message| message.position.sequence);
             }
-            let found = self.broker.with_subjects(filter).first_id(sequence).await?;
+            let found = self.broker.with_subjects(space).first_id(sequence).await?;
             Ok(found.map(|Message { position, .. }| (position.sequence, Timestamp(position.stored_at))))
         })
     }

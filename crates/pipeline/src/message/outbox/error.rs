@@ -96,6 +96,11 @@ impl EventError {
             )
             .into(),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs; discard this one".into(),
+            Self::Route(RouteError::Outside(_)) => hint!(
+                "if the subject is right, add it to route.subjects and to the stream, restart the relay, and retry this \
+                 event; otherwise correct it with: {}",
+                command("dead-letters edit")
+            ),
             _ => hint!(
                 "fix the service that writes the row, and correct this event with: {}",
                 command("dead-letters edit")

@@ -17,6 +17,9 @@ const BYTEA: Oid = Oid(17);
 /// `character(n)` in `pg_type`.
 const BPCHAR: Oid = Oid(1042);
 
+/// An event without a key gets this prefix and its id as its key.
+const OWN_KEY: &[u8] = b"waljet:event:";
+
 /// The source of one field of an event.
 #[derive(Clone, Debug)]
 enum FieldSource {
@@ -167,6 +170,12 @@ impl Mapping {
             ),
             context: None,
         };
+        if names.allows_null_key {
+            event.aggregate_id = key_or_own(event.aggregate_id, event.id.as_deref());
+        }
+        if let Some(FieldSource::Column(_, BYTEA)) = self.headers {
+            event.headers = event.headers.map(text_in_bytea);
+        }
         let (mut further, mut invalid) = (Vec::new(), None);
         for (name, place) in &self.further {
             let Some(value) = self.field(row, place, name, &mut first) else { continue };
@@ -239,6 +248,22 @@ impl Mapping {
         });
         if type_oid == BPCHAR && name != self.names.payload { value.map(unpadded) } else { value }
     }
+}
+
+/// Returns the key of a row, or one that no other event has. Some languages store an empty text for a missing key.
+fn key_or_own<'a>(key: Option<Cow<'a, [u8]>>, id: Option<&[u8]>) -> Option<Cow<'a, [u8]>> {
+    match key.filter(|key| !key.trim_ascii().is_empty()) {
+        // A service may copy the key of an event that it has received. That must not join another event's key.
+        Some(key) if key.starts_with(b"waljet:") => Some([b"waljet:key:", &*key].concat().into()),
+        Some(key) => Some(key),
+        None => Some([OWN_KEY, id?].concat().into()),
+    }
+}
+
+/// Returns the text that a `bytea` has. Other bytes keep their hexadecimal form, which a dead letter can store and show.
+fn text_in_bytea(value: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+    let is_text = |bytes: &Vec<u8>| !bytes.contains(&0) && std::str::from_utf8(bytes).is_ok();
+    decode_hex(&value).filter(is_text).map_or(value, Cow::Owned)
 }
 
 fn column_names(layout: &TableLayout) -> String {

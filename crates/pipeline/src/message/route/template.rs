@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
-use waljet_event::{InvalidSubject, Subject};
+use waljet_event::{InvalidSubject, Subject, SubjectSpace};
 
 use super::token::{UnsafeToken, escape, escape_tokens, is_token};
-use crate::OutboxEvent;
+use crate::{OutboxEvent, constant};
 
 /// A subject with placeholders for fields of an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +18,8 @@ pub struct Template {
 enum Part {
     Literal(String),
     Field(Field),
+    /// A field that has the whole subject, with its dots.
+    Whole(Field),
     /// The number of the ordering key's partition, of this many.
     Partition(u32),
 }
@@ -117,9 +119,9 @@ pub enum RouteError {
     /// A field contains characters that are not allowed in a subject, and the configuration says to refuse the event.
     #[error("{0} holds a dot, a wildcard, white space, a control character or %, and route.unsafe_token is \"refuse\"")]
     Unsafe(Cow<'static, str>),
-    /// A subject that an operator chose is outside the route's prefix.
+    /// A subject that a row or an operator chose is not one of the route.
     #[error("the subject must be within {0:?}, like all subjects of the route")]
-    Outside(String),
+    Outside(SubjectSpace),
     /// The result is not a valid subject.
     #[error(transparent)]
     Subject(#[from] InvalidSubject),
@@ -158,16 +160,34 @@ impl std::str::FromStr for Template {
 }
 
 impl Template {
+    /// Takes the whole subject from a column, in a table whose type is in the column `event_type`.
+    #[must_use]
+    pub fn of_column(column: &str, event_type: &str) -> Self {
+        let part = match constant(column) {
+            Some(subject) => Part::Literal(subject.to_owned()),
+            // A further column would cost a copy of the value for each event.
+            None if column == event_type => Part::Whole(Field::EventType),
+            None => Part::Whole(Field::Column(column.to_owned())),
+        };
+        Self { parts: vec![part] }
+    }
+
+    /// Returns whether a column has the whole subject.
+    pub(crate) fn is_column(&self) -> bool {
+        matches!(self.parts.as_slice(), [Part::Whole(_)])
+    }
+
     /// Returns the further columns that it is filled from.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
-            Part::Field(Field::Column(column)) => Some(column.as_str()),
+            Part::Field(Field::Column(column)) | Part::Whole(Field::Column(column)) => Some(column.as_str()),
             _ => None,
         })
     }
 
     /// Returns the subjects that can come out, as a filter: the literal prefix and `>`.
-    pub(super) fn subject_space(&self) -> String {
+    #[must_use]
+    pub fn subject_space(&self) -> String {
         match self.parts.as_slice() {
             [Part::Literal(whole)] => whole.clone(),
             [Part::Literal(first), ..] => {
@@ -220,6 +240,11 @@ impl Template {
                     let _ = write!(text, "{}", partition(event, *of));
                     continue;
                 }
+                // The route checks the value, since only it knows which subjects are allowed.
+                Part::Whole(field) => {
+                    text.push_str(field.value(event).ok_or_else(|| RouteError::Empty(field.name()))?);
+                    continue;
+                }
                 Part::Field(field) => field,
             };
             let Some(value) = field.value(event) else {
@@ -251,7 +276,7 @@ impl fmt::Display for Template {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.parts.iter().try_for_each(|part| match part {
             Part::Literal(literal) => f.write_str(literal),
-            Part::Field(field) => write!(f, "{{{}}}", field.name()),
+            Part::Field(field) | Part::Whole(field) => write!(f, "{{{}}}", field.name()),
             Part::Partition(of) => write!(f, "{{partition:{of}}}"),
         })
     }

@@ -1,0 +1,70 @@
+//! Checks `route.subjects`, and the columns and templates whose subjects it limits.
+
+use waljet_event::SubjectSpace;
+use waljet_event::filter::overlap;
+use waljet_fault::Fault;
+use waljet_pipeline::{Template, check_subject_filter};
+
+use crate::resolve::Effective;
+
+pub(super) const KEY: &str = "route.subjects";
+
+/// Adds the faults. `sections` are the paths of the outbox tables.
+pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fault>) {
+    let bounds = SubjectSpace::from(values.list(KEY));
+    for section in sections.iter().filter(|section| template_key(values, section).is_none()) {
+        let (column, template) = (format!("{section}.columns.subject"), format!("{section}.subject"));
+        if values.is_set(&template) {
+            faults.push(values.conflict(&column, &template));
+        }
+        if bounds.filters().is_empty() {
+            let fault = values.conflict_text(&column, "it needs route.subjects, or a row could choose any subject");
+            faults.push(fault.hint(r#"list the subjects in [route], such as subjects = ["orders.>", "payments.>"]"#));
+        }
+    }
+    if !bounds.filters().is_empty() {
+        filters(values, bounds.filters(), faults);
+        templates(values, sections, &bounds, faults);
+    }
+}
+
+/// Returns the key with the template of a table's subjects; `None` if a column has them.
+pub(super) fn template_key(values: &Effective, section: &str) -> Option<String> {
+    if values.text_if(&format!("{section}.columns.subject")).is_some() {
+        return None;
+    }
+    let own = format!("{section}.subject");
+    Some(if values.plain(&own).is_some() { own } else { "route.subject".to_owned() })
+}
+
+/// The filters can be the subjects of a stream.
+fn filters(values: &Effective, filters: &[String], faults: &mut Vec<Fault>) {
+    let inboxes = values.text_if("nats.inbox_prefix").map(|prefix| format!("{prefix}.>"));
+    for (index, filter) in filters.iter().enumerate() {
+        if let Err(why) = check_subject_filter(filter) {
+            faults.push(values.wrong(KEY, &format!("expected a filter such as orders.>, found {filter:?}")).cause(why));
+        } else if inboxes.as_ref().is_some_and(|inboxes| overlap(inboxes, filter)) {
+            faults.push(values.conflict_text(KEY, &format!("{filter:?} includes the replies to nats.inbox_prefix")));
+        } else if let Some(other) = filters.iter().take(index).find(|other| overlap(other, filter)) {
+            let what = format!("expected filters that do not overlap, found {other:?} and {filter:?}");
+            faults.push(values.wrong(KEY, &what));
+        }
+    }
+}
+
+/// No template in use would make a dead letter of each event.
+fn templates(values: &Effective, sections: &[String], bounds: &SubjectSpace, faults: &mut Vec<Fault>) {
+    let mut keys: Vec<String> = sections.iter().filter_map(|section| template_key(values, section)).collect();
+    keys.extend(values.is_set("outbox.message_prefix").then(|| "route.subject".to_owned()));
+    keys.extend((0..values.count("route.rules")).map(|number| format!("route.rules.{number}.subject")));
+    keys.sort_unstable();
+    keys.dedup();
+    for key in keys {
+        let Some(template) = values.plain(&key).and_then(|text| text.parse::<Template>().ok()) else { continue };
+        let needed = template.subject_space();
+        if !bounds.overlaps(&needed) {
+            let what = format!("the subjects of {template} are outside route.subjects, which has {bounds:?}");
+            faults.push(values.conflict_text(&key, &what).hint(format!("add {needed:?} to route.subjects")));
+        }
+    }
+}
