@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use waljet_integration::options;
+use waljet_integration::{options, sql_on};
 use waljet_testbed::{Durability, Pair, Program, ProgramOptions, Rig, RigOptions, SLOT, connect};
 
 use crate::connect::{AUTHORITY, nats_client, postgres_client, uses_tls};
@@ -55,6 +55,8 @@ pub(crate) enum Contestant {
     WithoutTypeHeaders,
     /// The relay in mode `fast`, without its journal.
     WithoutJournal,
+    /// The relay in mode `fast`, with the same subjects from a column of their own.
+    SubjectColumn,
     /// Another build of the relay, such as one from before a change.
     OtherWaljet(&'static str),
     /// A WAL client crate as it comes, and a publish with a future per event.
@@ -87,7 +89,7 @@ impl Contestant {
             .into_iter()
             .flat_map(move |mode| [Some(Self::Waljet(mode)), other(mode)])
             .flatten()
-            .chain([Self::WithoutJournal, Self::PollingWaljet, Self::Straightforward, Self::Polling])
+            .chain([Self::SubjectColumn, Self::WithoutJournal, Self::PollingWaljet, Self::Straightforward, Self::Polling])
             .chain(debezium::libraries().map(|_| Self::Debezium))
     }
 
@@ -109,6 +111,7 @@ impl Contestant {
             Self::OtherWaljet(_) => "other build (serial)",
             Self::WithoutTypeHeaders => "waljet (fast) without type headers",
             Self::WithoutJournal => "waljet without a journal",
+            Self::SubjectColumn => "waljet with a subject column",
             Self::Straightforward => "WAL client + publish",
             Self::PollingWaljet => "waljet (poll)",
             Self::Polling => "SQL polling",
@@ -161,6 +164,13 @@ impl Contestant {
             rig.set("postgres.source", "poll")?;
         }
         rig.init().await?;
+        if self == Self::SubjectColumn {
+            sql_on(&rig, "ALTER TABLE outbox ADD topic text DEFAULT 'outbox.order.paid'").await?;
+            rig.set("publisher.mode", "fast")?;
+            rig.set("outbox.columns.subject", "topic")?;
+            rig.set("outbox.columns.event_type", "event_type")?;
+            rig.set("route.subjects", "outbox.>")?;
+        }
         if self == Self::Polling {
             let client = connect(&rig.postgres.url()).await?;
             client.batch_execute(&format!("SELECT pg_drop_replication_slot('{SLOT}')")).await?;
@@ -189,6 +199,7 @@ impl Contestant {
             | Self::OtherWaljet(_)
             | Self::WithoutTypeHeaders
             | Self::WithoutJournal
+            | Self::SubjectColumn
             | Self::PollingWaljet => rig.program_options(&["run"]),
             Self::Straightforward => own("straightforward", &[postgres, nats])?,
             Self::Polling => own("polling", &[postgres, nats])?,
