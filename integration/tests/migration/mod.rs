@@ -2,6 +2,7 @@
 
 mod backfill;
 mod page;
+mod poller;
 #[path = "../../benches/relays/polling.rs"]
 mod polling;
 mod service;
