@@ -11,31 +11,8 @@ use waljet_testbed::{
     Direction, Mode, Pair, Proxy, Rig, Workload, WorkloadOptions, connect, large_transaction, wait_for,
 };
 
+use crate::common::bounds::{LIMIT, memory_kib, size};
 use crate::dead_letters::wait_for_dead_letters;
-
-/// How long the relay may need for a backlog.
-const LIMIT: Duration = Duration::from_secs(240);
-
-/// The most memory that the relay may take, in MiB: what is documented for a transaction of any size.
-const MOST_MIB: u64 = 64;
-
-/// Reads a size from the environment.
-fn size(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap())
-}
-
-/// The most memory that a process has had, in KiB. Its code counts with at most 32 MiB, since the code of an unoptimized
-/// program alone comes close to the limit.
-fn peak_kib(pid: u32) -> Option<u64> {
-    Some(memory_kib(pid, "VmHWM")? - memory_kib(pid, "RssFile")?.saturating_sub(32 << 10))
-}
-
-/// Reads a line of `/proc/<pid>/status` in KiB, such as `VmHWM`; none if there is no such file.
-fn memory_kib(pid: u32, key: &str) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
-    line.split_whitespace().next()?.parse().ok()
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_that_is_frozen_costs_neither_the_replication_connection_nor_an_event() -> Result<()> {
@@ -111,198 +88,131 @@ async fn an_idle_outbox_beside_unrelated_wal_keeps_no_wal() -> Result<()> {
     Ok(())
 }
 
-/// Rows of the large transaction.
-fn large_rows() -> u32 {
-    size("WALJET_LARGE_ROWS", 200_000) as u32
-}
+mod long {
+    use super::*;
 
-/// The padding that makes a row 600 bytes long when the relay receives it.
-const FILLER: u32 = 480;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_broker_that_is_away_for_long_costs_neither_memory_nor_log_nor_a_storm_of_connections() -> Result<()> {
+        let away = Duration::from_secs(size("WALJET_AWAY_SECONDS", 20));
+        let mut rig = newest().await?;
+        let proxy = Proxy::start(rig.nats.port())?;
+        rig.set("nats.url", &rig.nats.url_at(proxy.port()))?;
+        rig.up().await?;
+        let workload = WorkloadOptions { rate: Some(300.0), ..WorkloadOptions::new(rig.postgres.url()) };
+        let workload = Workload::start(workload).await?;
+        wait_for("the first events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > 100)).await?;
 
-/// Checks that the counts of all outcomes add up to `events`. Returns how many were found stored.
-async fn all_counted(rig: &Rig, events: u32) -> Result<u64> {
-    let counts = status(rig).await?["events"].clone();
-    let [stored, duplicate, skipped] =
-        ["stored", "duplicate", "skipped"].map(|name| counts[name].as_u64().unwrap_or(0));
-    ensure!(stored + duplicate + skipped == u64::from(events), "{counts}, expected {events} in all");
-    Ok(skipped)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_of_any_size_runs_in_64_mib() -> Result<()> {
-    let rows = large_rows();
-    let mut rig = newest().await?;
-    rig.up().await?;
-    let pid = rig.relay()?.pid();
-    let idle = memory_kib(pid, "VmRSS");
-    large_transaction(&rig.postgres.url(), rows, FILLER).await?;
-    let start = Instant::now();
-    rig.settle(LIMIT).await?;
-    let took = start.elapsed();
-    let most = peak_kib(pid);
-    println!(
-        "{rows} rows in {took:?}, {:.0} a second; resident memory {idle:?} KiB idle, {most:?} KiB at most",
-        f64::from(rows) / took.as_secs_f64()
-    );
-    if let Some(most) = most {
-        ensure!(most < MOST_MIB << 10, "{most} KiB");
-    }
-    all_counted(&rig, rows).await?;
-    assert_eq!(rig.stored().await?, u64::from(rows));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_killed_in_the_middle_of_a_large_transaction_stores_none_of_it_twice() -> Result<()> {
-    let rows = large_rows();
-    let mut rig = newest().await?;
-    // So short that the ids are forgotten: only the stream itself shows what is stored.
-    rig.set("nats.duplicate_window", "1s")?;
-    rig.up().await?;
-    large_transaction(&rig.postgres.url(), rows, FILLER).await?;
-    let middle = async |share: u64| {
-        let part = u64::from(rows) * share / 10;
-        wait_for("a part of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > part)).await
-    };
-    // Early, so that the relay is killed before it has finished, even on a busy machine.
-    middle(2).await?;
-    rig.relay()?.kill()?;
-    // No condition to wait for: the broker does not show its window.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    let stored = rig.stored().await?;
-    ensure!(stored < u64::from(rows), "it was through already");
-    rig.relay()?.start_again()?;
-    let start = Instant::now();
-    rig.settle(LIMIT).await?;
-    let pid = rig.relay()?.pid();
-    println!("{stored} were stored, the rest took {:?}, at most {:?} KiB", start.elapsed(), memory_kib(pid, "VmHWM"));
-    let skipped = all_counted(&rig, rows).await?;
-    ensure!(skipped >= stored, "{skipped} of {stored} were found");
-    let comparison = rig.compare().await?;
-    comparison.check()?;
-    assert_eq!(comparison.stored, u64::from(rows));
-    if let Some(most) = peak_kib(pid) {
-        ensure!(most < MOST_MIB << 10, "{most} KiB");
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_away_for_long_costs_neither_memory_nor_log_nor_a_storm_of_connections() -> Result<()> {
-    let away = Duration::from_secs(size("WALJET_AWAY_SECONDS", 20));
-    let mut rig = newest().await?;
-    let proxy = Proxy::start(rig.nats.port())?;
-    rig.set("nats.url", &rig.nats.url_at(proxy.port()))?;
-    rig.up().await?;
-    let workload = WorkloadOptions { rate: Some(300.0), ..WorkloadOptions::new(rig.postgres.url()) };
-    let workload = Workload::start(workload).await?;
-    wait_for("the first events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > 100)).await?;
-
-    proxy.set(Mode::Reset)?;
-    wait_for("the window to fill", LIMIT, async || {
-        let window = &status(&rig).await?["window"];
-        Ok::<_, anyhow::Error>(window["events"] == window["max_events"])
-    })
-    .await?;
-    // By then the pauses between the attempts have grown.
-    tokio::time::sleep(away / 2).await;
-    let pid = rig.relay()?.pid();
-    let (memory, accepted, lines) = (memory_kib(pid, "VmRSS"), proxy.accepted(), rig.log().lines().count());
-    let since = Instant::now();
-    tokio::time::sleep(away / 2).await;
-    let seconds = since.elapsed().as_secs_f64();
-    let attempts = (proxy.accepted() - accepted) as f64 / seconds;
-    let (memory_after, lines_after) = (memory_kib(pid, "VmRSS"), rig.log().lines().count());
-    println!(
-        "in {seconds} s: {attempts:.2} attempts a second, {memory:?} to {memory_after:?} KiB, {lines} to {lines_after} lines"
-    );
-    ensure!(attempts < 1.0, "{attempts} attempts a second");
-    ensure!(((lines_after - lines) as f64) < seconds, "{} lines in {seconds} s:\n{}", lines_after - lines, rig.log());
-    if let (Some(before), Some(after)) = (memory, memory_after) {
-        ensure!(after < before + (4 << 10), "from {before} to {after} KiB");
-    }
-    proxy.set(Mode::Pass)?;
-    workload.stop().await;
-    rig.settle(LIMIT).await?;
-    rig.compare().await?.check()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn acknowledgements_that_are_lost_again_and_again_cost_no_memory() -> Result<()> {
-    let target = size("WALJET_LOST_ACKS", 20_000);
-    let mut rig = newest().await?;
-    let proxy = Proxy::start(rig.nats.port())?;
-    rig.set("nats.url", &rig.nats.url_at(proxy.port()))?;
-    // The mode in which the broker answers each message on its own.
-    rig.set("publisher.mode", "chain")?;
-    rig.set_raw("window.max_events", "4096")?;
-    rig.up().await?;
-    let pid = rig.relay()?.pid();
-    // The events with lost acknowledgements are those that the read-back found in the stream.
-    let lost = async || Ok::<u64, anyhow::Error>(status(&rig).await?["events"]["skipped"].as_u64().unwrap_or(0));
-    let (mut committed, mut early, start) = (0, None, Instant::now());
-    while lost().await? < target {
-        if rig.stored().await? + 20_000 > committed {
-            large_transaction(&rig.postgres.url(), 50_000, 10).await?;
-            committed += 50_000;
-        }
-        proxy.set(Mode::Stall(Direction::ToClient))?;
-        // A window goes out; how much of it does not matter.
-        tokio::time::sleep(Duration::from_millis(200)).await;
         proxy.set(Mode::Reset)?;
-        proxy.set(Mode::Pass)?;
-        let before = lost().await?;
-        wait_for("what was stored to be found", LIMIT, async || {
-            let stored = status(&rig).await?["events"]["stored"].as_u64();
-            Ok::<_, anyhow::Error>(lost().await? > before || rig.stored().await? >= committed && stored.is_some())
+        wait_for("the window to fill", LIMIT, async || {
+            let window = &status(&rig).await?["window"];
+            Ok::<_, anyhow::Error>(window["events"] == window["max_events"])
         })
         .await?;
-        ensure!(start.elapsed() < Duration::from_secs(target / 50) + LIMIT, "only {} of {target}", lost().await?);
-        // After a third of them, the buffers have reached their full size.
-        if early.is_none() && lost().await? > target / 3 {
-            early = memory_kib(pid, "VmRSS");
-        }
-    }
-    let late = memory_kib(pid, "VmRSS");
-    println!("{} acknowledgements lost in {:?}: {early:?} to {late:?} KiB", lost().await?, start.elapsed());
-    if let (Some(early), Some(late)) = (early, late) {
-        ensure!(late < early + (8 << 10), "from {early} to {late} KiB");
-    }
-    ensure!(rig.relay()?.pid() == pid, "the relay was restarted");
-    rig.settle(LIMIT).await?;
-    let stored = rig.stored().await?;
-    ensure!(stored == committed, "{stored} of {committed} are stored");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn events_that_are_parked_in_nats_need_little_memory_after_a_restart_whatever_the_batch() -> Result<()> {
-    let parked = size("WALJET_PARKED", 6_000);
-    let mut options = options(&Pair::newest()?)?;
-    let extra = "limits { max_request_batch: 100 }".into();
-    options.nats.jetstream = Some(waljet_testbed::JetStream { extra, ..Default::default() });
-    let mut rig = Rig::start(options).await?;
-    rig.set("dead_letter.store", "nats")?;
-    rig.up().await?;
-    let client = connect(&rig.postgres.url()).await?;
-    let mut peaks = Vec::new();
-    // The header is reserved, so the first event is a dead letter.
-    for (headers, rows, waiting) in [(r#"{"Status": "paid"}"#, 1, 0), ("{}", parked, parked)] {
-        let sql = format!(
-            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, headers)
-             SELECT 'order', '1', 'placed', '{headers}' FROM generate_series(1, {rows})"
+        // By then the pauses between the attempts have grown.
+        tokio::time::sleep(away / 2).await;
+        let pid = rig.relay()?.pid();
+        let (memory, accepted, lines) = (memory_kib(pid, "VmRSS"), proxy.accepted(), rig.log().lines().count());
+        let since = Instant::now();
+        tokio::time::sleep(away / 2).await;
+        let seconds = since.elapsed().as_secs_f64();
+        let attempts = (proxy.accepted() - accepted) as f64 / seconds;
+        let (memory_after, lines_after) = (memory_kib(pid, "VmRSS"), rig.log().lines().count());
+        println!(
+            "in {seconds} s: {attempts:.2} attempts a second, {memory:?} to {memory_after:?} KiB, {lines} to {lines_after} lines"
         );
-        client.batch_execute(&sql).await?;
-        wait_for_dead_letters(&rig, 1, waiting).await?;
-        rig.relay()?.terminate(LIMIT)?;
-        rig.start_relay()?;
-        wait_for_dead_letters(&rig, 1, waiting).await?;
-        peaks.extend(memory_kib(rig.relay()?.pid(), "VmHWM"));
+        ensure!(attempts < 1.0, "{attempts} attempts a second");
+        ensure!(
+            ((lines_after - lines) as f64) < seconds,
+            "{} lines in {seconds} s:\n{}",
+            lines_after - lines,
+            rig.log()
+        );
+        if let (Some(before), Some(after)) = (memory, memory_after) {
+            ensure!(after < before + (4 << 10), "from {before} to {after} KiB");
+        }
+        proxy.set(Mode::Pass)?;
+        workload.stop().await;
+        rig.settle(LIMIT).await?;
+        rig.compare().await?.check()
     }
-    if let [few, many] = peaks[..] {
-        println!("{few} KiB with one dead letter, {many} KiB with {parked} events behind it");
-        // Whole records would take more than 2 KiB each.
-        ensure!(many < few + 3_072 + parked * 3 / 4, "{few} KiB, then {many} KiB");
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn acknowledgements_that_are_lost_again_and_again_cost_no_memory() -> Result<()> {
+        let target = size("WALJET_LOST_ACKS", 20_000);
+        let mut rig = newest().await?;
+        let proxy = Proxy::start(rig.nats.port())?;
+        rig.set("nats.url", &rig.nats.url_at(proxy.port()))?;
+        // The mode in which the broker answers each message on its own.
+        rig.set("publisher.mode", "chain")?;
+        rig.set_raw("window.max_events", "4096")?;
+        rig.up().await?;
+        let pid = rig.relay()?.pid();
+        // The events with lost acknowledgements are those that the read-back found in the stream.
+        let lost = async || Ok::<u64, anyhow::Error>(status(&rig).await?["events"]["skipped"].as_u64().unwrap_or(0));
+        let (mut committed, mut early, start) = (0, None, Instant::now());
+        while lost().await? < target {
+            if rig.stored().await? + 20_000 > committed {
+                large_transaction(&rig.postgres.url(), 50_000, 10).await?;
+                committed += 50_000;
+            }
+            proxy.set(Mode::Stall(Direction::ToClient))?;
+            // A window goes out; how much of it does not matter.
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            proxy.set(Mode::Reset)?;
+            proxy.set(Mode::Pass)?;
+            let before = lost().await?;
+            wait_for("what was stored to be found", LIMIT, async || {
+                let stored = status(&rig).await?["events"]["stored"].as_u64();
+                Ok::<_, anyhow::Error>(lost().await? > before || rig.stored().await? >= committed && stored.is_some())
+            })
+            .await?;
+            ensure!(start.elapsed() < Duration::from_secs(target / 50) + LIMIT, "only {} of {target}", lost().await?);
+            // After a third of them, the buffers have reached their full size.
+            if early.is_none() && lost().await? > target / 3 {
+                early = memory_kib(pid, "VmRSS");
+            }
+        }
+        let late = memory_kib(pid, "VmRSS");
+        println!("{} acknowledgements lost in {:?}: {early:?} to {late:?} KiB", lost().await?, start.elapsed());
+        if let (Some(early), Some(late)) = (early, late) {
+            ensure!(late < early + (8 << 10), "from {early} to {late} KiB");
+        }
+        ensure!(rig.relay()?.pid() == pid, "the relay was restarted");
+        rig.settle(LIMIT).await?;
+        let stored = rig.stored().await?;
+        ensure!(stored == committed, "{stored} of {committed} are stored");
+        Ok(())
     }
-    Ok(())
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn events_that_are_parked_in_nats_need_little_memory_after_a_restart_whatever_the_batch() -> Result<()> {
+        let parked = size("WALJET_PARKED", 6_000);
+        let mut options = options(&Pair::newest()?)?;
+        let extra = "limits { max_request_batch: 100 }".into();
+        options.nats.jetstream = Some(waljet_testbed::JetStream { extra, ..Default::default() });
+        let mut rig = Rig::start(options).await?;
+        rig.set("dead_letter.store", "nats")?;
+        rig.up().await?;
+        let client = connect(&rig.postgres.url()).await?;
+        let mut peaks = Vec::new();
+        // The header is reserved, so the first event is a dead letter.
+        for (headers, rows, waiting) in [(r#"{"Status": "paid"}"#, 1, 0), ("{}", parked, parked)] {
+            let sql = format!(
+                "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, headers)
+             SELECT 'order', '1', 'placed', '{headers}' FROM generate_series(1, {rows})"
+            );
+            client.batch_execute(&sql).await?;
+            wait_for_dead_letters(&rig, 1, waiting).await?;
+            rig.relay()?.terminate(LIMIT)?;
+            rig.start_relay()?;
+            wait_for_dead_letters(&rig, 1, waiting).await?;
+            peaks.extend(memory_kib(rig.relay()?.pid(), "VmHWM"));
+        }
+        if let [few, many] = peaks[..] {
+            println!("{few} KiB with one dead letter, {many} KiB with {parked} events behind it");
+            // Whole records would take more than 2 KiB each.
+            ensure!(many < few + 3_072 + parked * 3 / 4, "{few} KiB, then {many} KiB");
+        }
+        Ok(())
+    }
 }

@@ -104,45 +104,6 @@ async fn a_slot_that_is_dropped_under_load_costs_nothing_but_a_catch_up() -> Res
     slot_is_lost(newest().await?, "postgres").await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_is_dropped_under_load_costs_nothing_on_the_oldest_servers() -> Result<()> {
-    slot_is_lost(oldest().await?, "nats").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_while_it_catches_up_begins_again_and_duplicates_nothing() -> Result<()> {
-    let (mut rig, workload) = killed(newest().await?, "postgres").await?;
-    sql_on(&rig, DROP_SLOT).await?;
-    large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
-    let mut random = fastrand::Rng::new();
-    // The stream has no room for all events, so each kill interrupts the catch-up.
-    room_for(&rig, Some(u64::from(UNSTORED * 3))).await?;
-    for _ in 0..6 {
-        let before = rig.log().matches(BEGUN).count();
-        rig.start_relay()?;
-        let begun = async || Ok::<_, anyhow::Error>(rig.log().matches(BEGUN).count() > before);
-        wait_for("the catch-up to begin", LIMIT, begun).await?;
-        pause(&mut random, 500).await;
-        rig.relay()?.kill()?;
-    }
-    ensure!(!rig.log().contains(CAUGHT_UP), "it was finished: {}", rig.log());
-    room_for(&rig, None).await?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    judge(&rig, workload).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_catch_up_that_begins_while_the_broker_is_down_duplicates_nothing() -> Result<()> {
-    repeat_a_catch_up_while_the_broker_is_down("false", BEGUN).await
-}
-
-/// It cannot begin before it has compared the journal with the stream.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_catch_up_that_begins_while_the_broker_is_down_waits_for_it_if_there_is_a_journal() -> Result<()> {
-    repeat_a_catch_up_while_the_broker_is_down("true", "the refill starts again").await
-}
-
 /// The broker comes back when the relay has logged a text that is `awaited`.
 async fn repeat_a_catch_up_while_the_broker_is_down(has_journal: &str, awaited: &str) -> Result<()> {
     let mut rig = newest().await?;
@@ -172,26 +133,6 @@ async fn repeat_a_catch_up_while_the_broker_is_down(has_journal: &str, awaited: 
     let comparison = rig.compare().await?;
     println!("{comparison}");
     comparison.check()
-}
-
-/// The catch-up lock belongs to a session. When that session ends, another relay may begin.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_catch_up_that_loses_its_lock_begins_again_and_duplicates_nothing() -> Result<()> {
-    let (mut rig, workload) = killed(newest().await?, "postgres").await?;
-    sql_on(&rig, DROP_SLOT).await?;
-    large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
-    let before = rig.stored().await?;
-    room_for(&rig, Some(2_000)).await?;
-    rig.start_relay()?;
-    wait_for("some of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 1000)).await?;
-    rig.relay()?.signal(libc::SIGSTOP)?;
-    sql_on(&rig, "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'").await?;
-    room_for(&rig, None).await?;
-    rig.relay()?.signal(libc::SIGCONT)?;
-    rig.ready().await?;
-    judge(&rig, workload).await?;
-    ensure!(rig.log().contains("the catch-up starts again"), "{}", rig.log());
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,11 +290,6 @@ async fn rows_from_before_the_first_start_are_backfilled_under_load() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_from_before_the_first_start_are_backfilled_on_the_oldest_servers() -> Result<()> {
-    rows_from_before(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_backfill_that_was_killed_is_not_taken_for_a_finished_one() -> Result<()> {
     let mut rig = newest().await?;
     rig.set("nats.duplicate_window", "1s")?;
@@ -378,4 +314,72 @@ async fn a_backfill_that_was_killed_is_not_taken_for_a_finished_one() -> Result<
     commit_singly(&connect(&rig.postgres.url()).await?, 10).await?;
     rig.settle(LIMIT).await?;
     rig.compare().await?.check()
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_slot_that_is_dropped_under_load_costs_nothing_on_the_oldest_servers() -> Result<()> {
+        slot_is_lost(oldest().await?, "nats").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_that_is_killed_while_it_catches_up_begins_again_and_duplicates_nothing() -> Result<()> {
+        let (mut rig, workload) = killed(newest().await?, "postgres").await?;
+        sql_on(&rig, DROP_SLOT).await?;
+        large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
+        let mut random = fastrand::Rng::new();
+        // The stream has no room for all events, so each kill interrupts the catch-up.
+        room_for(&rig, Some(u64::from(UNSTORED * 3))).await?;
+        for _ in 0..6 {
+            let before = rig.log().matches(BEGUN).count();
+            rig.start_relay()?;
+            let begun = async || Ok::<_, anyhow::Error>(rig.log().matches(BEGUN).count() > before);
+            wait_for("the catch-up to begin", LIMIT, begun).await?;
+            pause(&mut random, 500).await;
+            rig.relay()?.kill()?;
+        }
+        ensure!(!rig.log().contains(CAUGHT_UP), "it was finished: {}", rig.log());
+        room_for(&rig, None).await?;
+        rig.start_relay()?;
+        rig.ready().await?;
+        judge(&rig, workload).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_catch_up_that_begins_while_the_broker_is_down_duplicates_nothing() -> Result<()> {
+        repeat_a_catch_up_while_the_broker_is_down("false", BEGUN).await
+    }
+
+    /// It cannot begin before it has compared the journal with the stream.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_catch_up_that_begins_while_the_broker_is_down_waits_for_it_if_there_is_a_journal() -> Result<()> {
+        repeat_a_catch_up_while_the_broker_is_down("true", "the refill starts again").await
+    }
+
+    /// The catch-up lock belongs to a session. When that session ends, another relay may begin.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_catch_up_that_loses_its_lock_begins_again_and_duplicates_nothing() -> Result<()> {
+        let (mut rig, workload) = killed(newest().await?, "postgres").await?;
+        sql_on(&rig, DROP_SLOT).await?;
+        large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
+        let before = rig.stored().await?;
+        room_for(&rig, Some(2_000)).await?;
+        rig.start_relay()?;
+        wait_for("some of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 1000)).await?;
+        rig.relay()?.signal(libc::SIGSTOP)?;
+        sql_on(&rig, "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'").await?;
+        room_for(&rig, None).await?;
+        rig.relay()?.signal(libc::SIGCONT)?;
+        rig.ready().await?;
+        judge(&rig, workload).await?;
+        ensure!(rig.log().contains("the catch-up starts again"), "{}", rig.log());
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rows_from_before_the_first_start_are_backfilled_on_the_oldest_servers() -> Result<()> {
+        rows_from_before(oldest().await?).await
+    }
 }

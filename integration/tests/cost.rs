@@ -37,26 +37,6 @@ const COSTS: [Cost; 2] = [
     Cost { what: "single-row transactions", together: 1, instructions: 12_100.0, allocations: 2.6 },
 ];
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs valgrind"]
-async fn an_event_costs_no_more_instructions_and_allocations_than_before() -> Result<()> {
-    let mut over = Vec::new();
-    for Cost { what, together, instructions, allocations } in COSTS {
-        let counters: [(_, _, Counter); 2] =
-            [("instructions", instructions, instructions_in), ("allocations", allocations, allocations_in)];
-        for (name, limit, counter) in counters {
-            let each = least(counter, together, limit * MARGIN).await?;
-            ensure!(each > 0.0, "{what}: no {name} were counted; the program needs its symbols, and no LTO");
-            println!("{what}: {each:.1} {name} an event, expected {limit}");
-            if each > limit * MARGIN {
-                over.push(format!("{what}: {each:.1} {name} an event, expected {limit} and at most a fifth more"));
-            }
-        }
-    }
-    ensure!(over.is_empty(), "{}", over.join("\n"));
-    Ok(())
-}
-
 /// Returns the cost of an event, from up to five tries: on a busy machine batches are smaller, and each batch has a fixed cost.
 async fn least(counter: Counter, together: u32, enough: f64) -> Result<f64> {
     let mut least = f64::INFINITY;
@@ -118,4 +98,28 @@ fn allocations_in(profile: &str) -> f64 {
         calls.strip_prefix("calls=")?.split(' ').next()?.parse::<f64>().ok()
     });
     calls.sum()
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs valgrind"]
+    async fn an_event_costs_no_more_instructions_and_allocations_than_before() -> Result<()> {
+        let mut over = Vec::new();
+        for Cost { what, together, instructions, allocations } in COSTS {
+            let counters: [(_, _, Counter); 2] =
+                [("instructions", instructions, instructions_in), ("allocations", allocations, allocations_in)];
+            for (name, limit, counter) in counters {
+                let each = least(counter, together, limit * MARGIN).await?;
+                ensure!(each > 0.0, "{what}: no {name} were counted; the program needs its symbols, and no LTO");
+                println!("{what}: {each:.1} {name} an event, expected {limit}");
+                if each > limit * MARGIN {
+                    over.push(format!("{what}: {each:.1} {name} an event, expected {limit} and at most a fifth more"));
+                }
+            }
+        }
+        ensure!(over.is_empty(), "{}", over.join("\n"));
+        Ok(())
+    }
 }

@@ -208,22 +208,26 @@ async fn dev_takes_the_url_of_an_orm_from_the_env_file_and_acts_for_its_own_page
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a browser"]
-async fn the_page_of_dev_asks_for_no_token_and_names_no_slot() -> Result<()> {
-    let project = Project::new().await?;
-    sql_on(&project.rig, "CREATE DATABASE shop OWNER shop").await?;
-    let dev = project.dev_with_env_file()?;
-    prints(&dev, "ready: ").await?;
-    prints(&dev, &project.publish("1").await?).await?;
+mod long {
+    use super::*;
 
-    let mut browser = Browser::start(&project.folder).await?;
-    browser.open(&format!("http://127.0.0.1:{}/", project.rig.admin_port())).await?;
-    shows(&mut browser, "way", "outbox").await?;
-    shows(&mut browser, "changes", "reading").await?;
-    press(&mut browser, None).await?;
-    shows(&mut browser, "state", "Paused").await?;
-    let text = browser.run("document.body.textContent").await?.to_string();
-    ensure!(!text.to_lowercase().contains("slot"), "{text}");
-    Ok(())
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs a browser"]
+    async fn the_page_of_dev_asks_for_no_token_and_names_no_slot() -> Result<()> {
+        let project = Project::new().await?;
+        sql_on(&project.rig, "CREATE DATABASE shop OWNER shop").await?;
+        let dev = project.dev_with_env_file()?;
+        prints(&dev, "ready: ").await?;
+        prints(&dev, &project.publish("1").await?).await?;
+
+        let mut browser = Browser::start(&project.folder).await?;
+        browser.open(&format!("http://127.0.0.1:{}/", project.rig.admin_port())).await?;
+        shows(&mut browser, "way", "outbox").await?;
+        shows(&mut browser, "changes", "reading").await?;
+        press(&mut browser, None).await?;
+        shows(&mut browser, "state", "Paused").await?;
+        let text = browser.run("document.body.textContent").await?.to_string();
+        ensure!(!text.to_lowercase().contains("slot"), "{text}");
+        Ok(())
+    }
 }

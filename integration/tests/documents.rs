@@ -186,22 +186,6 @@ fn every_test_that_the_guarantees_rest_on_exists() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn the_second_tier_names_tests_that_exist_and_none_that_the_guarantees_rest_on() -> Result<()> {
-    let page = read(&root().join("docs/contributing/testing.md"))?;
-    let (_, guarantees) = page.split_once("\n## Tests of the guarantees\n").context("the section is missing")?;
-    let tests = Tests::read()?;
-    for path in read(&root().join(".config/second-tier.txt"))?.lines().filter(|line| !line.starts_with('#')) {
-        let name = path.rsplit_once("::").map_or(path, |(_, name)| name);
-        ensure!(tests.has(name), ".config/second-tier.txt names {path}, which does not exist");
-        ensure!(
-            !guarantees.contains(&format!("`{name}`")),
-            "{path} shows a guarantee, so it belongs to the first tier"
-        );
-    }
-    Ok(())
-}
-
 /// Checks a page that lists faults of other programs: each row names a fault first, and its tests last.
 fn each_fault_names_tests_that_exist(path: &str, expected: usize) -> Result<()> {
     let page = read(&root().join(path))?;

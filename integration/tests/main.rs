@@ -1,10 +1,11 @@
-//! Tests of the whole product against real servers. One binary, so that it is linked once.
+//! The tests with real servers that only `./test --all` runs. They are one program, so that it is linked once.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
 
 mod atomic;
 mod bounds;
 mod catch_up;
+mod common;
 mod consumer_crate;
 mod consumers;
 mod copies;
@@ -14,8 +15,8 @@ mod delivery;
 mod dev;
 mod diagnoses;
 mod documents;
-mod faults;
 mod formats;
+mod full_disk;
 mod health;
 mod init;
 mod lag;
@@ -40,7 +41,6 @@ mod search;
 mod seek;
 mod servers;
 mod setup;
-mod soak;
 mod status_page;
 mod timers;
 mod tracing;

@@ -1,20 +1,15 @@
 //! Every publisher mode under every fault of the broker, under load: the committed events must equal the stored ones.
 
 use anyhow::{Result, ensure};
-use async_nats::jetstream;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use waljet_integration::{
-    LIMIT, edit_stream, leader_first, load, nap, newest, not_ready_for, oldest, options, progress, status, step_down,
+    LIMIT, edit_stream, leader_first, nap, newest, not_ready_for, oldest, options, progress, step_down,
 };
 use waljet_testbed::{
     Comparison, Direction, Mode, NatsCluster, NatsOptions, Pair, Proxy, Rig, Workload, connect, wait_for,
 };
 
-/// A moderate load, so that a kill hits the servers in the middle of their work.
-async fn moderate_load(rig: &Rig) -> Result<Workload> {
-    // One message at a time is slow, and more so on a busy machine.
-    load(rig, if mode(rig).await? == "serial" { 60.0 } else { 400.0 }).await
-}
+use crate::common::modes::{mode, moderate_load};
 
 /// Stops the load, waits until all is stored, and reads the comparison.
 async fn compare(rig: &Rig, workload: Workload) -> Result<Comparison> {
@@ -24,10 +19,6 @@ async fn compare(rig: &Rig, workload: Workload) -> Result<Comparison> {
     println!("{comparison}");
     ensure!(comparison.committed > 20, "there was hardly any load: {comparison}");
     Ok(comparison)
-}
-
-async fn mode(rig: &Rig) -> Result<String> {
-    Ok(status(rig).await?["sink"]["mode"].as_str().unwrap_or_default().to_owned())
 }
 
 /// All faults of the broker, one after the other, under load.
@@ -81,29 +72,6 @@ async fn everything_breaks(name: &str) -> Result<Comparison> {
     compare(&rig, workload).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
-    everything_breaks("fast").await?.check()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
-    everything_breaks("chain").await?.check()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn in_serial_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
-    everything_breaks("serial").await?.check()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_breaks() -> Result<()> {
-    let comparison = everything_breaks("lanes").await?;
-    // Keys do overtake each other, or the mode would not be what it says.
-    ensure!(comparison.reordered > 0, "{comparison}");
-    comparison.check_by_key()
-}
-
 /// A stream on three servers, whose leader is killed, frozen and asked to step down, under load.
 async fn leaders_die(name: &str) -> Result<()> {
     let pair = Pair::newest()?;
@@ -141,49 +109,6 @@ async fn leaders_die(name: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_each_event_is_stored_once_while_leaders_die() -> Result<()> {
-    leaders_die("fast").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_each_event_is_stored_once_while_leaders_die() -> Result<()> {
-    leaders_die("chain").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn fast_mode_keeps_its_order_beside_another_publisher() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.init().await?;
-    edit_stream(&rig.nats.url(), |config| config.subjects.push("other.>".into())).await?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    assert_eq!(mode(&rig).await?, "fast");
-    let workload = moderate_load(&rig).await?;
-    let other = jetstream::new(async_nats::connect(rig.nats.url()).await?);
-    for n in 0..400 {
-        // Inside of the relay's subjects, too.
-        let subject = if n % 2 == 0 { "other.x" } else { "outbox.other.x" };
-        // The server may have been killed a moment ago.
-        let taken = async || Ok::<_, anyhow::Error>(other.publish(subject, "".into()).await?.await?.sequence > 0);
-        wait_for("another publisher's message to be taken", LIMIT, taken).await?;
-        if n % 100 == 0 {
-            rig.nats.kill().await?;
-            rig.nats.start_again().await?;
-        }
-    }
-    workload.stop().await;
-    let all = |comparison: &Comparison| {
-        comparison.committed + comparison.unexpected == comparison.stored && comparison.lost == 0
-    };
-    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(all(&rig.compare().await?))).await?;
-    let comparison = rig.compare().await?;
-    println!("{comparison}");
-    assert_eq!(mode(&rig).await?, "fast");
-    ensure!(comparison.unexpected >= 400 && (comparison.duplicated, comparison.reordered) == (0, 0), "{comparison}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn where_the_broker_knows_no_batches_automatic_mode_is_chain() -> Result<()> {
     let mut rig = oldest().await?;
     rig.up().await?;
@@ -215,4 +140,41 @@ async fn fast_mode_waits_for_a_stream_that_allows_batches() -> Result<()> {
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = true).await?;
     rig.ready().await?;
     compare(&rig, workload).await?.check()
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_fast_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
+        everything_breaks("fast").await?.check()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_chain_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
+        everything_breaks("chain").await?.check()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_serial_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
+        everything_breaks("serial").await?.check()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_breaks() -> Result<()> {
+        let comparison = everything_breaks("lanes").await?;
+        // Keys do overtake each other, or the mode would not be what it says.
+        ensure!(comparison.reordered > 0, "{comparison}");
+        comparison.check_by_key()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_fast_mode_each_event_is_stored_once_while_leaders_die() -> Result<()> {
+        leaders_die("fast").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_chain_mode_each_event_is_stored_once_while_leaders_die() -> Result<()> {
+        leaders_die("chain").await
+    }
 }

@@ -240,12 +240,16 @@ async fn the_documented_privileges_are_enough() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_documented_privileges_are_enough_in_each_mode_with_a_domain_and_inboxes_elsewhere() -> Result<()> {
-    let modes = ["atomic", "fast", "chain", "lanes", "serial"];
-    smallest_privileges(&Pair::newest()?, "nats", Place { domain: Some("hub"), inbox: "_RELAY" }, &modes).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_documented_privileges_are_enough_on_the_oldest_servers() -> Result<()> {
     smallest_privileges(&Pair::oldest()?, "nats", USUAL, &["auto"]).await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_documented_privileges_are_enough_in_each_mode_with_a_domain_and_inboxes_elsewhere() -> Result<()> {
+        let modes = ["atomic", "fast", "chain", "lanes", "serial"];
+        smallest_privileges(&Pair::newest()?, "nats", Place { domain: Some("hub"), inbox: "_RELAY" }, &modes).await
+    }
 }

@@ -9,119 +9,14 @@ use anyhow::{Context, Result, ensure};
 use async_nats::HeaderMap;
 use async_nats::jetstream::stream::Config;
 use serde_json::Value;
-use tokio_postgres::Client;
-use waljet_integration::{LIMIT, broker, commit_singly, load, newest, oldest, progress, server_time};
-use waljet_testbed::{
-    Copied, Program, ProgramOptions, Rig, STREAM, committed_ids, connect, copies, large_transaction, wait_for,
-};
+use waljet_integration::{LIMIT, broker, commit_singly, newest, oldest, server_time};
+use waljet_testbed::{STREAM, connect, copies, large_transaction, wait_for};
 
-/// Events that no replay is asked for.
-const BEFORE: u32 = 300;
-
-/// A relay with a window, which has stored some events.
-async fn with_window(mut rig: Rig) -> Result<(Rig, Client)> {
-    rig.set("replay.window", "10m")?;
-    rig.set("nats.duplicate_window", "1s")?;
-    rig.up().await?;
-    let client = connect(&rig.postgres.url()).await?;
-    commit_singly(&client, BEFORE).await?;
-    all_stored(&rig).await?;
-    Ok((rig, client))
-}
-
-/// Waits until all events are stored, and compares them. The slot is held back, so its position does not show this.
-async fn all_stored(rig: &Rig) -> Result<()> {
-    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.compare().await?.lost == 0))
-        .await?;
-    let comparison = rig.compare().await?;
-    println!("{comparison}");
-    comparison.check()
-}
-
-async fn ids(client: &Client, sql: &str) -> Result<Vec<String>> {
-    let rows = client.query(sql, &[]).await?;
-    Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
-}
-
-async fn now(client: &Client) -> Result<String> {
-    Ok(client.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.try_get(0)?)
-}
-
-fn run_cli(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
+use crate::common::replay::{BEFORE, all_stored, copied, ids, now, run_cli, start, with_window};
 
 fn report(output: &Output) -> Result<Value> {
     ensure!(output.status.success(), "{}", run_cli(output));
     serde_json::from_slice(&output.stdout).with_context(|| run_cli(output))
-}
-
-async fn copied(rig: &Rig) -> Result<Vec<Copied>> {
-    copies(&rig.nats.url(), STREAM).await
-}
-
-/// Starts a replay that runs beside what the test does.
-fn start(rig: &Rig, args: &[&str]) -> Result<Program> {
-    let options = rig.program_options(args);
-    let log = options.dir.join("replay.log");
-    Program::start(ProgramOptions { log, ..options })
-}
-
-async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
-    rig.set("publisher.mode", mode)?;
-    let (mut rig, client) = with_window(rig).await?;
-    let noted = now(&client).await?;
-    let workload = load(&rig, 300.0).await?;
-    progress(&rig).await?;
-    let shown = rig.waljet(&["replay", "--from-lsn", &noted]).await?;
-    println!("{}{}", String::from_utf8_lossy(&shown.stdout), run_cli(&shown));
-    ensure!(
-        shown.status.code() == Some(2) && run_cli(&shown).contains("[confirmation-missing]"),
-        "{}",
-        run_cli(&shown)
-    );
-    ensure!(copied(&rig).await?.is_empty(), "nothing is published without --yes");
-
-    let committed = ids(&client, "SELECT id::text FROM outbox").await?.len();
-    // Slow enough for the relay to be killed in the middle of it.
-    let mut replay = start(&rig, &["replay", "--from-lsn", &noted, "--rate", "500", "--yes", "--json"])?;
-    wait_for("the first copies", LIMIT, async || Ok::<_, anyhow::Error>(!copied(&rig).await?.is_empty())).await?;
-    rig.relay()?.kill()?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    let ended = wait_for("the replay to end", LIMIT, async || Ok::<_, anyhow::Error>(replay.ended()?));
-    let status = ended.await.with_context(|| replay.log())?;
-    println!("{}", replay.log());
-    ensure!(status.success(), "{}", replay.log());
-    progress(&rig).await?;
-    workload.stop().await;
-    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.compare().await?.lost == 0))
-        .await?;
-    let comparison = rig.compare().await?;
-    if mode == "lanes" { comparison.check_by_key() } else { comparison.check() }?;
-
-    let copies = copied(&rig).await?;
-    let mut of: Vec<String> = copies.iter().map(|copy| copy.of.clone()).collect();
-    let events = committed_ids(&rig.nats.url(), STREAM).await?;
-    let mut expected: Vec<String> = events.into_iter().skip(BEFORE as usize).take(of.len()).collect();
-    ensure!(of.len() + BEFORE as usize >= committed, "{} copies of {committed} events", of.len());
-    if mode == "fast" {
-        ensure!(of == expected, "the copies are not the events in their order");
-    }
-    of.sort();
-    expected.sort();
-    ensure!(of == expected, "the copies are not exactly the events that were committed from {noted} on");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replay_from_an_lsn_is_exactly_what_was_committed_since_while_the_relay_continues() -> Result<()> {
-    since_an_lsn(newest().await?, "fast").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replay_from_an_lsn_is_exactly_what_was_committed_since_on_the_oldest_servers() -> Result<()> {
-    since_an_lsn(oldest().await?, "lanes").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,55 +61,6 @@ async fn a_replay_that_was_killed_continues_and_publishes_nothing_again() -> Res
     ensure!(copies.iter().all(|copy| copy.id == format!("{}:replay:r-1", copy.of)), "{:?}", copies.first());
     // A relay does not mistake a copy for its own event: the next start continues at the old position.
     all_stored(&rig).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_shutdown_of_postgres_is_not_held_up_by_a_replay() -> Result<()> {
-    let rig = newest().await?;
-    // With this timeout, a blocked shutdown takes longer than the test waits.
-    rig.postgres.set(&[("wal_sender_timeout", "10min")]).await?;
-    let (rig, client) = with_window(rig).await?;
-    let noted = now(&client).await?;
-    large_transaction(&rig.postgres.url(), 2_000, 5_000).await?;
-    commit_singly(&client, 1_000).await?;
-    all_stored(&rig).await?;
-    let mut replay = start(&rig, &["replay", "--from-lsn", &noted, "--rate", "20", "--yes"])?;
-    wait_for("copies", LIMIT, async || Ok::<_, anyhow::Error>(!copied(&rig).await?.is_empty())).await?;
-    rig.postgres.stop_fast().await?;
-    let status = wait_for("the replay to end", LIMIT, async || Ok::<_, anyhow::Error>(replay.ended()?));
-    rig.postgres.start_again().await?;
-    let status = status.await.with_context(|| replay.log())?;
-    ensure!(status.code() == Some(1) && replay.log().contains("to continue"), "{}", replay.log());
-    rig.ready().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replay_that_loses_its_connection_ends_and_says_how_to_continue() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.up().await?;
-    let client = connect(&rig.postgres.url()).await?;
-    // More than the buffers of the connection hold.
-    large_transaction(&rig.postgres.url(), 600, 50_000).await?;
-    rig.settle(LIMIT).await?;
-    let mut replay = start(&rig, &["replay", "--since", "1h", "--rate", "100", "--yes"])?;
-    wait_for("copies", LIMIT, async || Ok::<_, anyhow::Error>(copied(&rig).await?.len() > 50)).await?;
-    let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE '%ORDER BY \"seq\"%' AND pid <> pg_backend_pid()";
-    ensure!(client.query(terminate, &[]).await?.len() == 1, "the replay's session was not found");
-    // These are committed after it began.
-    commit_singly(&client, 100).await?;
-    let status = wait_for("the replay to end", LIMIT, async || Ok::<_, anyhow::Error>(replay.ended()?)).await?;
-    let log = replay.log();
-    println!("{log}");
-    ensure!(status.code() == Some(1) && log.contains("[replay-table]"), "{log}");
-    let (_, again) = log.split_once("without duplicates: waljet ").context("it does not say how to continue")?;
-    let args: Vec<&str> = again.lines().next().unwrap_or_default().split(' ').collect();
-    let went_on = rig.waljet(&args).await?;
-    ensure!(went_on.status.success(), "{}", run_cli(&went_on));
-    let of: Vec<String> = copied(&rig).await?.into_iter().map(|copy| copy.of).collect();
-    let expected = ids(&client, "SELECT id::text FROM outbox ORDER BY seq LIMIT 600").await?;
-    ensure!(of == expected, "{} copies of 600 events", of.len());
-    rig.settle(LIMIT).await?;
-    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -370,4 +216,57 @@ async fn a_replay_of_a_time_has_the_events_that_are_stored_after_later_ones() ->
     let report = report(&rig.waljet(&["replay", "--since", &since, "--yes", "--json"]).await?)?;
     ensure!(report["events"] == 2 && report["from"] == "wal", "{report}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_shutdown_of_postgres_is_not_held_up_by_a_replay() -> Result<()> {
+        let rig = newest().await?;
+        // With this timeout, a blocked shutdown takes longer than the test waits.
+        rig.postgres.set(&[("wal_sender_timeout", "10min")]).await?;
+        let (rig, client) = with_window(rig).await?;
+        let noted = now(&client).await?;
+        large_transaction(&rig.postgres.url(), 2_000, 5_000).await?;
+        commit_singly(&client, 1_000).await?;
+        all_stored(&rig).await?;
+        let mut replay = start(&rig, &["replay", "--from-lsn", &noted, "--rate", "20", "--yes"])?;
+        wait_for("copies", LIMIT, async || Ok::<_, anyhow::Error>(!copied(&rig).await?.is_empty())).await?;
+        rig.postgres.stop_fast().await?;
+        let status = wait_for("the replay to end", LIMIT, async || Ok::<_, anyhow::Error>(replay.ended()?));
+        rig.postgres.start_again().await?;
+        let status = status.await.with_context(|| replay.log())?;
+        ensure!(status.code() == Some(1) && replay.log().contains("to continue"), "{}", replay.log());
+        rig.ready().await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replay_that_loses_its_connection_ends_and_says_how_to_continue() -> Result<()> {
+        let mut rig = newest().await?;
+        rig.up().await?;
+        let client = connect(&rig.postgres.url()).await?;
+        // More than the buffers of the connection hold.
+        large_transaction(&rig.postgres.url(), 600, 50_000).await?;
+        rig.settle(LIMIT).await?;
+        let mut replay = start(&rig, &["replay", "--since", "1h", "--rate", "100", "--yes"])?;
+        wait_for("copies", LIMIT, async || Ok::<_, anyhow::Error>(copied(&rig).await?.len() > 50)).await?;
+        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE '%ORDER BY \"seq\"%' AND pid <> pg_backend_pid()";
+        ensure!(client.query(terminate, &[]).await?.len() == 1, "the replay's session was not found");
+        // These are committed after it began.
+        commit_singly(&client, 100).await?;
+        let status = wait_for("the replay to end", LIMIT, async || Ok::<_, anyhow::Error>(replay.ended()?)).await?;
+        let log = replay.log();
+        println!("{log}");
+        ensure!(status.code() == Some(1) && log.contains("[replay-table]"), "{log}");
+        let (_, again) = log.split_once("without duplicates: waljet ").context("it does not say how to continue")?;
+        let args: Vec<&str> = again.lines().next().unwrap_or_default().split(' ').collect();
+        let went_on = rig.waljet(&args).await?;
+        ensure!(went_on.status.success(), "{}", run_cli(&went_on));
+        let of: Vec<String> = copied(&rig).await?.into_iter().map(|copy| copy.of).collect();
+        let expected = ids(&client, "SELECT id::text FROM outbox ORDER BY seq LIMIT 600").await?;
+        ensure!(of == expected, "{} copies of 600 events", of.len());
+        rig.settle(LIMIT).await?;
+        rig.compare().await?.check()
+    }
 }

@@ -95,11 +95,6 @@ async fn the_first_event_past_a_position_is_found_and_a_consumer_begins_there() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_event_past_a_position_is_found_on_the_oldest_servers() -> Result<()> {
-    first_past_a_position(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_place_beyond_the_wal_moves_no_consumer_and_one_before_the_kept_events_is_named() -> Result<()> {
     let (rig, client) = relayed(newest().await?, 5).await?;
     let ids = stored_ids(&rig.nats.url(), STREAM).await?;
@@ -191,4 +186,13 @@ async fn an_event_is_traced_in_the_stream_by_a_role_that_may_not_read_the_table(
     ensure!(found["state"] == "stored" && found["table"]["committed"].is_null(), "{found}");
     ensure!(found["table"]["hint"].as_str().is_some_and(|hint| hint.starts_with("GRANT SELECT")), "{found}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_first_event_past_a_position_is_found_on_the_oldest_servers() -> Result<()> {
+        first_past_a_position(oldest().await?).await
+    }
 }

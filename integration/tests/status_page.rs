@@ -271,37 +271,6 @@ pub(crate) const UNREADABLE: &str = "(() => {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser"]
-async fn the_page_can_be_read_in_light_and_dark_and_on_a_phone_and_settles_dead_letters() -> Result<()> {
-    let rig = rig().await?;
-    refused(&rig, 1).await?;
-    dead(&rig, 1).await?;
-    let mut browser = page(&rig).await?;
-    shows(&mut browser, "problems", "relay: 1 dead letter").await?;
-    browser.run("document.querySelector('#problems button').click()").await?;
-    press(&mut browser, Some(TOKEN)).await?;
-    // The values of a row are shown as plain text.
-    shows(&mut browser, "letters", "order/1 <i>changed</i>").await?;
-    for (scheme, width) in [("light", 1200), ("dark", 1200), ("light", 340), ("dark", 340)] {
-        let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
-        browser.call("Emulation.setEmulatedMedia", features).await?;
-        let size = json!({ "width": width, "height": 800, "deviceScaleFactor": 1, "mobile": width < 500 });
-        browser.call("Emulation.setDeviceMetricsOverride", size).await?;
-        for dialog in ["close()", "showModal()"] {
-            browser.run(&format!("document.getElementById('ask').{dialog}")).await?;
-            let unreadable = browser.run(UNREADABLE).await?;
-            ensure!(unreadable == json!([]), "{scheme}, {width} pixels, {dialog}: {unreadable:#}");
-        }
-    }
-    browser.run("document.getElementById('ask').close()").await?;
-    browser.run("document.querySelector('[aria-label=\"Discard dead letter 1 of relay\"]').click()").await?;
-    browser.run("document.getElementById('ask-reason').value = 'a test'").await?;
-    press(&mut browser, None).await?;
-    shows(&mut browser, "state", "Ready").await?;
-    dead(&rig, 0).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a browser"]
 async fn the_page_shows_consumers_and_their_names_as_plain_text() -> Result<()> {
     let rig = crate::consumer_crate::watched("<i>billing</i>").await?;
     let mut browser = page(&rig).await?;
@@ -329,4 +298,39 @@ async fn the_page_of_each_process_shows_targets_and_their_names_as_plain_text() 
     let complaints = browser.complaints().await?;
     ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs a browser"]
+    async fn the_page_can_be_read_in_light_and_dark_and_on_a_phone_and_settles_dead_letters() -> Result<()> {
+        let rig = rig().await?;
+        refused(&rig, 1).await?;
+        dead(&rig, 1).await?;
+        let mut browser = page(&rig).await?;
+        shows(&mut browser, "problems", "relay: 1 dead letter").await?;
+        browser.run("document.querySelector('#problems button').click()").await?;
+        press(&mut browser, Some(TOKEN)).await?;
+        // The values of a row are shown as plain text.
+        shows(&mut browser, "letters", "order/1 <i>changed</i>").await?;
+        for (scheme, width) in [("light", 1200), ("dark", 1200), ("light", 340), ("dark", 340)] {
+            let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+            browser.call("Emulation.setEmulatedMedia", features).await?;
+            let size = json!({ "width": width, "height": 800, "deviceScaleFactor": 1, "mobile": width < 500 });
+            browser.call("Emulation.setDeviceMetricsOverride", size).await?;
+            for dialog in ["close()", "showModal()"] {
+                browser.run(&format!("document.getElementById('ask').{dialog}")).await?;
+                let unreadable = browser.run(UNREADABLE).await?;
+                ensure!(unreadable == json!([]), "{scheme}, {width} pixels, {dialog}: {unreadable:#}");
+            }
+        }
+        browser.run("document.getElementById('ask').close()").await?;
+        browser.run("document.querySelector('[aria-label=\"Discard dead letter 1 of relay\"]').click()").await?;
+        browser.run("document.getElementById('ask-reason').value = 'a test'").await?;
+        press(&mut browser, None).await?;
+        shows(&mut browser, "state", "Ready").await?;
+        dead(&rig, 0).await
+    }
 }

@@ -50,7 +50,7 @@ async fn owner(world: &World, services: &[Program]) -> Result<usize> {
     .await
 }
 
-/// Returns whether this is the long form, which `./test --recipes` runs.
+/// Returns whether this is the long form, which `./test --long recipes` runs.
 fn is_long() -> bool {
     env::var_os("WALJET_RECIPES").is_some()
 }

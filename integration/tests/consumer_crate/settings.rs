@@ -30,17 +30,6 @@ async fn each_has_one_effect(world: &mut World) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_with_all_its_consumers_is_read_without_one() -> Result<()> {
-    for pair in [Pair::newest()?, Pair::oldest()?] {
-        let mut world = with_stream(&pair, |config| config.max_consumers = 1).await?;
-        let other = pull::Config { durable_name: Some("other".into()), ..pull::Config::default() };
-        world.jetstream.create_consumer_on_stream(other, STREAM).await?;
-        each_has_one_effect(&mut world).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_whose_consumers_live_for_a_short_time_is_read() -> Result<()> {
     let limits = ConsumerLimits { inactive_threshold: Duration::from_secs(5), max_ack_pending: 0 };
     each_has_one_effect(&mut with_stream(&Pair::newest()?, |config| config.consumer_limits = Some(limits)).await?).await
@@ -87,4 +76,19 @@ async fn row_security_that_comes_with_every_new_table_is_turned_off() -> Result<
     world.client.batch_execute(&format!("{trigger}; {SCHEMA}")).await?;
     assert_eq!(world.number("SELECT count(*) FROM pg_class WHERE relrowsecurity").await?, 0);
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stream_with_all_its_consumers_is_read_without_one() -> Result<()> {
+        for pair in [Pair::newest()?, Pair::oldest()?] {
+            let mut world = with_stream(&pair, |config| config.max_consumers = 1).await?;
+            let other = pull::Config { durable_name: Some("other".into()), ..pull::Config::default() };
+            world.jetstream.create_consumer_on_stream(other, STREAM).await?;
+            each_has_one_effect(&mut world).await?;
+        }
+        Ok(())
+    }
 }

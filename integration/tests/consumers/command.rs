@@ -28,20 +28,6 @@ async fn breaks(rig: &Rig, run: &str, (name, kills): (&str, u32), kind: &str, ru
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python with the packages of the recipes"]
-async fn python_consumers_that_are_wrong_on_purpose_are_found() -> Result<()> {
-    let (rig, run) = (newest().await?, script("python")?);
-    try_join!(
-        breaks(&rig, &run, ("acknowledges_first", 2), "lost", "commit-before-acknowledge"),
-        breaks(&rig, &run, ("marks_apart", 5), "lost", "one-transaction"),
-        breaks(&rig, &run, ("logs_errors", 1), "lost", "no-acknowledgement-after-error"),
-        breaks(&rig, &run, ("forgets_position", 0), "duplicated", "first-time-only"),
-        breaks(&rig, &run, ("several_at_once", 0), "reordered", "one-after-the-other")
-    )?;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_tested_is_no_fault_of_the_consumer() -> Result<()> {
     let rig = newest().await?;
     for (name, effects, command, expected) in [
@@ -55,4 +41,22 @@ async fn what_cannot_be_tested_is_no_fault_of_the_consumer() -> Result<()> {
     let mut streams = broker(&rig).await?.stream_names();
     ensure!(streams.next().await.is_none(), "a test has left its stream behind");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Python with the packages of the recipes"]
+    async fn python_consumers_that_are_wrong_on_purpose_are_found() -> Result<()> {
+        let (rig, run) = (newest().await?, script("python")?);
+        try_join!(
+            breaks(&rig, &run, ("acknowledges_first", 2), "lost", "commit-before-acknowledge"),
+            breaks(&rig, &run, ("marks_apart", 5), "lost", "one-transaction"),
+            breaks(&rig, &run, ("logs_errors", 1), "lost", "no-acknowledgement-after-error"),
+            breaks(&rig, &run, ("forgets_position", 0), "duplicated", "first-time-only"),
+            breaks(&rig, &run, ("several_at_once", 0), "reordered", "one-after-the-other")
+        )?;
+        Ok(())
+    }
 }

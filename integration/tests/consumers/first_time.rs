@@ -5,68 +5,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tokio::time::timeout;
 use tokio_postgres::Client;
-use tokio_postgres::error::SqlState;
-use tokio_postgres::types::Type;
 use waljet_integration::{newest, oldest};
 use waljet_testbed::{Pooler, connect};
 
 use super::consumer_database;
-
-const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
+use crate::common::first_time::{LEVELS, effects_of_competing_workers};
 
 async fn first_time(client: &Client, id: &str) -> Result<bool, tokio_postgres::Error> {
     Ok(client.query_one("SELECT waljet.first_time('billing', $1)", &[&id]).await?.get(0))
-}
-
-/// Lets workers compete for the same events, and returns how many effects there were.
-async fn effects_of_competing_workers(url: &str, level: &str) -> Result<i64> {
-    const EVENTS: u32 = 100;
-    let client = connect(url).await?;
-    client.batch_execute("CREATE TABLE IF NOT EXISTS public.effect (level text, id text)").await?;
-    let mut workers = tokio::task::JoinSet::new();
-    for _ in 0..8 {
-        let (url, level) = (url.to_owned(), level.to_owned());
-        workers.spawn(async move {
-            let client = connect(&url).await?;
-            for n in 0..EVENTS {
-                let id = format!("{level} {n}");
-                while let Err(error) = work(&client, &level, &id).await {
-                    client.batch_execute("ROLLBACK").await?;
-                    ensure!(error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{error:?}");
-                    ensure!(level != "READ COMMITTED", "{error:?}");
-                }
-            }
-            Ok(())
-        });
-    }
-    while let Some(ended) = workers.join_next().await {
-        ended??;
-    }
-    let sql = "SELECT count(*), count(DISTINCT id) FROM public.effect WHERE level = $1";
-    let row = client.query_typed_one(sql, &[(&level, Type::TEXT)]).await?;
-    ensure!(row.get::<_, i64>(1) == i64::from(EVENTS), "some event had no effect at {level}");
-    Ok(row.get::<_, i64>(0) - i64::from(EVENTS))
-}
-
-/// Uses nothing that outlives the transaction, so that it also works behind a pooler.
-async fn work(client: &Client, level: &str, id: &str) -> Result<(), tokio_postgres::Error> {
-    let effect =
-        format!("INSERT INTO public.effect SELECT '{level}', '{id}' WHERE waljet.first_time('billing', '{id}')");
-    client.batch_execute(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
-    client.batch_execute(&effect).await?;
-    client.batch_execute("COMMIT").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_event_takes_effect_once_at_each_isolation_level() -> Result<()> {
-    for rig in [newest().await?, oldest().await?] {
-        let url = consumer_database(&rig, "billing", "").await?;
-        for level in LEVELS {
-            let more = effects_of_competing_workers(&url, level).await?;
-            ensure!(more == 0, "{more} effects too many at {level}");
-        }
-    }
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! `waljet test-consumer` on the recipes of `examples/consumers`, and on the examples of the crate.
 //!
-//! With `WALJET_RECIPES=long`, as `./test --recipes` sets it, each gets 10,000 events of 200 aggregates and 20 kills of
+//! With `WALJET_RECIPES=long`, as `./test --long recipes` sets it, each gets 10,000 events of 200 aggregates and 20 kills of
 //! each kind.
 
 use std::path::Path;
@@ -145,26 +145,8 @@ async fn recipes_pass(language: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn crate_recipes_pass() -> Result<()> {
-    let rig = newest().await?;
-    let (sqlx, tokio_postgres) =
-        ([env!("CARGO_BIN_EXE_crate-with-sqlx")], [env!("CARGO_BIN_EXE_crate-with-tokio-postgres")]);
-    try_join!(
-        passes(&rig, "sqlx", INVOICES, &[], &sqlx),
-        passes(&rig, "tokio_postgres", INVOICES, &[], &tokio_postgres)
-    )?;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn rust_recipes_pass() -> Result<()> {
     both_pass(&[env!("CARGO_BIN_EXE_billing")], &[env!("CARGO_BIN_EXE_payment")]).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python with the packages of the recipes"]
-async fn python_recipes_pass() -> Result<()> {
-    recipes_pass("python").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -206,20 +188,42 @@ async fn python_looks_for_a_payment_if_the_provider_may_have_forgotten_its_key()
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Node with the packages of the recipes"]
-async fn node_recipes_pass() -> Result<()> {
-    recipes_pass("node").await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Go with the modules of the recipes"]
-async fn go_recipes_pass() -> Result<()> {
-    recipes_pass("go").await
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn crate_recipes_pass() -> Result<()> {
+        let rig = newest().await?;
+        let (sqlx, tokio_postgres) =
+            ([env!("CARGO_BIN_EXE_crate-with-sqlx")], [env!("CARGO_BIN_EXE_crate-with-tokio-postgres")]);
+        try_join!(
+            passes(&rig, "sqlx", INVOICES, &[], &sqlx),
+            passes(&rig, "tokio_postgres", INVOICES, &[], &tokio_postgres)
+        )?;
+        Ok(())
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a JDK and Maven"]
-async fn java_recipes_pass() -> Result<()> {
-    recipes_pass("java").await
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Python with the packages of the recipes"]
+    async fn python_recipes_pass() -> Result<()> {
+        recipes_pass("python").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Node with the packages of the recipes"]
+    async fn node_recipes_pass() -> Result<()> {
+        recipes_pass("node").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Go with the modules of the recipes"]
+    async fn go_recipes_pass() -> Result<()> {
+        recipes_pass("go").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs a JDK and Maven"]
+    async fn java_recipes_pass() -> Result<()> {
+        recipes_pass("java").await
+    }
 }

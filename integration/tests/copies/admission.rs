@@ -40,12 +40,6 @@ async fn no_command_works_in_a_possible_copy_until_its_hint_was_followed() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL's programs for backups"]
-async fn no_command_works_in_a_possible_copy_of_a_database_with_a_slot() -> Result<()> {
-    check_all("wal", &CASES).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_files_of_a_stopped_server_are_a_possible_copy() -> Result<()> {
     check_all("wal", &[(Kind::StoppedFiles, "", "waljet copy --yes")]).await
 }
@@ -180,4 +174,14 @@ async fn refusal(terminal: &Terminal, command: &str, code: &str) -> Result<Strin
 fn hint<'a>(output: &'a str, start: &str) -> Result<&'a str> {
     let rest = output.find(start).map(|at| &output[at..]);
     rest.and_then(|rest| rest.split([';', '"', '\n']).next()).with_context(|| format!("no {start:?} in {output}"))
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs PostgreSQL's programs for backups"]
+    async fn no_command_works_in_a_possible_copy_of_a_database_with_a_slot() -> Result<()> {
+        check_all("wal", &CASES).await
+    }
 }

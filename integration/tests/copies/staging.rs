@@ -143,17 +143,6 @@ async fn a_dump_acts_only_on_its_own_events() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL's programs for backups"]
-async fn a_base_backup_of_a_polled_database_acts_only_on_its_own_events() -> Result<()> {
-    let settings = [("postgres.source", "poll")];
-    let (production, rig) = (Box::pin(Production::start(&settings)).await?, newest().await?);
-    base_backup(&production.rig, &rig).await?;
-    let mut staging = Staging::set_up(rig, &production, &settings).await?;
-    Box::pin(staging.check_pause_and_resume(&production)).await?;
-    staging.check_catch_up(&production).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_forgets_what_its_slot_holds_and_what_an_earlier_copy_has_left_in_buckets() -> Result<()> {
     let settings = [("checkpoint.store", "nats"), ("dead_letter.store", "nats")];
     let (mut production, mut rig) = (Box::pin(Production::start(&settings)).await?, newest().await?);
@@ -184,4 +173,19 @@ async fn a_snapshot_forgets_what_its_slot_holds_and_what_an_earlier_copy_has_lef
         rig = staging.rig;
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs PostgreSQL's programs for backups"]
+    async fn a_base_backup_of_a_polled_database_acts_only_on_its_own_events() -> Result<()> {
+        let settings = [("postgres.source", "poll")];
+        let (production, rig) = (Box::pin(Production::start(&settings)).await?, newest().await?);
+        base_backup(&production.rig, &rig).await?;
+        let mut staging = Staging::set_up(rig, &production, &settings).await?;
+        Box::pin(staging.check_pause_and_resume(&production)).await?;
+        staging.check_catch_up(&production).await
+    }
 }

@@ -179,81 +179,85 @@ async fn compare(rig: &Rig, client: &Client, given_up: &[String]) -> Result<()> 
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() -> Result<()> {
-    let seed = seed()?;
-    println!("repeat with WALJET_SEED={seed}");
-    let mut random = fastrand::Rng::with_seed(seed);
-    let mut rig = newest().await?;
-    let client = connect(&rig.postgres.url()).await?;
-    client.batch_execute(TABLE).await?;
-    if rig.polls() {
-        client.batch_execute("ALTER TABLE outbox ADD xid xid8 DEFAULT pg_current_xact_id()").await?;
-    }
-    rig.set("outbox.payload_format", "json")?;
-    rig.set("route.unsafe_token", "refuse")?;
-    rig.up().await?;
-    let started = tokio::time::Instant::now();
-    let produced = tokio::spawn(async move { produce(&client).await.map(|()| client) });
+mod long {
+    use super::*;
 
-    // Later events of the invalid events' keys are parked, and all others are stored.
-    let count = async |rig: &Rig| {
-        let status = waljet_integration::status(rig).await.unwrap_or_default();
-        let aside =
-            status["dead_letters"].as_u64().unwrap_or(0) + status["dead_letter_store"]["parked"].as_u64().unwrap_or(0);
-        let found = (rig.stored().await?, aside);
-        Ok((found.0 + found.1 == u64::from(EVENTS)).then_some(found))
-    };
-    let (stored, aside) = kill_until(&mut rig, &mut random, "the good events", count).await?;
-    println!("{stored} stored and {aside} set aside after {:.1} s", started.elapsed().as_secs_f64());
-    let client = produced.await??;
-    let letters = list(&rig, &[]).await?;
-    let dead: Vec<&Value> = letters.iter().filter(|letter| letter["state"] == "dead").collect();
-    ensure!(
-        dead.len() == POISON as usize && letters.len() as u64 == aside,
-        "{} of {} are dead",
-        dead.len(),
-        letters.len()
-    );
-    for (poison, letter) in (0..).zip(&dead) {
-        assert_eq!(letter["reason"], kind(poison).reason, "{letter}");
-    }
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() -> Result<()> {
+        let seed = seed()?;
+        println!("repeat with WALJET_SEED={seed}");
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut rig = newest().await?;
+        let client = connect(&rig.postgres.url()).await?;
+        client.batch_execute(TABLE).await?;
+        if rig.polls() {
+            client.batch_execute("ALTER TABLE outbox ADD xid xid8 DEFAULT pg_current_xact_id()").await?;
+        }
+        rig.set("outbox.payload_format", "json")?;
+        rig.set("route.unsafe_token", "refuse")?;
+        rig.up().await?;
+        let started = tokio::time::Instant::now();
+        let produced = tokio::spawn(async move { produce(&client).await.map(|()| client) });
 
-    // Two thirds are fixed and retried, and the others are discarded, while the relay is still being killed.
-    let mut given_up = Vec::new();
-    let good = rig.config().with_file_name("payload");
-    std::fs::write(&good, "{\"fixed\": true}")?;
-    let operate = async |rig: &Rig, poison: u32, letter: &Value| {
-        let number = letter["letter"].to_string();
-        if poison % 3 == 2 {
-            does(rig, &["discard", &number, "--reason", "nobody needs it"]).await?;
-            return Ok::<_, anyhow::Error>(());
+        // Later events of the invalid events' keys are parked, and all others are stored.
+        let count = async |rig: &Rig| {
+            let status = waljet_integration::status(rig).await.unwrap_or_default();
+            let aside = status["dead_letters"].as_u64().unwrap_or(0)
+                + status["dead_letter_store"]["parked"].as_u64().unwrap_or(0);
+            let found = (rig.stored().await?, aside);
+            Ok((found.0 + found.1 == u64::from(EVENTS)).then_some(found))
+        };
+        let (stored, aside) = kill_until(&mut rig, &mut random, "the good events", count).await?;
+        println!("{stored} stored and {aside} set aside after {:.1} s", started.elapsed().as_secs_f64());
+        let client = produced.await??;
+        let letters = list(&rig, &[]).await?;
+        let dead: Vec<&Value> = letters.iter().filter(|letter| letter["state"] == "dead").collect();
+        ensure!(
+            dead.len() == POISON as usize && letters.len() as u64 == aside,
+            "{} of {} are dead",
+            dead.len(),
+            letters.len()
+        );
+        for (poison, letter) in (0..).zip(&dead) {
+            assert_eq!(letter["reason"], kind(poison).reason, "{letter}");
         }
-        let (path, id) = (good.display().to_string(), format!("id=fixed-{}", bad(poison)));
-        let fix = kind(poison).fix.iter().map(|word| match *word {
-            "-" => path.as_str(),
-            "id=" => id.as_str(),
-            word => word,
-        });
-        let args: Vec<&str> = ["edit", &number, "--reason", "poison"].into_iter().chain(fix).collect();
-        does(rig, &args).await?;
-        does(rig, &["retry", &number]).await.map(drop)
-    };
-    for (poison, letter) in (0..).zip(&dead) {
-        if poison % 3 == 2 {
-            let id = letter["id"].as_str().map_or_else(|| format!("fixed-{}", bad(poison)), str::to_owned);
-            given_up.push(id);
+
+        // Two thirds are fixed and retried, and the others are discarded, while the relay is still being killed.
+        let mut given_up = Vec::new();
+        let good = rig.config().with_file_name("payload");
+        std::fs::write(&good, "{\"fixed\": true}")?;
+        let operate = async |rig: &Rig, poison: u32, letter: &Value| {
+            let number = letter["letter"].to_string();
+            if poison % 3 == 2 {
+                does(rig, &["discard", &number, "--reason", "nobody needs it"]).await?;
+                return Ok::<_, anyhow::Error>(());
+            }
+            let (path, id) = (good.display().to_string(), format!("id=fixed-{}", bad(poison)));
+            let fix = kind(poison).fix.iter().map(|word| match *word {
+                "-" => path.as_str(),
+                "id=" => id.as_str(),
+                word => word,
+            });
+            let args: Vec<&str> = ["edit", &number, "--reason", "poison"].into_iter().chain(fix).collect();
+            does(rig, &args).await?;
+            does(rig, &["retry", &number]).await.map(drop)
+        };
+        for (poison, letter) in (0..).zip(&dead) {
+            if poison % 3 == 2 {
+                let id = letter["id"].as_str().map_or_else(|| format!("fixed-{}", bad(poison)), str::to_owned);
+                given_up.push(id);
+            }
+            operate(&rig, poison, letter).await?;
+            if random.u8(..) < 30 {
+                rig.relay()?.start_again()?;
+            }
         }
-        operate(&rig, poison, letter).await?;
-        if random.u8(..) < 30 {
-            rig.relay()?.start_again()?;
-        }
+        let settled = async |rig: &Rig| Ok(list(rig, &[]).await?.is_empty().then_some(()));
+        kill_until(&mut rig, &mut random, "all dead letters to be closed", settled).await?;
+        let total = u64::from(EVENTS) - given_up.len() as u64;
+        wait_for("the last events", LONG, async || Ok::<_, anyhow::Error>(rig.stored().await? == total)).await?;
+        compare(&rig, &client, &given_up).await?;
+        println!("all was settled after {:.1} s", started.elapsed().as_secs_f64());
+        Ok(())
     }
-    let settled = async |rig: &Rig| Ok(list(rig, &[]).await?.is_empty().then_some(()));
-    kill_until(&mut rig, &mut random, "all dead letters to be closed", settled).await?;
-    let total = u64::from(EVENTS) - given_up.len() as u64;
-    wait_for("the last events", LONG, async || Ok::<_, anyhow::Error>(rig.stored().await? == total)).await?;
-    compare(&rig, &client, &given_up).await?;
-    println!("all was settled after {:.1} s", started.elapsed().as_secs_f64());
-    Ok(())
 }

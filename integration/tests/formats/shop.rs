@@ -131,31 +131,6 @@ async fn polling_consumers_and_webhooks_continue_from_format_2_without_init() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn polling_consumers_and_webhooks_continue_from_format_2_after_init() -> Result<()> {
-    Box::pin(continues(newest().await?, Format::Two, Start::AfterInit)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn workers_and_webhooks_continue_from_format_4_without_init_and_after_it() -> Result<()> {
-    let (without, after) = (oldest().await?, newest().await?);
-    tokio::try_join!(
-        Box::pin(continues(without, Format::Four, Start::WithoutInit)),
-        Box::pin(continues(after, Format::Four, Start::AfterInit))
-    )
-    .map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn workers_pauses_timers_and_webhooks_continue_from_format_6_without_init_and_after_it() -> Result<()> {
-    let (without, after) = (oldest().await?, newest().await?);
-    tokio::try_join!(
-        Box::pin(continues(without, Format::Six, Start::WithoutInit)),
-        Box::pin(continues(after, Format::Six, Start::AfterInit))
-    )
-    .map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn all_parts_continue_from_format_8_without_init() -> Result<()> {
     Box::pin(continues(oldest().await?, Format::Eight, Start::WithoutInit)).await
 }
@@ -166,43 +141,8 @@ async fn serve_continues_from_format_8() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn serve_refills_a_lost_stream_from_the_journal_of_format_8() -> Result<()> {
-    Box::pin(continues(newest().await?, Format::Eight, Start::ServeWithoutStream)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_parts_continue_from_format_9_without_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Nine, Start::WithoutInit)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_parts_continue_from_format_10_without_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Ten, Start::WithoutInit)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn serve_refills_a_lost_stream_from_the_journal_of_format_9() -> Result<()> {
-    Box::pin(continues(newest().await?, Format::Nine, Start::ServeWithoutStream)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn serve_refills_a_lost_stream_from_the_journal_of_format_10() -> Result<()> {
-    Box::pin(continues(newest().await?, Format::Ten, Start::ServeWithoutStream)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn serve_refills_a_lost_stream_from_the_journal_of_format_11() -> Result<()> {
-    Box::pin(continues(newest().await?, Format::Eleven, Start::ServeWithoutStream)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn all_parts_continue_from_format_12_without_init() -> Result<()> {
     Box::pin(continues(oldest().await?, Format::Twelve, Start::WithoutInit)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_parts_continue_from_format_13_without_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Thirteen, Start::WithoutInit)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,11 +153,6 @@ async fn serve_refills_a_lost_stream_from_the_journal_of_format_13() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn serve_continues_the_backfills_and_the_attempts_of_format_12() -> Result<()> {
     Box::pin(continues_with_built_in_nats(Format::Twelve)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn serve_continues_the_backfills_and_the_attempts_of_format_13() -> Result<()> {
-    Box::pin(continues_with_built_in_nats(Format::Thirteen)).await
 }
 
 async fn continues_with_built_in_nats(format: Format) -> Result<()> {
@@ -248,4 +183,73 @@ async fn continues_with_built_in_nats(format: Format) -> Result<()> {
     let listed: Vec<String> = oldest_first.map(|one| format!("{} {}", one["event_id"], one["status"])).collect();
     ensure!(listed == attempts, "expected the attempts {attempts:?}, found {listed:?}");
     shop.stop().await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn polling_consumers_and_webhooks_continue_from_format_2_after_init() -> Result<()> {
+        Box::pin(continues(newest().await?, Format::Two, Start::AfterInit)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn workers_and_webhooks_continue_from_format_4_without_init_and_after_it() -> Result<()> {
+        let (without, after) = (oldest().await?, newest().await?);
+        tokio::try_join!(
+            Box::pin(continues(without, Format::Four, Start::WithoutInit)),
+            Box::pin(continues(after, Format::Four, Start::AfterInit))
+        )
+        .map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn workers_pauses_timers_and_webhooks_continue_from_format_6_without_init_and_after_it() -> Result<()> {
+        let (without, after) = (oldest().await?, newest().await?);
+        tokio::try_join!(
+            Box::pin(continues(without, Format::Six, Start::WithoutInit)),
+            Box::pin(continues(after, Format::Six, Start::AfterInit))
+        )
+        .map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_refills_a_lost_stream_from_the_journal_of_format_8() -> Result<()> {
+        Box::pin(continues(newest().await?, Format::Eight, Start::ServeWithoutStream)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_parts_continue_from_format_9_without_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Nine, Start::WithoutInit)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_parts_continue_from_format_10_without_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Ten, Start::WithoutInit)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_refills_a_lost_stream_from_the_journal_of_format_9() -> Result<()> {
+        Box::pin(continues(newest().await?, Format::Nine, Start::ServeWithoutStream)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_refills_a_lost_stream_from_the_journal_of_format_10() -> Result<()> {
+        Box::pin(continues(newest().await?, Format::Ten, Start::ServeWithoutStream)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_refills_a_lost_stream_from_the_journal_of_format_11() -> Result<()> {
+        Box::pin(continues(newest().await?, Format::Eleven, Start::ServeWithoutStream)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_parts_continue_from_format_13_without_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Thirteen, Start::WithoutInit)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_continues_the_backfills_and_the_attempts_of_format_13() -> Result<()> {
+        Box::pin(continues_with_built_in_nats(Format::Thirteen)).await
+    }
 }

@@ -69,46 +69,6 @@ async fn a_relay_continues_from_what_format_1_left_in_each_store() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_continues_from_what_format_2_left_in_each_store() -> Result<()> {
-    for store in STORES {
-        continues(newest().await?, Format::Two, store).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_continues_from_what_format_8_left_in_each_store() -> Result<()> {
-    for store in STORES {
-        continues(newest().await?, Format::Eight, store).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_continues_from_what_format_9_left_in_each_store() -> Result<()> {
-    for store in STORES {
-        continues(newest().await?, Format::Nine, store).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_continues_from_what_format_10_left_in_each_store() -> Result<()> {
-    for store in STORES {
-        continues(newest().await?, Format::Ten, store).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_continues_from_what_format_11_left_in_each_store() -> Result<()> {
-    for store in STORES {
-        continues(newest().await?, Format::Eleven, store).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_relay_continues_from_what_format_13_left_in_each_store() -> Result<()> {
     for store in STORES {
         continues(newest().await?, Format::Thirteen, store).await?;
@@ -124,4 +84,48 @@ async fn the_notes_of_variables_keep_the_words_of_format_9() -> Result<()> {
         ensure!(notes.iter().any(|found| found == note), "{notes:?} lack {note}");
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_continues_from_what_format_2_left_in_each_store() -> Result<()> {
+        for store in STORES {
+            continues(newest().await?, Format::Two, store).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_continues_from_what_format_8_left_in_each_store() -> Result<()> {
+        for store in STORES {
+            continues(newest().await?, Format::Eight, store).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_continues_from_what_format_9_left_in_each_store() -> Result<()> {
+        for store in STORES {
+            continues(newest().await?, Format::Nine, store).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_continues_from_what_format_10_left_in_each_store() -> Result<()> {
+        for store in STORES {
+            continues(newest().await?, Format::Ten, store).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_continues_from_what_format_11_left_in_each_store() -> Result<()> {
+        for store in STORES {
+            continues(newest().await?, Format::Eleven, store).await?;
+        }
+        Ok(())
+    }
 }

@@ -80,7 +80,11 @@ async fn new_tables_get_no_default_privileges_and_existing_ones_keep_their_grant
     new_tables_are_private(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn new_tables_get_no_default_privileges_on_the_oldest_servers() -> Result<()> {
-    new_tables_are_private(oldest().await?).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_tables_get_no_default_privileges_on_the_oldest_servers() -> Result<()> {
+        new_tables_are_private(oldest().await?).await
+    }
 }

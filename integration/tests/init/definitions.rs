@@ -56,26 +56,6 @@ async fn the_migrations_lead_to_todays_definitions() -> Result<()> {
     Ok(())
 }
 
-/// Every release had the migrations up to some number, so this begins after each of them, and before the first.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_printed_script_does_to_a_database_of_each_version_what_the_missing_migrations_do() -> Result<()> {
-    let mut migrations = migrations()?;
-    migrations.retain(|migration| !OF_RELAY.contains(&migration.number));
-    for (rig, setup) in [(newest().await?, BY_SERVICE), (oldest().await?, IN_SCHEMA_OF_SERVICE)] {
-        let (client, twice) = (connect_and_prepare(&rig).await?, run_cli(&rig, &["schema"]).await?.out.repeat(2));
-        for count in 0..=migrations.len() {
-            let (applied, missing) = migrations.split_at(count);
-            let before = format!("{setup};\n{}\n{IN_USE}", joined(applied));
-            let has_webhooks = applied.iter().any(|migration| migration.number == 8);
-            let expected = joined(missing) + if has_webhooks { "" } else { HAND_OVER_CHECK_TARGET };
-            let last = applied.last().map(|migration| migration.number);
-            let compared = compare(&client, &before, &expected, &twice).await;
-            compared.with_context(|| format!("after {setup:?} and migration {last:?}"))?;
-        }
-    }
-    Ok(())
-}
-
 /// Django runs the script at each upgrade of the library, as the service's role.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_that_does_not_own_the_schema_leaves_a_sufficient_version_and_fails_at_an_older_one() -> Result<()> {
@@ -154,4 +134,28 @@ fn joined(migrations: &[Migration]) -> String {
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+mod long {
+    use super::*;
+
+    /// Every release had the migrations up to some number, so this begins after each of them, and before the first.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_printed_script_does_to_a_database_of_each_version_what_the_missing_migrations_do() -> Result<()> {
+        let mut migrations = migrations()?;
+        migrations.retain(|migration| !OF_RELAY.contains(&migration.number));
+        for (rig, setup) in [(newest().await?, BY_SERVICE), (oldest().await?, IN_SCHEMA_OF_SERVICE)] {
+            let (client, twice) = (connect_and_prepare(&rig).await?, run_cli(&rig, &["schema"]).await?.out.repeat(2));
+            for count in 0..=migrations.len() {
+                let (applied, missing) = migrations.split_at(count);
+                let before = format!("{setup};\n{}\n{IN_USE}", joined(applied));
+                let has_webhooks = applied.iter().any(|migration| migration.number == 8);
+                let expected = joined(missing) + if has_webhooks { "" } else { HAND_OVER_CHECK_TARGET };
+                let last = applied.last().map(|migration| migration.number);
+                let compared = compare(&client, &before, &expected, &twice).await;
+                compared.with_context(|| format!("after {setup:?} and migration {last:?}"))?;
+            }
+        }
+        Ok(())
+    }
 }

@@ -81,27 +81,33 @@ impl Migration {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_service_moves_from_a_poller_and_back_with_one_effect_for_each_event() -> Result<()> {
-    let rig = newest().await?;
-    sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
-    sql_on(&rig, polling::SCHEMA).await?;
-    let (postgres, nats) = (rig.postgres.url(), rig.nats.url());
-    let mut migration = Migration::begin(rig, "docs/advanced/migrate-from-nats.md", Producer::Outbox).await?;
-    migration.service.tasks.spawn(async move { polling::run(&postgres, &nats).await });
-    migration.follow("2. Shadow").await?;
-    migration.follow("3a. From a poller").await?;
-    migration.there_and_back().await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_service_moves_from_inline_calls_and_back_with_one_effect_for_each_event() -> Result<()> {
-    let mut migration =
-        Migration::begin(newest().await?, "docs/advanced/migrate-from-nats.md", Producer::Inline).await?;
-    migration.follow("2. Shadow").await?;
-    let [statement, note_time] = &migration.page.blocks("3b. From inline")?[..] else { panic!("expected two blocks") };
-    migration.service.deploy(Producer::ByColumn(statement.text.clone())).await?;
-    migration.page.perform(&mut migration.rig, note_time).await?;
-    migration.service.more_events().await?;
-    migration.there_and_back().await
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_service_moves_from_a_poller_and_back_with_one_effect_for_each_event() -> Result<()> {
+        let rig = newest().await?;
+        sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
+        sql_on(&rig, polling::SCHEMA).await?;
+        let (postgres, nats) = (rig.postgres.url(), rig.nats.url());
+        let mut migration = Migration::begin(rig, "docs/advanced/migrate-from-nats.md", Producer::Outbox).await?;
+        migration.service.tasks.spawn(async move { polling::run(&postgres, &nats).await });
+        migration.follow("2. Shadow").await?;
+        migration.follow("3a. From a poller").await?;
+        migration.there_and_back().await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_service_moves_from_inline_calls_and_back_with_one_effect_for_each_event() -> Result<()> {
+        let mut migration =
+            Migration::begin(newest().await?, "docs/advanced/migrate-from-nats.md", Producer::Inline).await?;
+        migration.follow("2. Shadow").await?;
+        let [statement, note_time] = &migration.page.blocks("3b. From inline")?[..] else {
+            panic!("expected two blocks")
+        };
+        migration.service.deploy(Producer::ByColumn(statement.text.clone())).await?;
+        migration.page.perform(&mut migration.rig, note_time).await?;
+        migration.service.more_events().await?;
+        migration.there_and_back().await
+    }
 }

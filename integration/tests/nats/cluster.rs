@@ -7,64 +7,6 @@ use waljet_integration::{
 use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOptions, connect, http_get};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {
-    let pair = Pair::newest()?;
-    let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
-    let mut rig = Rig::start(options(&pair)?).await?;
-    rig.use_broker(&cluster.url())?;
-    rig.set_raw("nats.replicas", "3")?;
-    rig.set("publisher.ack_timeout", "2s")?;
-    rig.up().await?;
-    let workload = WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) };
-    let workload = Workload::start(workload).await?;
-
-    // The others are a majority; the relay may have to leave a connection to the one that hangs.
-    let nodes = leader_first(&cluster).await?;
-    let follower = nodes.last().context("a follower")?;
-    follower.freeze().await?;
-    progress(&rig).await?;
-    follower.thaw().await?;
-
-    // As a rolling upgrade does: clients are sent away first.
-    for node in cluster.nodes() {
-        node.lame_duck().await?;
-        progress(&rig).await?;
-        node.stop().await?;
-        progress(&rig).await?;
-        node.start_again().await?;
-        cluster.wait_ready().await?;
-    }
-    workload.stop().await;
-    rig.settle(LIMIT).await?;
-    rig.compare().await?.check()?;
-
-    let nodes = leader_first(&cluster).await?;
-    for node in &nodes[1..] {
-        node.kill().await?;
-    }
-    let client = connect(&rig.postgres.url()).await?;
-    let versions = client.query_one("SELECT count(*) FROM outbox", &[]).await?.get::<_, i64>(0) as u32 + 1;
-    insert(&rig, versions..=versions).await?;
-    let pending = position(&rig, END).await?;
-    insert(&rig, versions + 1..=versions + 5).await?;
-    let reason = rig.not_ready(LIMIT).await?;
-    println!("without a quorum: {}", reason.trim());
-    ensure!(reason.starts_with("sink: "), "{reason}");
-    ensure!(confirmed(&client).await? < pending, "something was confirmed");
-    for node in &nodes[1..] {
-        node.start_again().await?;
-    }
-    cluster.wait_ready().await?;
-    rig.ready().await?;
-    rig.settle(LIMIT).await?;
-    // The consumer of the comparison may be placed on a server that has not caught up yet.
-    let comparison =
-        waljet_testbed::wait_for("the stream to be readable", LIMIT, async || rig.compare().await.map(Some)).await?;
-    println!("{comparison}");
-    comparison.check()
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn events_go_directly_to_the_leader_of_the_stream() -> Result<()> {
     const EVENTS: u32 = 300;
     const STARTS: u32 = 8;
@@ -92,39 +34,104 @@ async fn events_go_directly_to_the_leader_of_the_stream() -> Result<()> {
     rig.compare().await?.check()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn check_warns_of_one_replica_and_its_repair_survives_the_loss_of_the_leader() -> Result<()> {
-    let pair = Pair::newest()?;
-    let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
-    let mut rig = Rig::start(options(&pair)?).await?;
-    rig.use_broker(&cluster.url())?;
-    rig.up().await?;
-    insert(&rig, 1..=10).await?;
-    rig.settle(LIMIT).await?;
+mod long {
+    use super::*;
 
-    let hint = remedy(&rig, "has 1 replica in cluster").await?;
-    let replicas = hint.split_once("run: nats stream edit OUTBOX --replicas=").context(hint.clone())?.1.parse()?;
-    edit_stream(&cluster.url(), |config| config.num_replicas = replicas).await?;
-    insert(&rig, 11..=20).await?;
-    rig.settle(LIMIT).await?;
-    waljet_testbed::wait_for("the new replicas to have all events", LIMIT, async || {
-        let mut counts = Vec::new();
+    #[tokio::test(flavor = "multi_thread")]
+    async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {
+        let pair = Pair::newest()?;
+        let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
+        let mut rig = Rig::start(options(&pair)?).await?;
+        rig.use_broker(&cluster.url())?;
+        rig.set_raw("nats.replicas", "3")?;
+        rig.set("publisher.ack_timeout", "2s")?;
+        rig.up().await?;
+        let workload = WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) };
+        let workload = Workload::start(workload).await?;
+
+        // The others are a majority; the relay may have to leave a connection to the one that hangs.
+        let nodes = leader_first(&cluster).await?;
+        let follower = nodes.last().context("a follower")?;
+        follower.freeze().await?;
+        progress(&rig).await?;
+        follower.thaw().await?;
+
+        // As a rolling upgrade does: clients are sent away first.
         for node in cluster.nodes() {
-            let store: serde_json::Value = serde_json::from_str(&http_get(node.monitor_port(), "/jsz")?.body)?;
-            counts.push(store["messages"].as_u64());
+            node.lame_duck().await?;
+            progress(&rig).await?;
+            node.stop().await?;
+            progress(&rig).await?;
+            node.start_again().await?;
+            cluster.wait_ready().await?;
         }
-        anyhow::Ok(counts == [Some(20); 3])
-    })
-    .await?;
-    let out = good(&rig).await?;
-    ensure!(out.contains("3, led by") && !out.contains("1 replica"), "{out}");
+        workload.stop().await;
+        rig.settle(LIMIT).await?;
+        rig.compare().await?.check()?;
 
-    let leader = leader_first(&cluster).await?[0];
-    leader.kill().await?;
-    insert(&rig, 21..=30).await?;
-    rig.settle(LIMIT).await?;
-    // The consumer of the comparison may be placed on any server.
-    leader.start_again().await?;
-    cluster.wait_ready().await?;
-    waljet_testbed::wait_for("the stream to be readable", LIMIT, async || rig.compare().await.map(Some)).await?.check()
+        let nodes = leader_first(&cluster).await?;
+        for node in &nodes[1..] {
+            node.kill().await?;
+        }
+        let client = connect(&rig.postgres.url()).await?;
+        let versions = client.query_one("SELECT count(*) FROM outbox", &[]).await?.get::<_, i64>(0) as u32 + 1;
+        insert(&rig, versions..=versions).await?;
+        let pending = position(&rig, END).await?;
+        insert(&rig, versions + 1..=versions + 5).await?;
+        let reason = rig.not_ready(LIMIT).await?;
+        println!("without a quorum: {}", reason.trim());
+        ensure!(reason.starts_with("sink: "), "{reason}");
+        ensure!(confirmed(&client).await? < pending, "something was confirmed");
+        for node in &nodes[1..] {
+            node.start_again().await?;
+        }
+        cluster.wait_ready().await?;
+        rig.ready().await?;
+        rig.settle(LIMIT).await?;
+        // The consumer of the comparison may be placed on a server that has not caught up yet.
+        let comparison =
+            waljet_testbed::wait_for("the stream to be readable", LIMIT, async || rig.compare().await.map(Some))
+                .await?;
+        println!("{comparison}");
+        comparison.check()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn check_warns_of_one_replica_and_its_repair_survives_the_loss_of_the_leader() -> Result<()> {
+        let pair = Pair::newest()?;
+        let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
+        let mut rig = Rig::start(options(&pair)?).await?;
+        rig.use_broker(&cluster.url())?;
+        rig.up().await?;
+        insert(&rig, 1..=10).await?;
+        rig.settle(LIMIT).await?;
+
+        let hint = remedy(&rig, "has 1 replica in cluster").await?;
+        let replicas = hint.split_once("run: nats stream edit OUTBOX --replicas=").context(hint.clone())?.1.parse()?;
+        edit_stream(&cluster.url(), |config| config.num_replicas = replicas).await?;
+        insert(&rig, 11..=20).await?;
+        rig.settle(LIMIT).await?;
+        waljet_testbed::wait_for("the new replicas to have all events", LIMIT, async || {
+            let mut counts = Vec::new();
+            for node in cluster.nodes() {
+                let store: serde_json::Value = serde_json::from_str(&http_get(node.monitor_port(), "/jsz")?.body)?;
+                counts.push(store["messages"].as_u64());
+            }
+            anyhow::Ok(counts == [Some(20); 3])
+        })
+        .await?;
+        let out = good(&rig).await?;
+        ensure!(out.contains("3, led by") && !out.contains("1 replica"), "{out}");
+
+        let leader = leader_first(&cluster).await?[0];
+        leader.kill().await?;
+        insert(&rig, 21..=30).await?;
+        rig.settle(LIMIT).await?;
+        // The consumer of the comparison may be placed on any server.
+        leader.start_again().await?;
+        cluster.wait_ready().await?;
+        waljet_testbed::wait_for("the stream to be readable", LIMIT, async || rig.compare().await.map(Some))
+            .await?
+            .check()
+    }
 }

@@ -83,11 +83,6 @@ async fn hub_goes_back(pair: &Pair, mode: &str, others: u64) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hub_that_lost_events_is_a_gap_in_serial_mode() -> Result<()> {
-    hub_goes_back(&Pair::oldest()?, "serial", 50).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_hub_that_lost_events_is_a_gap_in_fast_mode() -> Result<()> {
     hub_goes_back(&Pair::newest()?, "fast", 50).await
 }
@@ -108,4 +103,13 @@ async fn a_large_last_message_of_another_publisher_does_not_end_the_connection_o
     wait_for("the events", LIMIT, async || anyhow::Ok(is_closed() || rig.stored().await? == 3)).await?;
     ensure!(!is_closed(), "{}", leaf.log());
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_hub_that_lost_events_is_a_gap_in_serial_mode() -> Result<()> {
+        hub_goes_back(&Pair::oldest()?, "serial", 50).await
+    }
 }

@@ -170,14 +170,6 @@ async fn events_whose_ids_are_counted_by_tenant_are_dead_letters_in_batches() ->
     count_by_tenant(newest().await?, "atomic").await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn events_whose_ids_are_counted_by_tenant_are_dead_letters_without_batches() -> Result<()> {
-    for mode in ["chain", "lanes", "serial"] {
-        count_by_tenant(newest().await?, mode).await?;
-    }
-    count_by_tenant(oldest().await?, "chain").await
-}
-
 /// The relay learns of a repeated id in steps: the broker answers, and then the relay reads the stored message. An
 /// event that is committed between these steps must not overtake the dead letter of its aggregate.
 #[tokio::test(flavor = "multi_thread")]
@@ -267,4 +259,16 @@ async fn events_that_an_earlier_version_stored_under_ids_in_utf_8_are_not_stored
         messages(&rig).await?.iter().filter_map(|message| Some(header(message, "Nats-Msg-Id")?.to_owned())).collect();
     ensure!(ids == ["Zo\u{eb}", "a", "b"], "{ids:?}\n{}", rig.log());
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn events_whose_ids_are_counted_by_tenant_are_dead_letters_without_batches() -> Result<()> {
+        for mode in ["chain", "lanes", "serial"] {
+            count_by_tenant(newest().await?, mode).await?;
+        }
+        count_by_tenant(oldest().await?, "chain").await
+    }
 }

@@ -65,14 +65,6 @@ async fn a_stream_that_is_recreated_while_the_relay_idles_is_a_gap_in_serial_mod
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_is_recreated_while_the_relay_idles_is_a_gap_in_lanes_mode() -> Result<()> {
-    for of_others in [0, 60] {
-        recreated(newest().await?, "lanes", of_others, true).await?;
-    }
-    recreated(oldest().await?, "lanes", 60, true).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_is_recreated_and_brought_to_the_same_sequence_is_a_gap_in_every_mode() -> Result<()> {
     for (mode, shared) in [("auto", false), ("auto", true), ("chain", false)] {
         recreated(newest().await?, mode, EVENTS as usize, shared).await?;
@@ -172,4 +164,16 @@ async fn a_quiet_stream_whose_messages_have_expired_can_be_edited_on_an_old_serv
     insert(&rig, 6..=8).await?;
     rig.start_relay()?;
     wait_for("only the new events", LIMIT, async || kept(&rig, 3).await).await.with_context(|| rig.log())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stream_that_is_recreated_while_the_relay_idles_is_a_gap_in_lanes_mode() -> Result<()> {
+        for of_others in [0, 60] {
+            recreated(newest().await?, "lanes", of_others, true).await?;
+        }
+        recreated(oldest().await?, "lanes", 60, true).await
+    }
 }

@@ -56,12 +56,6 @@ async fn a_stream_that_cannot_take_events_is_named_with_the_command_that_fixes_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_cannot_take_events_is_named_with_the_command_that_fixes_it_on_the_oldest_servers() -> Result<()>
-{
-    each_stream(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_short_duplicate_window_is_a_warning_and_no_fault() -> Result<()> {
     let rig = newest().await?;
     rig.init().await?;
@@ -76,4 +70,14 @@ async fn a_short_duplicate_window_is_a_warning_and_no_fault() -> Result<()> {
     let out = good(&rig).await?;
     assert!(!out.contains("remembers message ids"), "{out}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stream_that_cannot_take_events_is_named_with_the_command_that_fixes_it_on_the_oldest_servers()
+    -> Result<()> {
+        each_stream(oldest().await?).await
+    }
 }

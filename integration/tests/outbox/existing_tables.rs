@@ -156,11 +156,6 @@ async fn a_stream_is_refilled_from_a_table_with_numbers_and_a_whole_type() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_is_refilled_from_a_table_without_any_type() -> Result<()> {
-    is_refilled(WITH_SENT_AT, "=email.send", "INSERT INTO outbox VALUES (gen_random_uuid(), '7', '{}')").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn without_an_aggregate_type_a_dead_letter_holds_up_the_events_with_its_aggregate_id() -> Result<()> {
     let mut rig = with_table(WITH_STATUS, "topic").await?;
     rig.up().await?;
@@ -223,4 +218,13 @@ async fn for_polling_init_prints_the_statements_that_add_what_the_table_lacks() 
     sql_on(&rig, "INSERT INTO outbox VALUES (gen_random_uuid(), '7', '{}')").await?;
     assert_eq!(subjects(&events(&rig, 1).await?), ["outbox.email.send"]);
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stream_is_refilled_from_a_table_without_any_type() -> Result<()> {
+        is_refilled(WITH_SENT_AT, "=email.send", "INSERT INTO outbox VALUES (gen_random_uuid(), '7', '{}')").await
+    }
 }

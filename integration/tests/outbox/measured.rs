@@ -179,21 +179,25 @@ async fn probe_latency(client: Client, way: Way, done: Arc<AtomicBool>) -> Resul
     Ok(times)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn clean_up_leaves_a_small_table_and_every_event_in_the_stream() -> Result<()> {
-    let (events, ways) = match std::env::var("WALJET_RETENTION_EVENTS") {
-        Ok(events) => (events.parse()?, &[Way::Delete, Way::AtOnce, Way::Partitions, Way::Messages, Way::Kept][..]),
-        Err(_) => (50_000, &[Way::Delete][..]),
-    };
-    // The test harness keeps what is printed by `println!`.
-    let mut report = std::io::stderr();
-    writeln!(report, "{events} events     most      left   median      p99   events/s")?;
-    for way in ways {
-        let Figures { most, left, median, slowest, seconds } = measure(*way, events).await?;
-        let mb = |bytes: i64| format!("{:.1} MB", bytes as f64 / 1e6);
-        let rate = f64::from(events) / seconds;
-        let name = format!("{way:?}");
-        writeln!(report, "{name:12} {:>10} {:>10} {median:>8.1?} {slowest:>8.1?} {rate:>9.0}", mb(most), mb(left))?;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn clean_up_leaves_a_small_table_and_every_event_in_the_stream() -> Result<()> {
+        let (events, ways) = match std::env::var("WALJET_RETENTION_EVENTS") {
+            Ok(events) => (events.parse()?, &[Way::Delete, Way::AtOnce, Way::Partitions, Way::Messages, Way::Kept][..]),
+            Err(_) => (50_000, &[Way::Delete][..]),
+        };
+        // The test harness keeps what is printed by `println!`.
+        let mut report = std::io::stderr();
+        writeln!(report, "{events} events     most      left   median      p99   events/s")?;
+        for way in ways {
+            let Figures { most, left, median, slowest, seconds } = measure(*way, events).await?;
+            let mb = |bytes: i64| format!("{:.1} MB", bytes as f64 / 1e6);
+            let rate = f64::from(events) / seconds;
+            let name = format!("{way:?}");
+            writeln!(report, "{name:12} {:>10} {:>10} {median:>8.1?} {slowest:>8.1?} {rate:>9.0}", mb(most), mb(left))?;
+        }
+        Ok(())
     }
-    Ok(())
 }

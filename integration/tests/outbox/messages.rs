@@ -42,18 +42,6 @@ async fn mixed(mut rig: Rig) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_and_messages_of_ten_thousand_transactions_are_in_the_order_they_were_written_on_the_newest_servers()
--> Result<()> {
-    mixed(newest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rows_and_messages_of_ten_thousand_transactions_are_in_the_order_they_were_written_on_the_oldest_servers()
--> Result<()> {
-    mixed(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn without_any_table_messages_are_events_of_their_own() -> Result<()> {
     let mut rig = newest().await?;
     rig.set("outbox.table", "")?;
@@ -145,4 +133,20 @@ async fn what_could_not_be_published_fails_in_the_producers_transaction() -> Res
     reported.fix(&rig).await?;
     ensure!(run_cli(&rig, &["init"]).await?.code == 0);
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rows_and_messages_of_ten_thousand_transactions_are_in_the_order_they_were_written_on_the_newest_servers()
+    -> Result<()> {
+        mixed(newest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rows_and_messages_of_ten_thousand_transactions_are_in_the_order_they_were_written_on_the_oldest_servers()
+    -> Result<()> {
+        mixed(oldest().await?).await
+    }
 }

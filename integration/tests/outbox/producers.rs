@@ -60,26 +60,30 @@ async fn writes_the_order_and_its_event(language: &'static str) -> Result<()> {
     paid(&rig, 1).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python"]
-async fn python_writes_the_order_and_its_event() -> Result<()> {
-    writes_the_order_and_its_event("python").await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Node"]
-async fn node_writes_the_order_and_its_event() -> Result<()> {
-    writes_the_order_and_its_event("node").await
-}
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Python"]
+    async fn python_writes_the_order_and_its_event() -> Result<()> {
+        writes_the_order_and_its_event("python").await
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a JDK"]
-async fn java_writes_the_order_and_its_event() -> Result<()> {
-    writes_the_order_and_its_event("java").await
-}
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Node"]
+    async fn node_writes_the_order_and_its_event() -> Result<()> {
+        writes_the_order_and_its_event("node").await
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Go"]
-async fn go_writes_the_order_and_its_event() -> Result<()> {
-    writes_the_order_and_its_event("go").await
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs a JDK"]
+    async fn java_writes_the_order_and_its_event() -> Result<()> {
+        writes_the_order_and_its_event("java").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Go"]
+    async fn go_writes_the_order_and_its_event() -> Result<()> {
+        writes_the_order_and_its_event("go").await
+    }
 }

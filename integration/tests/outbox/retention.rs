@@ -106,11 +106,6 @@ async fn what_is_stored_is_deleted_and_nothing_else_on_the_newest_servers() -> R
     only_what_is_stored(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn what_is_stored_is_deleted_and_nothing_else_on_the_oldest_servers() -> Result<()> {
-    only_what_is_stored(oldest().await?).await
-}
-
 /// The last rows to go are in few pages at the end of a long file, which VACUUM by itself leaves for later.
 async fn gives_back_its_room(mut rig: Rig) -> Result<()> {
     clean_up_after(&mut rig, "1s")?;
@@ -135,12 +130,6 @@ async fn gives_back_its_room(mut rig: Rig) -> Result<()> {
         Ok::<_, anyhow::Error>(true)
     };
     wait_for("the room to be given back", LIMIT, small).await.with_context(|| rig.log())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_table_gives_back_its_room_on_the_newest_and_the_oldest_servers() -> Result<()> {
-    gives_back_its_room(newest().await?).await?;
-    gives_back_its_room(oldest().await?).await
 }
 
 /// A relay that cleans up a table which tells neither time nor transaction.
@@ -410,4 +399,19 @@ async fn a_row_that_is_deleted_in_its_own_transaction_is_an_event_all_the_same()
     ensure!(all.iter().enumerate().all(|(n, message)| message.payload == n.to_string().as_bytes()));
     ensure!(rows(&client, "outbox").await? == 0);
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_is_stored_is_deleted_and_nothing_else_on_the_oldest_servers() -> Result<()> {
+        only_what_is_stored(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_emptied_table_gives_back_its_room_on_the_newest_and_the_oldest_servers() -> Result<()> {
+        gives_back_its_room(newest().await?).await?;
+        gives_back_its_room(oldest().await?).await
+    }
 }

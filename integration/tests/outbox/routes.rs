@@ -152,10 +152,14 @@ async fn streams_that_source_the_relays_get_their_part_of_it_with_the_newest_ser
     Ok(())
 }
 
-/// Before 2.10.14, the broker checks the relay's expected sequence on the copies, too, although it was meant for the first stream.
-#[tokio::test(flavor = "multi_thread")]
-async fn streams_that_source_the_relays_get_their_part_of_it_with_the_oldest_servers() -> Result<()> {
-    let mut rig = oldest().await?;
-    rig.set("publisher.mode", "lanes")?;
-    streams_that_source_the_relays_get_their_part(rig).await
+mod long {
+    use super::*;
+
+    /// Before 2.10.14, the broker checks the relay's expected sequence on the copies, too, although it was meant for the first stream.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn streams_that_source_the_relays_get_their_part_of_it_with_the_oldest_servers() -> Result<()> {
+        let mut rig = oldest().await?;
+        rig.set("publisher.mode", "lanes")?;
+        streams_that_source_the_relays_get_their_part(rig).await
+    }
 }

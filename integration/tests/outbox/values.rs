@@ -258,7 +258,12 @@ async fn random_values_of_every_type_are_the_text_that_postgresql_has_for_them_o
     every_type(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn random_values_of_every_type_are_the_text_that_postgresql_has_for_them_on_the_oldest_servers() -> Result<()> {
-    every_type(oldest().await?).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn random_values_of_every_type_are_the_text_that_postgresql_has_for_them_on_the_oldest_servers() -> Result<()>
+    {
+        every_type(oldest().await?).await
+    }
 }

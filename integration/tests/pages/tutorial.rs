@@ -14,24 +14,6 @@ const PAGE: &str = "docs/start/tutorial.md";
 /// Packages come from a registry.
 const INSTALLATION: Duration = Duration::from_secs(600);
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python"]
-async fn python_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
-    follow("Python").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Node"]
-async fn typescript_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
-    follow("TypeScript").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Go"]
-async fn go_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
-    follow("Go").await
-}
-
 async fn follow(language: &str) -> Result<()> {
     let rig = rig(|options| {
         options.postgres.auth = Auth::Scram("PASSWORD".to_owned());
@@ -95,4 +77,26 @@ async fn are_printed(lines: &str, programs: &[Program]) -> Result<()> {
         Ok(true)
     })
     .await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Python"]
+    async fn python_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
+        follow("Python").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Node"]
+    async fn typescript_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
+        follow("TypeScript").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs Go"]
+    async fn go_gives_an_invoice_and_a_verified_webhook() -> Result<()> {
+        follow("Go").await
+    }
 }

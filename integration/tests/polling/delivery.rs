@@ -80,37 +80,6 @@ async fn a_frozen_owner_is_replaced_and_stands_by_when_it_wakes_up() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_round_continues_after_a_kill_and_keeps_no_transaction_open() -> Result<()> {
-    let mut rig = polled().await?;
-    rig.init().await?;
-    let large = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
-                 SELECT 'file', '1', 'stored', jsonb_build_object('version', n, 'data', repeat('x', 500000)) FROM generate_series(1, 20) n";
-    let same_numbers =
-        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, seq) OVERRIDING SYSTEM VALUE
-                        SELECT 'same', 's' || n, 'made', '{\"version\": 1}', -7 FROM generate_series(1, 2500) n";
-    for sql in [&events("a", 1, 9_000), large, same_numbers, &events("a", 9_001, 15_000)] {
-        sql_on(&rig, sql).await?;
-    }
-    let limit = async |rig: &waljet_testbed::Rig, most| {
-        let discard = async_nats::jetstream::stream::DiscardPolicy::New;
-        waljet_integration::edit_stream(&rig.nats.url(), |config| {
-            (config.max_messages, config.discard) = (most, discard);
-        })
-        .await
-    };
-    limit(&rig, 1_000).await?;
-    rig.start_relay()?;
-    not_ready_for(&rig, "stream-full").await?;
-    wait_for_count(&rig, "pg_stat_activity WHERE application_name = 'waljet' AND xact_start IS NOT NULL", 0).await?;
-    rig.relay()?.kill()?;
-    let waiting = done(&rig, &["verify", "--since", "1h", "--json"]).await?;
-    ensure!(waiting.contains("\"in_flight\": 16520"), "{waiting}");
-    limit(&rig, -1).await?;
-    rig.start_relay()?;
-    all_stored(&rig).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn several_tables_are_polled_while_their_columns_change() -> Result<()> {
     let mut rig = polled().await?;
     let other = "CREATE TABLE \"Other's\" (id bigserial PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload text,
@@ -154,4 +123,40 @@ async fn events_wait_while_the_column_of_their_headers_has_another_name() -> Res
     let headers = messages(&rig).await?[0].headers.clone().unwrap_or_default();
     ensure!(headers.get("X-Of").is_some(), "{headers:?}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_large_round_continues_after_a_kill_and_keeps_no_transaction_open() -> Result<()> {
+        let mut rig = polled().await?;
+        rig.init().await?;
+        let large = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+                 SELECT 'file', '1', 'stored', jsonb_build_object('version', n, 'data', repeat('x', 500000)) FROM generate_series(1, 20) n";
+        let same_numbers =
+            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, seq) OVERRIDING SYSTEM VALUE
+                        SELECT 'same', 's' || n, 'made', '{\"version\": 1}', -7 FROM generate_series(1, 2500) n";
+        for sql in [&events("a", 1, 9_000), large, same_numbers, &events("a", 9_001, 15_000)] {
+            sql_on(&rig, sql).await?;
+        }
+        let limit = async |rig: &waljet_testbed::Rig, most| {
+            let discard = async_nats::jetstream::stream::DiscardPolicy::New;
+            waljet_integration::edit_stream(&rig.nats.url(), |config| {
+                (config.max_messages, config.discard) = (most, discard);
+            })
+            .await
+        };
+        limit(&rig, 1_000).await?;
+        rig.start_relay()?;
+        not_ready_for(&rig, "stream-full").await?;
+        wait_for_count(&rig, "pg_stat_activity WHERE application_name = 'waljet' AND xact_start IS NOT NULL", 0)
+            .await?;
+        rig.relay()?.kill()?;
+        let waiting = done(&rig, &["verify", "--since", "1h", "--json"]).await?;
+        ensure!(waiting.contains("\"in_flight\": 16520"), "{waiting}");
+        limit(&rig, -1).await?;
+        rig.start_relay()?;
+        all_stored(&rig).await
+    }
 }

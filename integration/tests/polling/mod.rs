@@ -1,4 +1,4 @@
-//! `postgres.source = "poll"`, on servers without logical replication. `./test --poll` runs the other main suites with it, too.
+//! `postgres.source = "poll"`, on servers without logical replication. `./test --long poll` runs the other main suites with it, too.
 
 mod changes;
 mod delivery;

@@ -60,11 +60,6 @@ async fn each_hole_of_a_publication_is_named_with_the_statement_that_fixes_it() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_hole_of_a_publication_is_named_with_the_statement_that_fixes_it_on_the_oldest_servers() -> Result<()> {
-    each_hole(&Pair::oldest()?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn what_a_publication_hides_or_sends_besides_is_a_warning_with_the_statement_that_ends_it() -> Result<()> {
     let rig = newest().await?;
     rig.init().await?;
@@ -145,4 +140,14 @@ async fn rows_that_do_not_reach_the_wal_are_found_before_the_first_is_written() 
     PrintedFault::find(&printed.out, "column-missing")?
         .says(&["table public.outbox lacks aggregate_type, aggregate_id"]);
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_hole_of_a_publication_is_named_with_the_statement_that_fixes_it_on_the_oldest_servers() -> Result<()>
+    {
+        each_hole(&Pair::oldest()?).await
+    }
 }

@@ -66,18 +66,8 @@ async fn events_that_wait_while_their_table_is_renamed_are_stored_on_the_newest_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_that_wait_while_their_table_is_renamed_are_stored_on_the_oldest_servers() -> Result<()> {
-    renamed(oldest().await?, &["init"], RENAME, "public.events").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn events_that_wait_while_their_partitioned_table_is_renamed_are_stored_on_the_newest_servers() -> Result<()> {
     renamed(newest().await?, &["init", "--partitioned"], RENAME, "public.events").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn events_that_wait_while_their_partitioned_table_is_renamed_are_stored_on_the_oldest_servers() -> Result<()> {
-    renamed(oldest().await?, &["init", "--partitioned"], RENAME, "public.events").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -302,4 +292,19 @@ async fn where_nothing_distinguishes_a_moved_row_from_a_new_one_the_log_says_so(
     has(&rig, &["first", "restored"]).await?;
     ensure!(rig.log().matches(warning).count() == 1, "{}", rig.log());
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn events_that_wait_while_their_table_is_renamed_are_stored_on_the_oldest_servers() -> Result<()> {
+        renamed(oldest().await?, &["init"], RENAME, "public.events").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn events_that_wait_while_their_partitioned_table_is_renamed_are_stored_on_the_oldest_servers() -> Result<()>
+    {
+        renamed(oldest().await?, &["init", "--partitioned"], RENAME, "public.events").await
+    }
 }

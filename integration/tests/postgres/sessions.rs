@@ -212,11 +212,6 @@ async fn defaults_of_a_role_change_nothing_on_the_newest_servers() -> Result<()>
     odd_defaults(newest().await?, Pair::newest()?.postgres_major()?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn defaults_of_a_role_change_nothing_on_the_oldest_servers() -> Result<()> {
-    odd_defaults(oldest().await?, Pair::oldest()?.postgres_major()?).await
-}
-
 /// The server becomes read-only by default while the relay runs. The relay's later writes still succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_becomes_read_only_by_default_is_no_standby() -> Result<()> {
@@ -254,11 +249,6 @@ async fn a_publication_may_have_a_backslash_in_its_name_on_the_newest_servers() 
     strange_publication(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_publication_may_have_a_backslash_in_its_name_on_the_oldest_servers() -> Result<()> {
-    strange_publication(oldest().await?).await
-}
-
 /// From version 18, a publication can send generated columns. A catch-up publishes the same values.
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_columns_that_are_published_are_sent() -> Result<()> {
@@ -292,4 +282,18 @@ async fn generated_columns_that_are_published_are_sent() -> Result<()> {
         ensure!(message.subject.ends_with(".A"), "{}", message.subject);
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn defaults_of_a_role_change_nothing_on_the_oldest_servers() -> Result<()> {
+        odd_defaults(oldest().await?, Pair::oldest()?.postgres_major()?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_publication_may_have_a_backslash_in_its_name_on_the_oldest_servers() -> Result<()> {
+        strange_publication(oldest().await?).await
+    }
 }

@@ -98,11 +98,6 @@ async fn a_slot_of_another_kind_is_refused_with_the_statement_that_drops_it() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_of_another_kind_is_refused_with_the_statement_that_drops_it_on_the_oldest_servers() -> Result<()> {
-    each_wrong_slot(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_second_relay_waits_names_the_first_and_takes_over_when_it_dies() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
@@ -214,4 +209,13 @@ async fn a_slot_that_lost_its_wal_is_a_gap_whether_the_relay_starts_or_only_chec
     })
     .await
     .with_context(|| rig.log())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_slot_of_another_kind_is_refused_with_the_statement_that_drops_it_on_the_oldest_servers() -> Result<()> {
+        each_wrong_slot(oldest().await?).await
+    }
 }

@@ -23,29 +23,6 @@ fn event(id: &str, payload: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clean_up_of_all_rows_at_once_holds_up_no_event() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.up().await?;
-    let client = connect(&rig.postgres.url()).await?;
-    // The worst case: a publication that sends every deletion.
-    let fill = "ALTER PUBLICATION waljet SET (publish = 'insert, update, delete, truncate');
-                INSERT INTO outbox (aggregate_type, aggregate_id, event_type) SELECT 'a', n::text, 'e' FROM generate_series(1, 100000) n";
-    client.batch_execute(fill).await?;
-    stored(&rig, 100_000).await?;
-    let deleting = tokio::spawn(async move { client.batch_execute("DELETE FROM outbox WHERE payload IS NULL").await });
-    for n in 0..20 {
-        sql_on(&rig, &event("gen_random_uuid()", &n.to_string())).await?;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    deleting.await??;
-    stored(&rig, 100_020).await?;
-    rig.settle(LIMIT).await?;
-    let metrics = rig.get("/metrics").await?.body;
-    ensure!(metrics.contains("waljet_ignored_total{operation=\"delete\"} 100000"), "{metrics}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn rows_that_are_changed_or_rewritten_are_no_events() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
@@ -101,38 +78,6 @@ async fn events_are_in_the_order_of_their_commits_whatever_their_numbers_are() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_is_too_long_for_the_server_to_send_as_text_holds_up_nothing() -> Result<()> {
-    let mut rig = newest().await?;
-    sql_on(
-        &rig,
-        "CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), aggregatetype text, aggregateid bigint, type text, payload bytea)",
-    )
-    .await?;
-    rig.set("outbox.preset", "debezium")?;
-    rig.up().await?;
-    // Its text would have 1.2 GB.
-    let client = connect(&rig.postgres.url()).await?;
-    client
-        .batch_execute(
-            "INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES ('file', 1, 'stored', convert_to(repeat('x', 600000000), 'UTF8'));
-             INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES ('file', -2, 'stored', '\\x00ff')",
-        )
-        .await?;
-    stored(&rig, 1).await?;
-    let message = &messages(&rig).await?[0];
-    assert_eq!((message.payload.as_ref(), message.subject.as_str()), (&[0, 0xff][..], "outbox.file.stored"));
-    wait_for("the long one to be set aside", LIMIT * 3, async || {
-        let letters = waljet_integration::run_cli(&rig, &["dead-letters", "list", "--json"]).await?;
-        let letters: serde_json::Value = serde_json::from_str(&letters.out)?;
-        ensure!(letters[0]["payload_bytes"] == 600_000_000 && letters[0]["aggregate_id"] == "1", "{letters}");
-        Ok::<_, anyhow::Error>(true)
-    })
-    .await
-    .with_context(|| rig.log())?;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn rows_of_a_partition_from_before_and_after_its_time_in_the_table_are_not_published() -> Result<()> {
     let mut rig = newest().await?;
     let output = rig.waljet(&["init", "--partitioned"]).await?;
@@ -179,4 +124,64 @@ async fn a_table_whose_rows_are_elsewhere_is_refused() -> Result<()> {
     found(&rig, "column-unpublished").await?.says(&["\"payload\"", "large object"]).hints(&["bytea"]);
     fails(&rig, &["run"], 3, "column-unpublished").await?;
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_clean_up_of_all_rows_at_once_holds_up_no_event() -> Result<()> {
+        let mut rig = newest().await?;
+        rig.up().await?;
+        let client = connect(&rig.postgres.url()).await?;
+        // The worst case: a publication that sends every deletion.
+        let fill = "ALTER PUBLICATION waljet SET (publish = 'insert, update, delete, truncate');
+                INSERT INTO outbox (aggregate_type, aggregate_id, event_type) SELECT 'a', n::text, 'e' FROM generate_series(1, 100000) n";
+        client.batch_execute(fill).await?;
+        stored(&rig, 100_000).await?;
+        let deleting =
+            tokio::spawn(async move { client.batch_execute("DELETE FROM outbox WHERE payload IS NULL").await });
+        for n in 0..20 {
+            sql_on(&rig, &event("gen_random_uuid()", &n.to_string())).await?;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        deleting.await??;
+        stored(&rig, 100_020).await?;
+        rig.settle(LIMIT).await?;
+        let metrics = rig.get("/metrics").await?.body;
+        ensure!(metrics.contains("waljet_ignored_total{operation=\"delete\"} 100000"), "{metrics}");
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_row_that_is_too_long_for_the_server_to_send_as_text_holds_up_nothing() -> Result<()> {
+        let mut rig = newest().await?;
+        sql_on(
+            &rig,
+            "CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), aggregatetype text, aggregateid bigint, type text, payload bytea)",
+        )
+        .await?;
+        rig.set("outbox.preset", "debezium")?;
+        rig.up().await?;
+        // Its text would have 1.2 GB.
+        let client = connect(&rig.postgres.url()).await?;
+        client
+            .batch_execute(
+                "INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES ('file', 1, 'stored', convert_to(repeat('x', 600000000), 'UTF8'));
+             INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES ('file', -2, 'stored', '\\x00ff')",
+            )
+            .await?;
+        stored(&rig, 1).await?;
+        let message = &messages(&rig).await?[0];
+        assert_eq!((message.payload.as_ref(), message.subject.as_str()), (&[0, 0xff][..], "outbox.file.stored"));
+        wait_for("the long one to be set aside", LIMIT * 3, async || {
+            let letters = waljet_integration::run_cli(&rig, &["dead-letters", "list", "--json"]).await?;
+            let letters: serde_json::Value = serde_json::from_str(&letters.out)?;
+            ensure!(letters[0]["payload_bytes"] == 600_000_000 && letters[0]["aggregate_id"] == "1", "{letters}");
+            Ok::<_, anyhow::Error>(true)
+        })
+        .await
+        .with_context(|| rig.log())?;
+        Ok(())
+    }
 }

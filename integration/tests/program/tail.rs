@@ -83,11 +83,6 @@ async fn events_are_shown_as_they_arrive_and_the_server_stays_as_it_is() -> Resu
     is_followed(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn events_are_shown_as_they_arrive_on_the_oldest_servers() -> Result<()> {
-    is_followed(oldest().await?).await
-}
-
 /// In such a stream, `tail` would take the events away from the real consumers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_removes_what_was_consumed_is_followed_without_a_consumer() -> Result<()> {
@@ -143,4 +138,13 @@ async fn a_stream_that_only_reports_another_creation_time_is_not_printed_again()
     prints("outbox.order.new").await?;
     assert_eq!(tail.log().matches("outbox.order.old").count(), 1, "{}", tail.log());
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn events_are_shown_as_they_arrive_on_the_oldest_servers() -> Result<()> {
+        is_followed(oldest().await?).await
+    }
 }

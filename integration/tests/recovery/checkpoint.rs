@@ -64,11 +64,6 @@ async fn a_slot_that_was_recreated_while_no_relay_ran_is_a_gap() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_was_recreated_is_a_gap_with_the_checkpoint_in_jetstream_too() -> Result<()> {
-    new_slot(newest().await?, "nats").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_was_recreated_is_a_gap_on_the_oldest_servers_too() -> Result<()> {
     new_slot(oldest().await?, "nats").await
 }
@@ -268,4 +263,13 @@ async fn a_gap_that_another_relay_has_noted_stays_until_it_is_closed() -> Result
     rig.ready().await?;
     rig.settle(LIMIT).await?;
     rig.compare().await?.check()
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_slot_that_was_recreated_is_a_gap_with_the_checkpoint_in_jetstream_too() -> Result<()> {
+        new_slot(newest().await?, "nats").await
+    }
 }

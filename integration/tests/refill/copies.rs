@@ -43,22 +43,6 @@ async fn readers_pass_lost_copies_although_the_relay_may_not_update_the_stream()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_pass_the_copies_with_which_a_new_stream_begins_on_the_oldest_servers() -> Result<()> {
-    let test = async |shop: &mut Shop| {
-        fall_behind(shop, "").await?;
-        let broker = broker(&shop.rig).await?;
-        broker.get_stream(STREAM).await?.purge().sequence(6).await?;
-        until_true(&shop.rig, "SELECT floor = 6 FROM waljet.journal").await?;
-        broker.delete_stream(STREAM).await?;
-        shop.init().await?;
-        shop.restart(&["run"])?;
-        until_true(&shop.rig, "SELECT floor = 11 FROM waljet.journal").await.with_context(|| shop.rig.log())?;
-        continues(shop).await
-    };
-    Box::pin(Shop::open(&Pair::oldest()?, false).await?.with_readers(test)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_stops_at_the_lost_copies_of_a_replay_that_it_has_accepted() -> Result<()> {
     let test = async |shop: &mut Shop| {
         fall_behind(shop, "again").await?;
@@ -70,4 +54,24 @@ async fn a_consumer_stops_at_the_lost_copies_of_a_replay_that_it_has_accepted() 
         wait_for("the gap", LIMIT, stops).await.with_context(|| shop.rig.log())
     };
     Box::pin(Shop::open(&Pair::newest()?, false).await?.with_readers(test)).await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn readers_pass_the_copies_with_which_a_new_stream_begins_on_the_oldest_servers() -> Result<()> {
+        let test = async |shop: &mut Shop| {
+            fall_behind(shop, "").await?;
+            let broker = broker(&shop.rig).await?;
+            broker.get_stream(STREAM).await?.purge().sequence(6).await?;
+            until_true(&shop.rig, "SELECT floor = 6 FROM waljet.journal").await?;
+            broker.delete_stream(STREAM).await?;
+            shop.init().await?;
+            shop.restart(&["run"])?;
+            until_true(&shop.rig, "SELECT floor = 11 FROM waljet.journal").await.with_context(|| shop.rig.log())?;
+            continues(shop).await
+        };
+        Box::pin(Shop::open(&Pair::oldest()?, false).await?.with_readers(test)).await
+    }
 }

@@ -17,33 +17,6 @@ fn is_complete(last: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_journal_of_an_older_stream_is_built_from_its_messages() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.set_raw("checkpoint.journal", "false")?;
-    rig.up().await?;
-    // More than a checkpoint waits for.
-    waljet_testbed::large_transaction(&rig.postgres.url(), 70_000, 0).await?;
-    until_journaled(&rig, 70_000).await?;
-    ensure!(good(&rig).await?.contains("off, because checkpoint.journal is false"));
-    rig.relay()?.terminate(LIMIT)?;
-    rig.set_raw("checkpoint.journal", "true")?;
-    found_warning(&rig, "does not tell its readers that it can be refilled", "waljet init").await?;
-    rig.up().await?;
-    insert(&rig, 1..=3).await?;
-    until_true(&rig, &is_complete(70_003)).await.with_context(|| rig.log())?;
-    let checked = good(&rig).await?;
-    ensure!(checked.contains("on; it has messages 1 to 70003") && !checked.contains("tell its readers"), "{checked}");
-
-    rig.relay()?.terminate(LIMIT)?;
-    lose_disk(&rig.nats).await?;
-    rig.init().await?;
-    rig.start_relay_with(&["run", "--catch-up"])?;
-    until_journaled(&rig, 70_003).await?;
-    ensure!(rig.log().contains("70003 events have their sequences again"), "{}", rig.log());
-    rig.compare().await?.check()
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_may_not_write_the_journal_publishes_and_begins_it_after_the_printed_grant() -> Result<()> {
     let mut rig = newest().await?;
     sql_on(&rig, "CREATE ROLE relay LOGIN PASSWORD 'secret'").await?;
@@ -121,4 +94,38 @@ async fn an_idle_relay_rarely_asks_for_its_boundary_and_still_draws_the_next_one
     until_true(&rig, "SELECT settled_to = 2 FROM waljet.journal").await?;
     ensure!(questions() > 0, "the log does not show the question");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_journal_of_an_older_stream_is_built_from_its_messages() -> Result<()> {
+        let mut rig = newest().await?;
+        rig.set_raw("checkpoint.journal", "false")?;
+        rig.up().await?;
+        // More than a checkpoint waits for.
+        waljet_testbed::large_transaction(&rig.postgres.url(), 70_000, 0).await?;
+        until_journaled(&rig, 70_000).await?;
+        ensure!(good(&rig).await?.contains("off, because checkpoint.journal is false"));
+        rig.relay()?.terminate(LIMIT)?;
+        rig.set_raw("checkpoint.journal", "true")?;
+        found_warning(&rig, "does not tell its readers that it can be refilled", "waljet init").await?;
+        rig.up().await?;
+        insert(&rig, 1..=3).await?;
+        until_true(&rig, &is_complete(70_003)).await.with_context(|| rig.log())?;
+        let checked = good(&rig).await?;
+        ensure!(
+            checked.contains("on; it has messages 1 to 70003") && !checked.contains("tell its readers"),
+            "{checked}"
+        );
+
+        rig.relay()?.terminate(LIMIT)?;
+        lose_disk(&rig.nats).await?;
+        rig.init().await?;
+        rig.start_relay_with(&["run", "--catch-up"])?;
+        until_journaled(&rig, 70_003).await?;
+        ensure!(rig.log().contains("70003 events have their sequences again"), "{}", rig.log());
+        rig.compare().await?.check()
+    }
 }

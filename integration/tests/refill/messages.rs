@@ -156,11 +156,6 @@ async fn what_was_erased_stays_erased_on_the_newest_servers() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_erased_stays_erased_on_the_oldest_servers() -> Result<()> {
-    keeps_erased(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn without_the_rows_of_lost_messages_the_relay_ends_and_says_how_many_they_are() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
@@ -218,4 +213,13 @@ async fn no_event_gets_the_sequence_of_a_lost_copy() -> Result<()> {
         );
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_was_erased_stays_erased_on_the_oldest_servers() -> Result<()> {
+        keeps_erased(oldest().await?).await
+    }
 }

@@ -110,13 +110,17 @@ async fn no_missing_event_is_overlooked_and_the_printed_repair_is_exact() -> Res
     survives(seed()?, 4).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_same_holds_after_a_hundred_losses() -> Result<()> {
-    let first = seed()?;
-    // A cut mostly waits, so five installations share the time. Each needs a thread, since stopping a relay blocks.
-    let start = |seed: u64| spawn_blocking(move || Handle::current().block_on(Box::pin(survives(seed, 20))));
-    let ended = try_join_all((0..5).map(|installation| start(first.wrapping_add(installation)))).await?;
-    let failures: Vec<_> = ended.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
-    Ok(())
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_same_holds_after_a_hundred_losses() -> Result<()> {
+        let first = seed()?;
+        // A cut mostly waits, so five installations share the time. Each needs a thread, since stopping a relay blocks.
+        let start = |seed: u64| spawn_blocking(move || Handle::current().block_on(Box::pin(survives(seed, 20))));
+        let ended = try_join_all((0..5).map(|installation| start(first.wrapping_add(installation)))).await?;
+        let failures: Vec<_> = ended.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
+        ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+        Ok(())
+    }
 }

@@ -85,17 +85,21 @@ async fn with_polling_nothing_happens_twice_after_losses_of_nats_and_kills() -> 
     survives(&Pair::newest()?, true, (4, Kills::Some)).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_happens_twice_after_losses_of_nats_on_the_oldest_servers() -> Result<()> {
-    survives(&Pair::oldest()?, false, (6, Kills::Some)).await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn with_a_slot_nothing_happens_twice_after_a_hundred_losses() -> Result<()> {
-    survives(&Pair::newest()?, false, (100, Kills::Some)).await
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn nothing_happens_twice_after_losses_of_nats_on_the_oldest_servers() -> Result<()> {
+        survives(&Pair::oldest()?, false, (6, Kills::Some)).await
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn with_polling_nothing_happens_twice_after_a_hundred_losses() -> Result<()> {
-    survives(&Pair::newest()?, true, (100, Kills::Some)).await
+    #[tokio::test(flavor = "multi_thread")]
+    async fn with_a_slot_nothing_happens_twice_after_a_hundred_losses() -> Result<()> {
+        survives(&Pair::newest()?, false, (100, Kills::Some)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn with_polling_nothing_happens_twice_after_a_hundred_losses() -> Result<()> {
+        survives(&Pair::newest()?, true, (100, Kills::Some)).await
+    }
 }

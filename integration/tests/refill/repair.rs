@@ -133,17 +133,6 @@ async fn a_lost_stream_and_slot_and_a_dropped_publication_are_repaired() -> Resu
     repairs_each(false, &[Incident::LostDiskAndSlot, Incident::DroppedPublication]).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn each_other_incident_with_a_slot_is_repaired() -> Result<()> {
-    use Incident::{DroppedSlot, Hole, LostDisk, LostNewestMessages, MovedSlot};
-    repairs_each(false, &[DroppedSlot, MovedSlot, LostDisk, LostNewestMessages, Hole]).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn each_incident_of_a_polling_relay_is_repaired() -> Result<()> {
-    repairs_each(true, &[Incident::LostDisk, Incident::LostNewestMessages, Incident::Hole]).await
-}
-
 /// The readers keep the events that the restore has removed. Only the operator may do without a change of a target.
 async fn repairs_a_restore(polls: bool, loses_target: bool) -> Result<()> {
     let test = async |shop: &mut Shop| {
@@ -184,11 +173,6 @@ async fn repairs_a_restore(polls: bool, loses_target: bool) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_restore_all_parts_continue() -> Result<()> {
     repairs_a_restore(false, false).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_that_has_lost_a_change_of_a_target_needs_the_flag() -> Result<()> {
-    repairs_a_restore(true, true).await
 }
 
 async fn with_ten_events(polls: bool, settings: &[(&str, &str)]) -> Result<Rig> {
@@ -289,31 +273,6 @@ async fn only_what_cannot_be_repaired_is_given_up() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_disk_with_the_checkpoint_and_the_dead_letters_is_repaired() -> Result<()> {
-    let mut rig = with_ten_events(false, &[("checkpoint.store", "nats"), ("dead_letter.store", "nats")]).await?;
-    stop(&mut rig).await?;
-    lose_disk(&rig.nats).await?;
-    repair(&rig, &["--yes"], 0).await?;
-    assert_eq!(rig.stored().await?, 10);
-    rig.start_relay()?;
-    insert(&rig, 11..=12).await?;
-    rig.settle(LIMIT).await?;
-    rig.compare().await?.check_by_key()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_repair_ends_at_a_full_stream_and_continues_when_there_is_room() -> Result<()> {
-    let mut rig = with_ten_events(false, &[("nats.max_bytes", "16KiB")]).await?;
-    stop(&mut rig).await?;
-    sql_on(&rig, DROP_SLOT).await?;
-    insert(&rig, 11..=100).await?;
-    fails(&rig, &["repair", "--yes"], 1, "not-drained").await?.says(&["stream-full"]);
-    waljet_integration::edit_stream(&rig.nats.url(), |config| config.max_bytes = -1).await?;
-    repair(&rig, &["--yes"], 0).await?;
-    rig.compare().await?.check_by_key()
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_forgotten_flag_is_named_and_nothing_is_created() -> Result<()> {
     let mut rig = with_ten_events(false, &[]).await?;
     until_true(&rig, "SELECT publication IS NOT NULL FROM waljet.checkpoint").await?;
@@ -322,4 +281,49 @@ async fn a_forgotten_flag_is_named_and_nothing_is_created() -> Result<()> {
         fails(&rig, &["repair", "--yes", flag, "other"], 1, code).await?.hints(&[&format!("{flag} waljet")]);
     }
     until_true(&rig, "SELECT count(*) = 1 FROM pg_replication_slots, pg_publication").await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_other_incident_with_a_slot_is_repaired() -> Result<()> {
+        use Incident::{DroppedSlot, Hole, LostDisk, LostNewestMessages, MovedSlot};
+        repairs_each(false, &[DroppedSlot, MovedSlot, LostDisk, LostNewestMessages, Hole]).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_incident_of_a_polling_relay_is_repaired() -> Result<()> {
+        repairs_each(true, &[Incident::LostDisk, Incident::LostNewestMessages, Incident::Hole]).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_restore_that_has_lost_a_change_of_a_target_needs_the_flag() -> Result<()> {
+        repairs_a_restore(true, true).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_lost_disk_with_the_checkpoint_and_the_dead_letters_is_repaired() -> Result<()> {
+        let mut rig = with_ten_events(false, &[("checkpoint.store", "nats"), ("dead_letter.store", "nats")]).await?;
+        stop(&mut rig).await?;
+        lose_disk(&rig.nats).await?;
+        repair(&rig, &["--yes"], 0).await?;
+        assert_eq!(rig.stored().await?, 10);
+        rig.start_relay()?;
+        insert(&rig, 11..=12).await?;
+        rig.settle(LIMIT).await?;
+        rig.compare().await?.check_by_key()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_repair_ends_at_a_full_stream_and_continues_when_there_is_room() -> Result<()> {
+        let mut rig = with_ten_events(false, &[("nats.max_bytes", "16KiB")]).await?;
+        stop(&mut rig).await?;
+        sql_on(&rig, DROP_SLOT).await?;
+        insert(&rig, 11..=100).await?;
+        fails(&rig, &["repair", "--yes"], 1, "not-drained").await?.says(&["stream-full"]);
+        waljet_integration::edit_stream(&rig.nats.url(), |config| config.max_bytes = -1).await?;
+        repair(&rig, &["--yes"], 0).await?;
+        rig.compare().await?.check_by_key()
+    }
 }

@@ -3,43 +3,8 @@
 use anyhow::{Result, ensure};
 use async_nats::jetstream::stream::DiscardPolicy;
 use serde_json::json;
-use waljet_integration::{
-    CONFIRMED, END, LIMIT, edit_stream, insert, newest, not_ready, position, status, stored, unrelated_wal,
-};
+use waljet_integration::{CONFIRMED, END, LIMIT, edit_stream, insert, newest, not_ready, position, status, stored};
 use waljet_testbed::{Mode, Proxy, connect, large_transaction, wait_for};
-
-#[tokio::test(flavor = "multi_thread")]
-async fn keepalives_from_far_past_a_pending_event_confirm_nothing() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.up().await?;
-    insert(&rig, 1..=3).await?;
-    rig.settle(LIMIT).await?;
-    rig.nats.freeze().await?;
-    insert(&rig, 4..=4).await?;
-    let first_pending = position(&rig, END).await?;
-    insert(&rig, 5..=13).await?;
-    unrelated_wal(&connect(&rig.postgres.url()).await?, 5).await?;
-    let seen = position(&rig, END).await?;
-    wait_for("the relay to have seen the unrelated WAL", LIMIT, async || {
-        let received = status(&rig).await?["source"]["received_lsn"].clone();
-        let received = position(&rig, &format!("'{}'::pg_lsn", received.as_str().unwrap_or("0/0"))).await?;
-        ensure!(received >= seen, "{received} of {seen} bytes");
-        Ok::<_, anyhow::Error>(true)
-    })
-    .await?;
-    let held = position(&rig, CONFIRMED).await?;
-    ensure!(held < first_pending, "{held} was confirmed, the first pending event ends at {first_pending}");
-
-    rig.relay()?.kill()?;
-    ensure!(position(&rig, CONFIRMED).await? < first_pending, "the slot moved on");
-    rig.nats.thaw().await?;
-    rig.relay()?.start_again()?;
-    rig.settle(LIMIT).await?;
-    let comparison = rig.compare().await?;
-    comparison.check()?;
-    assert_eq!(comparison.stored, 13);
-    Ok(())
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_part_of_a_transaction_confirms_nothing_of_it() -> Result<()> {

@@ -54,11 +54,6 @@ async fn a_publication_that_was_dropped_and_made_again_costs_nothing_on_the_newe
     dropped_and_made_again(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_publication_that_was_dropped_and_made_again_costs_nothing_on_the_oldest_servers() -> Result<()> {
-    dropped_and_made_again(oldest().await?).await
-}
-
 /// What the relay notices first.
 #[derive(Clone, Copy)]
 enum First {
@@ -133,18 +128,8 @@ async fn rows_of_a_dropped_publication_are_a_gap_that_needs_a_decision_on_the_ne
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_a_dropped_publication_are_a_gap_that_needs_a_decision_on_the_oldest_servers() -> Result<()> {
-    rows_while_it_was_dropped(oldest().await?, First::Either, WayOut::CatchUp).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn rows_after_the_relay_saw_that_the_publication_is_gone_are_a_gap_on_the_newest_servers() -> Result<()> {
     rows_while_it_was_dropped(newest().await?, First::Publication, WayOut::CatchUp).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rows_after_the_relay_saw_that_the_publication_is_gone_are_a_gap_on_the_oldest_servers() -> Result<()> {
-    rows_while_it_was_dropped(oldest().await?, First::Publication, WayOut::Advance).await
 }
 
 /// Runs the relay until it reports that the WAL cannot be decoded, then again with the operator's decision.
@@ -199,11 +184,6 @@ async fn what_was_committed_before_a_publication_was_dropped_comes_from_the_slot
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_committed_before_a_publication_was_dropped_comes_from_the_slot_on_the_oldest_servers() -> Result<()> {
-    dropped_while_no_relay_runs(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn wal_that_cannot_be_decoded_is_gone_past_also_where_no_event_is_missing() -> Result<()> {
     let (mut rig, client) = relayed(newest().await?).await?;
     rig.relay()?.terminate(LIMIT)?;
@@ -213,4 +193,29 @@ async fn wal_that_cannot_be_decoded_is_gone_past_also_where_no_event_is_missing(
     continues_after_the_decision(&mut rig).await?;
     commit_singly(&client, 10).await?;
     all_in_order(&rig, &client, 20).await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_publication_that_was_dropped_and_made_again_costs_nothing_on_the_oldest_servers() -> Result<()> {
+        dropped_and_made_again(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rows_of_a_dropped_publication_are_a_gap_that_needs_a_decision_on_the_oldest_servers() -> Result<()> {
+        rows_while_it_was_dropped(oldest().await?, First::Either, WayOut::CatchUp).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rows_after_the_relay_saw_that_the_publication_is_gone_are_a_gap_on_the_oldest_servers() -> Result<()> {
+        rows_while_it_was_dropped(oldest().await?, First::Publication, WayOut::Advance).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_was_committed_before_a_publication_was_dropped_comes_from_the_slot_on_the_oldest_servers()
+    -> Result<()> {
+        dropped_while_no_relay_runs(oldest().await?).await
+    }
 }

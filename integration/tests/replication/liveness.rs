@@ -45,26 +45,6 @@ async fn a_frozen_walsender_is_noticed_and_left() -> Result<()> {
     rig.compare().await?.check()
 }
 
-/// PostgreSQL 14 and 15 say nothing while they decode a transaction that has nothing for the slot.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_decodes_a_large_refresh_or_rewrite_is_not_taken_for_dead() -> Result<()> {
-    let mut options = options(&Pair::oldest()?)?;
-    options.postgres.settings.push(("wal_sender_timeout".into(), "1s".into()));
-    let mut rig = Rig::start(options).await?;
-    let client = connect(&rig.postgres.url()).await?;
-    let rows = "SELECT g AS id, repeat('x', 50) AS filler FROM generate_series(1, 1500000) g";
-    client.batch_execute(&format!("CREATE TABLE rewritten AS {rows}")).await?;
-    client.batch_execute(&format!("CREATE MATERIALIZED VIEW large AS {rows} WITH NO DATA")).await?;
-    rig.up().await?;
-    client.batch_execute("REFRESH MATERIALIZED VIEW large").await?;
-    // A change of the type rewrites the table.
-    client.batch_execute("ALTER TABLE rewritten ALTER COLUMN id TYPE bigint").await?;
-    commit_singly(&client, 10).await?;
-    rig.settle(LIMIT).await?;
-    ensure!(!rig.log().contains("the server sent nothing for"), "{}", rig.log());
-    rig.compare().await?.check()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_walsender_that_was_terminated_is_replaced() -> Result<()> {
     let mut rig = newest().await?;
@@ -105,4 +85,28 @@ async fn a_network_that_swallows_everything_is_noticed_from_both_sides() -> Resu
     rig.settle(LIMIT).await?;
     rig.ready().await?;
     rig.compare().await?.check()
+}
+
+mod long {
+    use super::*;
+
+    /// PostgreSQL 14 and 15 say nothing while they decode a transaction that has nothing for the slot.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_that_decodes_a_large_refresh_or_rewrite_is_not_taken_for_dead() -> Result<()> {
+        let mut options = options(&Pair::oldest()?)?;
+        options.postgres.settings.push(("wal_sender_timeout".into(), "1s".into()));
+        let mut rig = Rig::start(options).await?;
+        let client = connect(&rig.postgres.url()).await?;
+        let rows = "SELECT g AS id, repeat('x', 50) AS filler FROM generate_series(1, 1500000) g";
+        client.batch_execute(&format!("CREATE TABLE rewritten AS {rows}")).await?;
+        client.batch_execute(&format!("CREATE MATERIALIZED VIEW large AS {rows} WITH NO DATA")).await?;
+        rig.up().await?;
+        client.batch_execute("REFRESH MATERIALIZED VIEW large").await?;
+        // A change of the type rewrites the table.
+        client.batch_execute("ALTER TABLE rewritten ALTER COLUMN id TYPE bigint").await?;
+        commit_singly(&client, 10).await?;
+        rig.settle(LIMIT).await?;
+        ensure!(!rig.log().contains("the server sent nothing for"), "{}", rig.log());
+        rig.compare().await?.check()
+    }
 }

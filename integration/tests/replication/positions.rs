@@ -14,19 +14,6 @@ use waljet_testbed::{Rig, STREAM, connect};
 
 use super::stored;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_backlog_of_twenty_thousand_single_row_transactions_arrives_whole_and_in_order() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.init().await?;
-    commit_singly(&connect(&rig.postgres.url()).await?, 20_000).await?;
-    rig.up().await?;
-    rig.settle(LIMIT).await?;
-    let comparison = rig.compare().await?;
-    comparison.check()?;
-    assert_eq!(comparison.stored, 20_000);
-    Ok(())
-}
-
 /// PostgreSQL forgets what was confirmed since the last checkpoint; the running relay does not.
 async fn forgotten_confirmations_of_a_running_relay(mut rig: Rig) -> Result<()> {
     save_no_slot(&rig).await?;
@@ -50,11 +37,6 @@ async fn forgotten_confirmations_of_a_running_relay(mut rig: Rig) -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_of_postgres_brings_nothing_twice_on_the_newest_servers() -> Result<()> {
     forgotten_confirmations_of_a_running_relay(newest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_crash_of_postgres_brings_nothing_twice_on_the_oldest_servers() -> Result<()> {
-    forgotten_confirmations_of_a_running_relay(oldest().await?).await
 }
 
 /// PostgreSQL has forgotten what was confirmed, and the broker has forgotten the ids. Only the stream's messages show what is stored.
@@ -85,11 +67,6 @@ async fn forgotten_confirmations_of_a_new_relay(mut rig: Rig) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_of_both_beyond_the_duplicate_window_brings_nothing_twice_on_the_newest_servers() -> Result<()> {
     forgotten_confirmations_of_a_new_relay(newest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_crash_of_both_beyond_the_duplicate_window_brings_nothing_twice_on_the_oldest_servers() -> Result<()> {
-    forgotten_confirmations_of_a_new_relay(oldest().await?).await
 }
 
 /// Restores an older copy of the data folder at the same address, so that `confirmed` is far ahead of it.
@@ -191,4 +168,31 @@ async fn rows_that_share_an_lsn_have_positions_of_their_own() -> Result<()> {
     }
     assert_eq!(positions.len(), 1000);
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_backlog_of_twenty_thousand_single_row_transactions_arrives_whole_and_in_order() -> Result<()> {
+        let mut rig = newest().await?;
+        rig.init().await?;
+        commit_singly(&connect(&rig.postgres.url()).await?, 20_000).await?;
+        rig.up().await?;
+        rig.settle(LIMIT).await?;
+        let comparison = rig.compare().await?;
+        comparison.check()?;
+        assert_eq!(comparison.stored, 20_000);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_crash_of_postgres_brings_nothing_twice_on_the_oldest_servers() -> Result<()> {
+        forgotten_confirmations_of_a_running_relay(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_crash_of_both_beyond_the_duplicate_window_brings_nothing_twice_on_the_oldest_servers() -> Result<()> {
+        forgotten_confirmations_of_a_new_relay(oldest().await?).await
+    }
 }

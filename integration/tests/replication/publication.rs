@@ -137,28 +137,8 @@ async fn a_publication_that_loses_the_table_shows_until_it_is_fixed_on_the_newes
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_that_loses_the_table_shows_until_it_is_fixed_on_the_oldest_servers() -> Result<()> {
-    broken_and_fixed(oldest().await?, &TABLE_DROPPED).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_publication_without_inserts_shows_until_it_is_fixed_on_the_newest_servers() -> Result<()> {
-    broken_and_fixed(newest().await?, &INSERTS_OFF).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_publication_without_inserts_shows_until_it_is_fixed_on_the_oldest_servers() -> Result<()> {
-    broken_and_fixed(oldest().await?, &INSERTS_OFF).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_was_renamed_and_replaced_shows_until_it_is_published_on_the_newest_servers() -> Result<()> {
     broken_and_fixed(newest().await?, &TABLE_REPLACED).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_table_that_was_renamed_and_replaced_shows_until_it_is_published_on_the_oldest_servers() -> Result<()> {
-    broken_and_fixed(oldest().await?, &TABLE_REPLACED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -393,36 +373,6 @@ async fn a_row_filter_beside_the_tables_schema_filters_nothing() -> Result<()> {
     all_in_order(&rig, &client, 30).await
 }
 
-/// Events from the table are not in the part of the stream that is searched for the slot's events.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_while_it_brings_skipped_rows_duplicates_none() -> Result<()> {
-    const EACH: u32 = 10_000;
-    let mut rig = newest().await?;
-    rig.set("nats.duplicate_window", "1s")?;
-    let (mut rig, client) = relayed(rig).await?;
-    rig.relay()?.terminate(LIMIT)?;
-    client.batch_execute(TABLE_DROPPED.sql).await?;
-    large_transaction(&rig.postgres.url(), EACH, 10).await?;
-    client.batch_execute(TABLE_DROPPED.fix).await?;
-    large_transaction(&rig.postgres.url(), EACH, 10).await?;
-    // The stream has no room for the rest, so the kill interrupts the catch-up.
-    let limit = |most| move |config: &mut Config| (config.max_messages, config.discard) = (most, DiscardPolicy::New);
-    edit_stream(&rig.nats.url(), limit(i64::from(EACH) + 1_000)).await?;
-    rig.start_relay()?;
-    // All that was skipped, and some of what the slot has, too.
-    stored(&rig, u64::from(EACH) + 100).await?;
-    rig.relay()?.kill()?;
-    edit_stream(&rig.nats.url(), limit(-1)).await?;
-    let pending = "SELECT gap FROM waljet.checkpoint";
-    let gap: Option<String> = client.query_one(pending, &[]).await?.try_get(0)?;
-    ensure!(gap.is_some(), "it was finished: {}", rig.log());
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    rig.start_relay()?;
-    rig.ready().await?;
-    commit_singly(&client, 10).await?;
-    all_in_order(&rig, &client, 2 * EACH as usize + 20).await
-}
-
 /// Its row is not visible yet when the table is looked at, and was written while the server skipped it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_whose_transaction_outlasts_the_change_of_the_publication_comes_from_the_table() -> Result<()> {
@@ -439,4 +389,59 @@ async fn a_row_whose_transaction_outlasts_the_change_of_the_publication_comes_fr
     stored(&rig, 11).await.with_context(|| rig.log())?;
     commit_singly(&client, 10).await?;
     all_in_order(&rig, &client, 21).await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_publication_that_loses_the_table_shows_until_it_is_fixed_on_the_oldest_servers() -> Result<()> {
+        broken_and_fixed(oldest().await?, &TABLE_DROPPED).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_publication_without_inserts_shows_until_it_is_fixed_on_the_newest_servers() -> Result<()> {
+        broken_and_fixed(newest().await?, &INSERTS_OFF).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_publication_without_inserts_shows_until_it_is_fixed_on_the_oldest_servers() -> Result<()> {
+        broken_and_fixed(oldest().await?, &INSERTS_OFF).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_table_that_was_renamed_and_replaced_shows_until_it_is_published_on_the_oldest_servers() -> Result<()> {
+        broken_and_fixed(oldest().await?, &TABLE_REPLACED).await
+    }
+
+    /// Events from the table are not in the part of the stream that is searched for the slot's events.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_that_is_killed_while_it_brings_skipped_rows_duplicates_none() -> Result<()> {
+        const EACH: u32 = 10_000;
+        let mut rig = newest().await?;
+        rig.set("nats.duplicate_window", "1s")?;
+        let (mut rig, client) = relayed(rig).await?;
+        rig.relay()?.terminate(LIMIT)?;
+        client.batch_execute(TABLE_DROPPED.sql).await?;
+        large_transaction(&rig.postgres.url(), EACH, 10).await?;
+        client.batch_execute(TABLE_DROPPED.fix).await?;
+        large_transaction(&rig.postgres.url(), EACH, 10).await?;
+        // The stream has no room for the rest, so the kill interrupts the catch-up.
+        let limit =
+            |most| move |config: &mut Config| (config.max_messages, config.discard) = (most, DiscardPolicy::New);
+        edit_stream(&rig.nats.url(), limit(i64::from(EACH) + 1_000)).await?;
+        rig.start_relay()?;
+        // All that was skipped, and some of what the slot has, too.
+        stored(&rig, u64::from(EACH) + 100).await?;
+        rig.relay()?.kill()?;
+        edit_stream(&rig.nats.url(), limit(-1)).await?;
+        let pending = "SELECT gap FROM waljet.checkpoint";
+        let gap: Option<String> = client.query_one(pending, &[]).await?.try_get(0)?;
+        ensure!(gap.is_some(), "it was finished: {}", rig.log());
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        rig.start_relay()?;
+        rig.ready().await?;
+        commit_singly(&client, 10).await?;
+        all_in_order(&rig, &client, 2 * EACH as usize + 20).await
+    }
 }

@@ -44,11 +44,6 @@ async fn a_fast_shutdown_of_postgres_is_not_held_up_on_the_newest_servers() -> R
     prompt_shutdowns(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_fast_shutdown_of_postgres_is_not_held_up_on_the_oldest_servers() -> Result<()> {
-    prompt_shutdowns(oldest().await?).await
-}
-
 async fn the_last_position(mut rig: Rig) -> Result<()> {
     rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -80,7 +75,16 @@ async fn a_clean_stop_reports_the_last_position_on_the_newest_servers() -> Resul
     the_last_position(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_clean_stop_reports_the_last_position_on_the_oldest_servers() -> Result<()> {
-    the_last_position(oldest().await?).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_fast_shutdown_of_postgres_is_not_held_up_on_the_oldest_servers() -> Result<()> {
+        prompt_shutdowns(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_clean_stop_reports_the_last_position_on_the_oldest_servers() -> Result<()> {
+        the_last_position(oldest().await?).await
+    }
 }

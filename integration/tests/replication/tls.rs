@@ -111,24 +111,28 @@ async fn streams_encrypted(rig: &Rig) -> Result<()> {
     .await
 }
 
-/// With a full small receive buffer, statuses would not reach the server any more.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_encrypted_backlog_survives_a_frozen_broker_in_the_same_session() -> Result<()> {
-    const SENDER_TIMEOUT: Duration = Duration::from_secs(5);
-    let authority = Authority::create()?;
-    let mut rig = with_tls(&authority).await?;
-    rig.postgres.set(&[("wal_sender_timeout", &SENDER_TIMEOUT.as_millis().to_string())]).await?;
-    reach(&mut rig, NAME, "verify-full", &authority.path("ca.crt"))?;
-    rig.start_relay()?;
-    streams_encrypted(&rig).await?;
-    let client = connect(&rig.postgres.url()).await?;
-    let session = walsender(&client).await?;
-    rig.nats.freeze().await?;
-    // More than the window and all buffers hold.
-    commit_singly(&client, 30_000).await?;
-    tokio::time::sleep(SENDER_TIMEOUT * 3 / 2).await;
-    rig.nats.thaw().await?;
-    rig.settle(LIMIT).await?;
-    ensure!(walsender(&client).await? == session, "the server has ended the session:\n{}", rig.log());
-    rig.compare().await?.check()
+mod long {
+    use super::*;
+
+    /// With a full small receive buffer, statuses would not reach the server any more.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_encrypted_backlog_survives_a_frozen_broker_in_the_same_session() -> Result<()> {
+        const SENDER_TIMEOUT: Duration = Duration::from_secs(5);
+        let authority = Authority::create()?;
+        let mut rig = with_tls(&authority).await?;
+        rig.postgres.set(&[("wal_sender_timeout", &SENDER_TIMEOUT.as_millis().to_string())]).await?;
+        reach(&mut rig, NAME, "verify-full", &authority.path("ca.crt"))?;
+        rig.start_relay()?;
+        streams_encrypted(&rig).await?;
+        let client = connect(&rig.postgres.url()).await?;
+        let session = walsender(&client).await?;
+        rig.nats.freeze().await?;
+        // More than the window and all buffers hold.
+        commit_singly(&client, 30_000).await?;
+        tokio::time::sleep(SENDER_TIMEOUT * 3 / 2).await;
+        rig.nats.thaw().await?;
+        rig.settle(LIMIT).await?;
+        ensure!(walsender(&client).await? == session, "the server has ended the session:\n{}", rig.log());
+        rig.compare().await?.check()
+    }
 }

@@ -40,54 +40,60 @@ async fn can_be_read_at_both_widths(browser: &mut Browser) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a browser"]
-async fn the_page_finds_out_why_an_order_has_no_invoice_and_repairs_three_causes() -> Result<()> {
-    let shop = Shop::open().await?;
-    let (rig, config) = (&shop.rig, shop.rig.config());
-    let test = async {
-        let rejected = shop.publish("order/42", "paid", 0).await?;
-        let misspelt = shop.publish("order/7", "payed!", 0).await?;
-        let browser = &mut Browser::start(config.parent().context("the rig has no folder")?).await?;
-        browser.open(&format!("http://127.0.0.1:{}/", rig.admin_port())).await?;
-        shows(browser, "problems", "consumer billing: 1 dead letter").await?;
-        shows(browser, "consumer-table", "OUTBOX1dispatcher").await?;
-        for plot in ["consumer billingMessages passed0", "webhooksDelivered0"] {
-            shows(browser, "reader-plots", plot).await?;
-        }
+mod long {
+    use super::*;
 
-        browser.run("document.getElementById('newest-toggle').click()").await?;
-        press(browser, Some(TOKEN)).await?;
-        shows(browser, "lookup-result", &rejected).await?;
-        submit(browser, "newest-type", "order.paye*").await?;
-        shows(browser, "lookup-result", "What became of itorder.payed! order/7, tenant Łódź").await?;
-        ensure!(browser.run("document.querySelectorAll('#lookup-result tbody tr').length").await? == 1);
-        submit(browser, "lookup-id", "oder/7").await?;
-        shows(browser, "lookup-result", "search only for its id: 7").await?;
-        submit(browser, "lookup-id", &rejected).await?;
-        shows(browser, "event", "attempts so far: 1").await?;
-        submit(browser, "lookup-id", &misspelt).await?;
-        shows(browser, "event", "publish the event again").await?;
-        let total = format!("\"total\": {TOTAL}");
-        for text in ["no consumer and no target wants", "it takes only order.paid", &total, "\"iban\": \"[hidden]\""] {
-            shows(browser, "event", text).await?;
-        }
-        can_be_read_at_both_widths(browser).await?;
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs a browser"]
+    async fn the_page_finds_out_why_an_order_has_no_invoice_and_repairs_three_causes() -> Result<()> {
+        let shop = Shop::open().await?;
+        let (rig, config) = (&shop.rig, shop.rig.config());
+        let test = async {
+            let rejected = shop.publish("order/42", "paid", 0).await?;
+            let misspelt = shop.publish("order/7", "payed!", 0).await?;
+            let browser = &mut Browser::start(config.parent().context("the rig has no folder")?).await?;
+            browser.open(&format!("http://127.0.0.1:{}/", rig.admin_port())).await?;
+            shows(browser, "problems", "consumer billing: 1 dead letter").await?;
+            shows(browser, "consumer-table", "OUTBOX1dispatcher").await?;
+            for plot in ["consumer billingMessages passed0", "webhooksDelivered0"] {
+                shows(browser, "reader-plots", plot).await?;
+            }
 
-        let refused = shop.publish("order/43", "paid", 410).await?;
-        shows(browser, "problems", "it answered with 410").await?;
-        shop.repair();
-        repair(browser, ("order/43", &refused), "it answered with 410", "Resume target acme").await?;
-        repair(browser, ("42", &rejected), "<i>no such customer", "Retry dead letter").await?;
-        ensure!(run_cli(rig, &["consumers", "pause", "billing"]).await?.code == 0);
-        let paused = shop.publish("order/44", "paid", 0).await?;
-        shows(browser, "way-stream", "sequence 4").await?;
-        repair(browser, ("order/44", &paused), "an operator has paused it", "Resume consumer billing").await?;
+            browser.run("document.getElementById('newest-toggle').click()").await?;
+            press(browser, Some(TOKEN)).await?;
+            shows(browser, "lookup-result", &rejected).await?;
+            submit(browser, "newest-type", "order.paye*").await?;
+            shows(browser, "lookup-result", "What became of itorder.payed! order/7, tenant Łódź").await?;
+            ensure!(browser.run("document.querySelectorAll('#lookup-result tbody tr').length").await? == 1);
+            submit(browser, "lookup-id", "oder/7").await?;
+            shows(browser, "lookup-result", "search only for its id: 7").await?;
+            submit(browser, "lookup-id", &rejected).await?;
+            shows(browser, "event", "attempts so far: 1").await?;
+            submit(browser, "lookup-id", &misspelt).await?;
+            shows(browser, "event", "publish the event again").await?;
+            let total = format!("\"total\": {TOTAL}");
+            for text in
+                ["no consumer and no target wants", "it takes only order.paid", &total, "\"iban\": \"[hidden]\""]
+            {
+                shows(browser, "event", text).await?;
+            }
+            can_be_read_at_both_widths(browser).await?;
 
-        ensure!(browser.run("!document.querySelector('i')").await? == true, "a text has become markup");
-        let complaints = browser.complaints().await?;
-        ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
-        Ok(())
-    };
-    shop.with_worker(Box::pin(test)).await
+            let refused = shop.publish("order/43", "paid", 410).await?;
+            shows(browser, "problems", "it answered with 410").await?;
+            shop.repair();
+            repair(browser, ("order/43", &refused), "it answered with 410", "Resume target acme").await?;
+            repair(browser, ("42", &rejected), "<i>no such customer", "Retry dead letter").await?;
+            ensure!(run_cli(rig, &["consumers", "pause", "billing"]).await?.code == 0);
+            let paused = shop.publish("order/44", "paid", 0).await?;
+            shows(browser, "way-stream", "sequence 4").await?;
+            repair(browser, ("order/44", &paused), "an operator has paused it", "Resume consumer billing").await?;
+
+            ensure!(browser.run("!document.querySelector('i')").await? == true, "a text has become markup");
+            let complaints = browser.complaints().await?;
+            ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
+            Ok(())
+        };
+        shop.with_worker(Box::pin(test)).await
+    }
 }

@@ -84,39 +84,6 @@ async fn a_child_that_is_created_under_run_is_reported_and_repaired() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_child_that_is_created_under_serve_is_reported_and_repaired() -> Result<()> {
-    lose_and_repair(&newest().await?, "waljet serve", &format!("{CHILD} {TRIGGER}")).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unlogged_partition_is_reported_and_repaired() -> Result<()> {
-    let rig = newest().await?;
-    ensure!(rig.waljet(&["init", "--partitioned"]).await?.status.success());
-    let partition = "CREATE UNLOGGED TABLE child PARTITION OF outbox FOR VALUES FROM (now()) TO (MAXVALUE)";
-    lose_and_repair(&rig, "waljet run", partition).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_archive_is_a_warning_until_it_gets_a_new_event() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.up().await?;
-    insert(&rig, 1..=3).await?;
-    rig.settle(LIMIT).await?;
-    let archive = "WITH old AS (DELETE FROM ONLY outbox RETURNING *) INSERT INTO child TABLE old";
-    sql_on(&rig, &format!("{CHILD} {archive}")).await?;
-    wait_for("the warning", LIMIT, async || anyhow::Ok(rig.log().contains("the outbox has child tables"))).await?;
-    rig.init().await?;
-    ensure!(good(&rig).await?.contains("unless they are only an archive"));
-    rig.ready().await?;
-
-    sql_on(&rig, DIRECT).await?;
-    not_ready(&rig, "public.child", LIMIT).await?;
-    insert(&rig, 4..=4).await?;
-    stored(&rig, 4).await?;
-    says(&shell(&rig)?, "waljet status", 0, &["outbox: the slot never shows"]).map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_child_that_is_configured_as_an_outbox_is_no_problem() -> Result<()> {
     let mut rig = newest().await?;
     sql_on(&rig, &format!("{OUTBOX} {CHILD} {TRIGGER}")).await?;
@@ -126,4 +93,41 @@ async fn a_child_that_is_configured_as_an_outbox_is_no_problem() -> Result<()> {
     stored(&rig, 3).await?;
     ensure!(!good(&rig).await?.contains("child tables"));
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_child_that_is_created_under_serve_is_reported_and_repaired() -> Result<()> {
+        lose_and_repair(&newest().await?, "waljet serve", &format!("{CHILD} {TRIGGER}")).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unlogged_partition_is_reported_and_repaired() -> Result<()> {
+        let rig = newest().await?;
+        ensure!(rig.waljet(&["init", "--partitioned"]).await?.status.success());
+        let partition = "CREATE UNLOGGED TABLE child PARTITION OF outbox FOR VALUES FROM (now()) TO (MAXVALUE)";
+        lose_and_repair(&rig, "waljet run", partition).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_archive_is_a_warning_until_it_gets_a_new_event() -> Result<()> {
+        let mut rig = newest().await?;
+        rig.up().await?;
+        insert(&rig, 1..=3).await?;
+        rig.settle(LIMIT).await?;
+        let archive = "WITH old AS (DELETE FROM ONLY outbox RETURNING *) INSERT INTO child TABLE old";
+        sql_on(&rig, &format!("{CHILD} {archive}")).await?;
+        wait_for("the warning", LIMIT, async || anyhow::Ok(rig.log().contains("the outbox has child tables"))).await?;
+        rig.init().await?;
+        ensure!(good(&rig).await?.contains("unless they are only an archive"));
+        rig.ready().await?;
+
+        sql_on(&rig, DIRECT).await?;
+        not_ready(&rig, "public.child", LIMIT).await?;
+        insert(&rig, 4..=4).await?;
+        stored(&rig, 4).await?;
+        says(&shell(&rig)?, "waljet status", 0, &["outbox: the slot never shows"]).map(drop)
+    }
 }

@@ -121,35 +121,39 @@ async fn forward(listener: TcpListener, port: u16) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs port 4222"]
-async fn nats_url_names_the_server_unless_the_stream_is_on_the_default_one() -> Result<()> {
-    let (rig, local) = (newest().await?, Nats::start(NatsOptions::new(&Pair::newest()?)).await?);
-    // The test keeps the default port to its end, so it never reaches a server of somebody else.
-    let default = TcpListener::bind("127.0.0.1:4222").await.context("listen on the default port of NATS")?;
-    let mut tasks = JoinSet::new();
-    tasks.spawn(forward(default, local.port()));
-    let (mut terminal, shop) = (shell(&rig)?, database(&rig, "shop").await?);
-    terminal.run(&format!("export NATS_URL={}; unset WALJET_NATS__URL", rig.nats.url()))?;
+mod long {
+    use super::*;
 
-    let old = format!("DATABASE_URL={shop} waljet --slot old");
-    terminal.run(&format!("NATS_URL= {old} init"))?;
-    waljet_testbed::connect(&shop).await?.batch_execute(EVENT).await?;
-    let mut relay = terminal.start(&format!("{old} run"))?;
-    says(&terminal, &format!("{old} wait"), 0, &["[two-servers]"])?;
-    relay.terminate(LIMIT)?;
-    ensure!(waljet_testbed::stored(&local.url()).await? == 1, "{}", relay.log());
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs port 4222"]
+    async fn nats_url_names_the_server_unless_the_stream_is_on_the_default_one() -> Result<()> {
+        let (rig, local) = (newest().await?, Nats::start(NatsOptions::new(&Pair::newest()?)).await?);
+        // The test keeps the default port to its end, so it never reaches a server of somebody else.
+        let default = TcpListener::bind("127.0.0.1:4222").await.context("listen on the default port of NATS")?;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(forward(default, local.port()));
+        let (mut terminal, shop) = (shell(&rig)?, database(&rig, "shop").await?);
+        terminal.run(&format!("export NATS_URL={}; unset WALJET_NATS__URL", rig.nats.url()))?;
 
-    terminal.run("waljet init")?;
-    relay = terminal.start("waljet run")?;
-    sql_on(&rig, EVENT).await?;
-    stored(&rig, 1).await.with_context(|| relay.log())?;
-    relay.terminate(LIMIT)?;
-    says(&terminal, &format!("{old} slot drop --yes"), 2, &["127.0.0.1:4222", &rig.nats.url()])?;
+        let old = format!("DATABASE_URL={shop} waljet --slot old");
+        terminal.run(&format!("NATS_URL= {old} init"))?;
+        waljet_testbed::connect(&shop).await?.batch_execute(EVENT).await?;
+        let mut relay = terminal.start(&format!("{old} run"))?;
+        says(&terminal, &format!("{old} wait"), 0, &["[two-servers]"])?;
+        relay.terminate(LIMIT)?;
+        ensure!(waljet_testbed::stored(&local.url()).await? == 1, "{}", relay.log());
 
-    local.stop().await?;
-    says(&terminal, &format!("{old} init"), 1, &["[two-servers]"])?;
-    // The new installation needs no answer from there, not even when its own server has lost the stream.
-    broker(&rig).await?.delete_stream(STREAM).await?;
-    says(&terminal, "waljet init", 0, &["created  stream"]).map(drop)
+        terminal.run("waljet init")?;
+        relay = terminal.start("waljet run")?;
+        sql_on(&rig, EVENT).await?;
+        stored(&rig, 1).await.with_context(|| relay.log())?;
+        relay.terminate(LIMIT)?;
+        says(&terminal, &format!("{old} slot drop --yes"), 2, &["127.0.0.1:4222", &rig.nats.url()])?;
+
+        local.stop().await?;
+        says(&terminal, &format!("{old} init"), 1, &["[two-servers]"])?;
+        // The new installation needs no answer from there, not even when its own server has lost the stream.
+        broker(&rig).await?.delete_stream(STREAM).await?;
+        says(&terminal, "waljet init", 0, &["created  stream"]).map(drop)
+    }
 }

@@ -238,30 +238,6 @@ async fn a_reader_gets_the_owners_answers_and_a_role_without_privileges_its_gran
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_roles_of_the_parts_with_a_polling_serve() -> Result<()> {
-    Shop::served("poll").await?.compare_roles_of_init(OF_PARTS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_roles_of_the_parts_with_a_shared_nats_server() -> Result<()> {
-    Shop::with_shared_nats().await?.compare_roles_of_init(OF_PARTS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_roles_of_others_with_a_polling_serve() -> Result<()> {
-    let shop = Shop::served("poll").await?;
-    shop.compare(&["pg_read_all_data"]).await?;
-    shop.compare_roles_of_init(OF_OTHERS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_roles_of_others_with_a_shared_nats_server() -> Result<()> {
-    let shop = Shop::with_shared_nats().await?;
-    shop.compare(&["waljet_reader", "waljet_status"]).await?;
-    shop.compare_roles_of_init(OF_OTHERS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn unread_settings_are_not_replaced_by_defaults() -> Result<()> {
     let shop = Shop::served("wal").await?;
     sql_on(&shop.rig, "REVOKE SELECT ON waljet.installation FROM waljet_reader").await?;
@@ -298,4 +274,32 @@ async fn a_trace_from_elsewhere_logs_in_at_most_five_times() -> Result<()> {
         ensure!(proxy.accepted() <= 5 && !output.contains("warning"), "{output}");
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_roles_of_the_parts_with_a_polling_serve() -> Result<()> {
+        Shop::served("poll").await?.compare_roles_of_init(OF_PARTS).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_roles_of_the_parts_with_a_shared_nats_server() -> Result<()> {
+        Shop::with_shared_nats().await?.compare_roles_of_init(OF_PARTS).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_roles_of_others_with_a_polling_serve() -> Result<()> {
+        let shop = Shop::served("poll").await?;
+        shop.compare(&["pg_read_all_data"]).await?;
+        shop.compare_roles_of_init(OF_OTHERS).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_roles_of_others_with_a_shared_nats_server() -> Result<()> {
+        let shop = Shop::with_shared_nats().await?;
+        shop.compare(&["waljet_reader", "waljet_status"]).await?;
+        shop.compare_roles_of_init(OF_OTHERS).await
+    }
 }

@@ -46,7 +46,11 @@ async fn a_timer_that_fires_again_after_a_failover_is_stored_once_and_holds_noth
     until(&rig, "EXISTS (SELECT FROM waljet.dead_letter WHERE reason = 'same-id')").await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_same_holds_with_polling() -> Result<()> {
-    fires_again("poll").await.map(drop)
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_same_holds_with_polling() -> Result<()> {
+        fires_again("poll").await.map(drop)
+    }
 }

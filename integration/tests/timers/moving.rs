@@ -203,33 +203,37 @@ async fn the_stored_refusal_of_a_timer_has_no_value_of_its_payload() -> Result<(
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn timers_that_an_old_snapshot_still_sees_are_seldom_passed_and_disturb_no_order() -> Result<()> {
-    const DEAD: i64 = 200_000;
-    const LOOKS: i64 = 30;
-    let mut rig = newest().await?;
-    let shop = set_up(&mut rig, "").await?;
-    let (owner, report) = (connect(&rig.postgres.url()).await?, connect(&rig.postgres.url()).await?);
-    report.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await?;
-    let fired = format!(
-        "INSERT INTO waljet.timer (id, aggregate_type, aggregate_id, event_type, due_at)
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn timers_that_an_old_snapshot_still_sees_are_seldom_passed_and_disturb_no_order() -> Result<()> {
+        const DEAD: i64 = 200_000;
+        const LOOKS: i64 = 30;
+        let mut rig = newest().await?;
+        let shop = set_up(&mut rig, "").await?;
+        let (owner, report) = (connect(&rig.postgres.url()).await?, connect(&rig.postgres.url()).await?);
+        report.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await?;
+        let fired = format!(
+            "INSERT INTO waljet.timer (id, aggregate_type, aggregate_id, event_type, due_at)
         SELECT gen_random_uuid(), 'order', n, 'old', now() - interval '1 min' FROM generate_series(1, {DEAD}) n"
-    );
-    owner.batch_execute(&fired).await?;
-    owner.batch_execute("DELETE FROM waljet.timer").await?;
-    rig.start_relay()?;
+        );
+        owner.batch_execute(&fired).await?;
+        owner.batch_execute("DELETE FROM waljet.timer").await?;
+        rig.start_relay()?;
 
-    let statistic = |name| format!("(SELECT {name} FROM pg_stat_user_indexes WHERE indexrelname = 'timer_due')");
-    until(&rig, &format!("{} >= {LOOKS}", statistic("idx_scan"))).await?;
-    let passed: i64 =
-        value(&owner, &format!("{} / {}", statistic("idx_tup_read"), statistic("idx_scan"))).await?.parse()?;
-    ensure!(passed < DEAD / 2, "a look passes {passed} of {DEAD} deleted timers on average");
+        let statistic = |name| format!("(SELECT {name} FROM pg_stat_user_indexes WHERE indexrelname = 'timer_due')");
+        until(&rig, &format!("{} >= {LOOKS}", statistic("idx_scan"))).await?;
+        let passed: i64 =
+            value(&owner, &format!("{} / {}", statistic("idx_tup_read"), statistic("idx_scan"))).await?.parse()?;
+        ensure!(passed < DEAD / 2, "a look passes {passed} of {DEAD} deleted timers on average");
 
-    // Only a complete look finds the first one, and the second one must not overtake it.
-    shop.batch_execute("BEGIN").await?;
-    let first = value(&shop, "waljet.schedule('order.first', '1', now() - interval '1 h')").await?;
-    let second = value(&shop, "waljet.schedule('order.second', '1', now())").await?;
-    shop.batch_execute("COMMIT").await?;
-    ensure!(published(&rig, 2).await? == [first, second], "the timers have fired in another order");
-    Ok(())
+        // Only a complete look finds the first one, and the second one must not overtake it.
+        shop.batch_execute("BEGIN").await?;
+        let first = value(&shop, "waljet.schedule('order.first', '1', now() - interval '1 h')").await?;
+        let second = value(&shop, "waljet.schedule('order.second', '1', now())").await?;
+        shop.batch_execute("COMMIT").await?;
+        ensure!(published(&rig, 2).await? == [first, second], "the timers have fired in another order");
+        Ok(())
+    }
 }

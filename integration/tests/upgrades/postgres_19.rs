@@ -1,4 +1,4 @@
-//! What PostgreSQL 19 has changed. `./test --postgres 19` and `./test --matrix` run these tests with that version.
+//! What PostgreSQL 19 has changed. `./test --postgres 19` and `./test --long matrix` run these tests with that version.
 
 use anyhow::Result;
 use waljet_integration::{LIMIT, found, found_warning, good, insert, newest, not_ready, rig, settings, sql_on};

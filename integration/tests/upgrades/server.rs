@@ -56,45 +56,49 @@ async fn upgrade_server(rig: &Rig, new: PathBuf) -> Result<()> {
     rig.postgres.start_again().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs pg_upgrade"]
-async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_a_slot() -> Result<()> {
-    let steps = section("docs/advanced/upgrades.md", "Upgrade PostgreSQL")?;
-    around(false, async |rig, new| {
-        loop {
-            rig.relay()?.terminate(LIMIT)?;
-            slot_free(rig).await?;
-            if run_cli(rig, &command(&steps, "waljet slot drop")?).await?.err.contains("unread events: 0") {
-                break;
-            }
-            rig.relay()?.start_again()?;
-            rig.ready().await?;
-        }
-        ensure!(run_cli(rig, &command(&steps, "waljet slot drop --yes")?).await?.code == 0);
-        upgrade_server(rig, new).await?;
-        let init = run_cli(rig, &command(&steps, "waljet init")?).await?;
-        ensure!(init.code == 0, "{}", init.err);
-        rig.start_relay_with(&[&command(&steps, "waljet run --accept-gap")?, &PARTS[..]].concat())
-    })
-    .await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs pg_upgrade"]
-async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_polling() -> Result<()> {
-    let steps = section("docs/advanced/polling.md", "After a failover or a restore")?;
-    around(true, async |rig, new| {
-        rig.relay()?.terminate(LIMIT)?;
-        ensure!(steps.contains("`outbox.timers = false`"));
-        rig.set_raw("outbox.timers", "false")?;
-        rig.relay()?.start_again()?;
-        let verify = command(&steps, "waljet verify")?;
-        wait_for("all rows to be published", LIMIT, async || anyhow::Ok(run_cli(rig, &verify).await?.code == 0))
-            .await?;
-        rig.relay()?.terminate(LIMIT)?;
-        upgrade_server(rig, new).await?;
-        rig.set("outbox.timers", "auto")?;
-        rig.start_relay_with(&[&command(&steps, "waljet run --accept-gap")?, &PARTS[..]].concat())
-    })
-    .await
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs pg_upgrade"]
+    async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_a_slot() -> Result<()> {
+        let steps = section("docs/advanced/upgrades.md", "Upgrade PostgreSQL")?;
+        around(false, async |rig, new| {
+            loop {
+                rig.relay()?.terminate(LIMIT)?;
+                slot_free(rig).await?;
+                if run_cli(rig, &command(&steps, "waljet slot drop")?).await?.err.contains("unread events: 0") {
+                    break;
+                }
+                rig.relay()?.start_again()?;
+                rig.ready().await?;
+            }
+            ensure!(run_cli(rig, &command(&steps, "waljet slot drop --yes")?).await?.code == 0);
+            upgrade_server(rig, new).await?;
+            let init = run_cli(rig, &command(&steps, "waljet init")?).await?;
+            ensure!(init.code == 0, "{}", init.err);
+            rig.start_relay_with(&[&command(&steps, "waljet run --accept-gap")?, &PARTS[..]].concat())
+        })
+        .await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs pg_upgrade"]
+    async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_polling() -> Result<()> {
+        let steps = section("docs/advanced/polling.md", "After a failover or a restore")?;
+        around(true, async |rig, new| {
+            rig.relay()?.terminate(LIMIT)?;
+            ensure!(steps.contains("`outbox.timers = false`"));
+            rig.set_raw("outbox.timers", "false")?;
+            rig.relay()?.start_again()?;
+            let verify = command(&steps, "waljet verify")?;
+            wait_for("all rows to be published", LIMIT, async || anyhow::Ok(run_cli(rig, &verify).await?.code == 0))
+                .await?;
+            rig.relay()?.terminate(LIMIT)?;
+            upgrade_server(rig, new).await?;
+            rig.set("outbox.timers", "auto")?;
+            rig.start_relay_with(&[&command(&steps, "waljet run --accept-gap")?, &PARTS[..]].concat())
+        })
+        .await
+    }
 }

@@ -81,11 +81,6 @@ async fn each_difference_is_found_on_the_newest_servers() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_difference_is_found_on_the_oldest_servers() -> Result<()> {
-    each_difference_is_found(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_event_is_in_flight_only_while_the_slot_has_it() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
@@ -141,4 +136,13 @@ async fn a_limit_that_was_never_reached_explains_nothing() -> Result<()> {
     edit_stream(&rig.nats.url(), |config| (config.max_messages, config.discard) = (30, discard)).await?;
     broker(&rig).await?.get_stream(STREAM).await?.delete_message(1).await?;
     finds(&rig, &[], &[("missing", 1)]).await.map(drop)
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_difference_is_found_on_the_oldest_servers() -> Result<()> {
+        each_difference_is_found(oldest().await?).await
+    }
 }

@@ -46,48 +46,53 @@ fn peak_memory(pid: u32) -> Option<u64> {
     status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn many_events_are_compared_in_bounded_memory() -> Result<()> {
-    let wanted: Option<u64> = std::env::var("WALJET_VERIFY_EVENTS").ok().map(|events| events.parse()).transpose()?;
-    let (events, rounds) = wanted.map_or((50_000, 1), |events| (events.next_multiple_of(BATCH), 3));
-    let mut options = options(&Pair::newest()?)?;
-    options.nats.jetstream = Some(JetStream { max_file_store: 32 << 30, ..JetStream::default() });
-    options.postgres.durability = Durability::Durable;
-    let mut rig = Rig::start(options).await?;
-    rig.up().await?;
-    let client = connect(&rig.postgres.url()).await?;
-    for _ in 0..events / BATCH {
-        client.batch_execute(&insert(BATCH)).await?;
-    }
-    rig.settle(LIMIT).await?;
-    // Otherwise the server would do this during one of the rounds.
-    client.batch_execute("VACUUM ANALYZE outbox").await?;
-    client.batch_execute("CHECKPOINT").await?;
+mod long {
+    use super::*;
 
-    // The test harness keeps what is printed by `println!`.
-    let mut out = std::io::stderr();
-    for round in 1..=rounds {
-        let log = rig.config().with_file_name(format!("verify-{round}.log"));
-        let (began, mut memory) = (Instant::now(), 0);
-        let mut verify =
-            Program::start(ProgramOptions { log, ..rig.program_options(&["verify", "--since", "24h", "--json"]) })?;
-        let with = produce(&client, || {
-            memory = peak_memory(verify.pid()).unwrap_or(memory);
-            Ok(verify.ended()?.is_none())
-        });
-        let (with, took, log) = (with.await?, began.elapsed(), verify.log());
-        let report: Value = serde_json::from_str(&log[log.find('{').with_context(|| log.clone())?..])?;
-        ensure!(report["ok"] == true && report["rows"]["stored"].as_u64() >= Some(events), "{log}");
-        writeln!(
-            out,
-            "round {round}, with verify: {with}; {events} events in {took:.1?} and {:.1} MiB",
-            memory as f64 / 1024.0
-        )?;
-        ensure!((1..MAX_MEMORY).contains(&memory), "verify used {memory} KiB");
-        if wanted.is_some() {
-            let without = produce(&client, || Ok(began.elapsed() < took * 2)).await?;
-            writeln!(out, "round {round}, without:     {without}")?;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn many_events_are_compared_in_bounded_memory() -> Result<()> {
+        let wanted: Option<u64> =
+            std::env::var("WALJET_VERIFY_EVENTS").ok().map(|events| events.parse()).transpose()?;
+        let (events, rounds) = wanted.map_or((50_000, 1), |events| (events.next_multiple_of(BATCH), 3));
+        let mut options = options(&Pair::newest()?)?;
+        options.nats.jetstream = Some(JetStream { max_file_store: 32 << 30, ..JetStream::default() });
+        options.postgres.durability = Durability::Durable;
+        let mut rig = Rig::start(options).await?;
+        rig.up().await?;
+        let client = connect(&rig.postgres.url()).await?;
+        for _ in 0..events / BATCH {
+            client.batch_execute(&insert(BATCH)).await?;
         }
+        rig.settle(LIMIT).await?;
+        // Otherwise the server would do this during one of the rounds.
+        client.batch_execute("VACUUM ANALYZE outbox").await?;
+        client.batch_execute("CHECKPOINT").await?;
+
+        // The test harness keeps what is printed by `println!`.
+        let mut out = std::io::stderr();
+        for round in 1..=rounds {
+            let log = rig.config().with_file_name(format!("verify-{round}.log"));
+            let (began, mut memory) = (Instant::now(), 0);
+            let mut verify =
+                Program::start(ProgramOptions { log, ..rig.program_options(&["verify", "--since", "24h", "--json"]) })?;
+            let with = produce(&client, || {
+                memory = peak_memory(verify.pid()).unwrap_or(memory);
+                Ok(verify.ended()?.is_none())
+            });
+            let (with, took, log) = (with.await?, began.elapsed(), verify.log());
+            let report: Value = serde_json::from_str(&log[log.find('{').with_context(|| log.clone())?..])?;
+            ensure!(report["ok"] == true && report["rows"]["stored"].as_u64() >= Some(events), "{log}");
+            writeln!(
+                out,
+                "round {round}, with verify: {with}; {events} events in {took:.1?} and {:.1} MiB",
+                memory as f64 / 1024.0
+            )?;
+            ensure!((1..MAX_MEMORY).contains(&memory), "verify used {memory} KiB");
+            if wanted.is_some() {
+                let without = produce(&client, || Ok(began.elapsed() < took * 2)).await?;
+                writeln!(out, "round {round}, without:     {without}")?;
+            }
+        }
+        Ok(())
     }
-    Ok(())
 }

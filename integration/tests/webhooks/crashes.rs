@@ -10,25 +10,6 @@ use super::world::{NO_RETRY, OK, World, numbers};
 const STANDBY: &[(&str, &str)] = &[("WALJET_DELIVER__LISTEN", "off")];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tries_are_counted_across_crashes_and_other_targets_get_nothing_again() -> Result<()> {
-    let mut world = World::start(NO_RETRY, &["a", "b"]).await?;
-    world.update("tenant_id = NULL").await?;
-    world.reply(|request| if request.path() == "a" && request.number("n") == 1 { Reply::Status(400) } else { OK });
-    world.commit("a", 1..=1, "n").await?;
-    for tries in 1..=4 {
-        world.has("a", &format!("failed_attempts = {tries}")).await?;
-        world.commit("a", tries + 1..=tries + 1, "n").await?;
-        world.has("a", &format!("delivered = {tries}")).await?;
-        world.delivered("b", tries as usize + 1).await?;
-        world.crash().await?;
-        world.waljet("targets resume a").await?;
-    }
-    world.has("a", "dead_letters = 1 AND failed_attempts = 5").await?;
-    assert_eq!(world.accepted("b"), numbers(1..=5));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_standby_takes_over_and_repeats_the_request_in_flight_first_with_its_id() -> Result<()> {
     let mut world = World::start(NO_RETRY, &["a"]).await?;
     let _standby = world.rig.deliverer(STANDBY, &[])?;

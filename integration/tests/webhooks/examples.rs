@@ -115,8 +115,12 @@ async fn python_receiver_verifies_and_processes_each_event_once() -> Result<()> 
     receiver("python").await
 }
 
-#[ignore = "needs Node"]
-#[tokio::test(flavor = "multi_thread")]
-async fn node_receiver_verifies_and_processes_each_event_once() -> Result<()> {
-    receiver("node").await
+mod long {
+    use super::*;
+
+    #[ignore = "needs Node"]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn node_receiver_verifies_and_processes_each_event_once() -> Result<()> {
+        receiver("node").await
+    }
 }

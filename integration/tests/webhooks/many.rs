@@ -1,4 +1,4 @@
-//! Many targets, some of them broken, while everything is killed. `./test --webhooks` runs the long form.
+//! Many targets, some of them broken, while everything is killed. `./test --long webhooks` runs the long form.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -22,7 +22,8 @@ mod settings_page;
 mod shown;
 mod streams;
 mod targets;
-mod world;
 
 pub(crate) use monitoring::with_problems;
 pub(crate) use world::is_signed;
+
+use crate::common::world;

@@ -95,22 +95,6 @@ async fn with_backlog(shop: Shop) -> Result<Shop> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_batch_is_tried_singly_and_known_events_are_left_out_with_tokio_postgres() -> Result<()> {
-    let (shop, billing) = (with_backlog(Shop::open(newest().await?).await?).await?, Billing::default());
-    let pooler = match std::env::var_os("WALJET_PGBOUNCER") {
-        Some(_) => Some(Pooler::start(&shop.rig.postgres, &["postgres"]).await?),
-        None => None,
-    };
-    let database = shop.rig.postgres.url_at(pooler.as_ref().map_or(shop.rig.postgres.port(), Pooler::port));
-    let working = worker(&shop, Database::new(&database, NoTls)?).await?.inbox().run_batches(20, async |tx, events| {
-        let (aggregates, numbers) = Billing::columns(events)?;
-        tx.execute(EFFECTS, &[&aggregates, &numbers]).await?;
-        billing.end(events)
-    });
-    beside(Box::pin(working), Box::pin(billing.steps(&shop))).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_failed_batch_is_tried_singly_and_known_events_are_left_out_with_sqlx() -> Result<()> {
     let (shop, billing) = (with_backlog(Shop::open(oldest().await?).await?).await?, Billing::default());
     let pool = PgPool::connect(&url(&shop.rig, "billing")).await?;
@@ -203,4 +187,25 @@ async fn own_transactions_have_the_inbox_too_and_wrong_settings_are_refused() ->
         event.done();
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_failed_batch_is_tried_singly_and_known_events_are_left_out_with_tokio_postgres() -> Result<()> {
+        let (shop, billing) = (with_backlog(Shop::open(newest().await?).await?).await?, Billing::default());
+        let pooler = match std::env::var_os("WALJET_PGBOUNCER") {
+            Some(_) => Some(Pooler::start(&shop.rig.postgres, &["postgres"]).await?),
+            None => None,
+        };
+        let database = shop.rig.postgres.url_at(pooler.as_ref().map_or(shop.rig.postgres.port(), Pooler::port));
+        let working =
+            worker(&shop, Database::new(&database, NoTls)?).await?.inbox().run_batches(20, async |tx, events| {
+                let (aggregates, numbers) = Billing::columns(events)?;
+                tx.execute(EFFECTS, &[&aggregates, &numbers]).await?;
+                billing.end(events)
+            });
+        beside(Box::pin(working), Box::pin(billing.steps(&shop))).await
+    }
 }

@@ -201,29 +201,6 @@ async fn events_that_were_given_up_stay_visible() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_row_of_a_long_transaction_is_in_doubt_and_the_printed_replay_includes_it() -> Result<()> {
-    for has_expired in [true, false] {
-        let (mut shop, mut billing) = if has_expired { after_an_expiry().await? } else { after_a_power_cut().await? };
-        if !has_expired {
-            shop.publish("created", ONE, 2).await?;
-            shop.rig.start_relay_with(&["run", "--accept-gap"])?;
-            // The checkpoint from before the loss has the same sequence, so it does not show that the relay has started.
-            stored(&shop.rig, 3).await?;
-            shop.until("(SELECT gap IS NULL AND stream_sequence = 3 FROM waljet.checkpoint)").await?;
-        }
-        sql_on(&shop.rig, "UPDATE outbox SET created_at = created_at - interval '9 min' WHERE payload = '3'").await?;
-        let (said, _) = advice(&shop).await?;
-        ensure!(!said.contains("misses no event") && said.contains("unknown whether the consumer has had"), "{said}");
-        let (_, rest_of_line) = said.lines().find_map(|line| line.split_once(", run waljet ")).unwrap_or_default();
-        let commands: Vec<_> = rest_of_line.split(", and then waljet ").map(str::to_owned).collect();
-        let (code, said) = follow(&shop, &commands).await?;
-        ensure!(code == 0 && said.contains("misses no event"), "{said}");
-        ensure!(rest(&shop, &mut billing, 6).await?.contains(&3));
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_hole_stays_in_the_list_while_the_dispatcher_tries_again() -> Result<()> {
     let (mut shop, mut billing) = after_one_event("true").await?;
     shop.dispatcher.terminate(LIMIT)?;
@@ -240,4 +217,36 @@ async fn a_hole_stays_in_the_list_while_the_dispatcher_tries_again() -> Result<(
     let listed = run_cli(&shop.rig, &["consumers"]).await?.out;
     ensure!(listed.contains("consumer-events-expired"), "{listed}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_row_of_a_long_transaction_is_in_doubt_and_the_printed_replay_includes_it() -> Result<()> {
+        for has_expired in [true, false] {
+            let (mut shop, mut billing) =
+                if has_expired { after_an_expiry().await? } else { after_a_power_cut().await? };
+            if !has_expired {
+                shop.publish("created", ONE, 2).await?;
+                shop.rig.start_relay_with(&["run", "--accept-gap"])?;
+                // The checkpoint from before the loss has the same sequence, so it does not show that the relay has started.
+                stored(&shop.rig, 3).await?;
+                shop.until("(SELECT gap IS NULL AND stream_sequence = 3 FROM waljet.checkpoint)").await?;
+            }
+            sql_on(&shop.rig, "UPDATE outbox SET created_at = created_at - interval '9 min' WHERE payload = '3'")
+                .await?;
+            let (said, _) = advice(&shop).await?;
+            ensure!(
+                !said.contains("misses no event") && said.contains("unknown whether the consumer has had"),
+                "{said}"
+            );
+            let (_, rest_of_line) = said.lines().find_map(|line| line.split_once(", run waljet ")).unwrap_or_default();
+            let commands: Vec<_> = rest_of_line.split(", and then waljet ").map(str::to_owned).collect();
+            let (code, said) = follow(&shop, &commands).await?;
+            ensure!(code == 0 && said.contains("misses no event"), "{said}");
+            ensure!(rest(&shop, &mut billing, 6).await?.contains(&3));
+        }
+        Ok(())
+    }
 }

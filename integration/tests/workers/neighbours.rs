@@ -90,21 +90,6 @@ async fn tasks_are_packed_within_the_limit_of_the_account() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tasks_get_through_a_leaf_node_with_a_lower_limit() -> Result<()> {
-    let (pair, port) = (Pair::newest()?, PortLease::take()?);
-    let mut options = options(&pair)?;
-    options.nats.extra = format!("leafnodes {{ listen: \"127.0.0.1:{}\" }}", port.port());
-    let shop = Shop::open(Rig::start(options).await?).await?;
-    let extra =
-        format!("max_payload: 64KB\nleafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{}\" }}] }}", port.port());
-    let leaf =
-        Nats::start(NatsOptions { jetstream: None, extra, name: "leaf".into(), ..NatsOptions::new(&pair) }).await?;
-    work_off_large_events(&shop, &leaf.url()).await?;
-    ensure!(shop.dispatcher.log().contains("has a lower max_payload"), "{}", shop.dispatcher.log());
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_worker_in_another_account_is_told_why_it_gets_no_events() -> Result<()> {
     let accounts = r#"accounts {
         SHOP { jetstream: enabled, users: [{user: shop, password: shop}], exports: [{service: "_WALJET_WORK.>"}] }
@@ -117,4 +102,23 @@ async fn a_worker_in_another_account_is_told_why_it_gets_no_events() -> Result<(
     let reply = tokio::time::timeout(LIMIT, worker.reply()).await??;
     ensure!(reply["error"].to_string().contains("another NATS account"), "{reply}");
     wait_for("the dispatcher's log", LIMIT, async || shop.dispatcher.log().contains("another NATS account")).await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tasks_get_through_a_leaf_node_with_a_lower_limit() -> Result<()> {
+        let (pair, port) = (Pair::newest()?, PortLease::take()?);
+        let mut options = options(&pair)?;
+        options.nats.extra = format!("leafnodes {{ listen: \"127.0.0.1:{}\" }}", port.port());
+        let shop = Shop::open(Rig::start(options).await?).await?;
+        let extra =
+            format!("max_payload: 64KB\nleafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{}\" }}] }}", port.port());
+        let leaf =
+            Nats::start(NatsOptions { jetstream: None, extra, name: "leaf".into(), ..NatsOptions::new(&pair) }).await?;
+        work_off_large_events(&shop, &leaf.url()).await?;
+        ensure!(shop.dispatcher.log().contains("has a lower max_payload"), "{}", shop.dispatcher.log());
+        Ok(())
+    }
 }

@@ -166,7 +166,12 @@ async fn one_role_and_the_printed_permissions_serve_timers_workers_targets_and_o
     Box::pin(serves_a_whole_service(rig, "_SHOP_WORKERS")).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_role_and_the_printed_permissions_serve_a_service_with_the_defaults_on_the_oldest_servers() -> Result<()> {
-    Box::pin(serves_a_whole_service(Rig::start(options(&Pair::oldest()?)?).await?, "_INBOX")).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_role_and_the_printed_permissions_serve_a_service_with_the_defaults_on_the_oldest_servers() -> Result<()>
+    {
+        Box::pin(serves_a_whole_service(Rig::start(options(&Pair::oldest()?)?).await?, "_INBOX")).await
+    }
 }

@@ -163,23 +163,6 @@ async fn a_drop_also_takes_back_the_earlier_events_that_the_consumer_has_not_rea
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drop_cancels_a_backfill_in_the_middle_of_its_search() -> Result<()> {
-    let shop = Shop::open(newest().await?).await?;
-    let mut old = old_release(&shop).await?;
-    shop.publish("paid", "generate_series(1, 4000)", 1).await?;
-    old.asking(until_position(&shop, 4000)).await?;
-    // The wider pattern takes nothing from the first type of the consumer.
-    sql_on(&shop.rig, &DECLARE_FIRST.replace("paid", "*")).await?;
-    old.asking(shop.until("(SELECT count(*) > 1000 FROM waljet.consumer_event)")).await?;
-    old.asking(run(&shop, &DROP.replace("paid", "*"))).await?;
-    shop.until("(SELECT (former_types #>> '{0,cancelled,after}')::int < 4000 FROM waljet.consumer_declaration)")
-        .await?;
-    sql_on(&shop.rig, DECLARE).await?;
-    assert_eq!(report(&shop, "consumers backfill billing order.paid").await?["events"], 4000);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_a_release_work_in_a_new_environment_and_when_they_are_repeated() -> Result<()> {
     let mut shop = Shop::open(newest().await?).await?;
     shop.dispatcher.kill()?;
@@ -229,4 +212,25 @@ async fn a_time_in_the_future_moves_no_consumer() -> Result<()> {
     ensure!(run(&shop, &format!("consumers rewind billing {future} --yes")).await?.contains("in the future"));
     fails(&shop.rig, &["consumers", "move", "billing", "--stream=OTHER", future, "--yes"], 1, "consumer").await?;
     shop.until("NOT EXISTS (TABLE waljet.consumer EXCEPT TABLE before)").await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_drop_cancels_a_backfill_in_the_middle_of_its_search() -> Result<()> {
+        let shop = Shop::open(newest().await?).await?;
+        let mut old = old_release(&shop).await?;
+        shop.publish("paid", "generate_series(1, 4000)", 1).await?;
+        old.asking(until_position(&shop, 4000)).await?;
+        // The wider pattern takes nothing from the first type of the consumer.
+        sql_on(&shop.rig, &DECLARE_FIRST.replace("paid", "*")).await?;
+        old.asking(shop.until("(SELECT count(*) > 1000 FROM waljet.consumer_event)")).await?;
+        old.asking(run(&shop, &DROP.replace("paid", "*"))).await?;
+        shop.until("(SELECT (former_types #>> '{0,cancelled,after}')::int < 4000 FROM waljet.consumer_declaration)")
+            .await?;
+        sql_on(&shop.rig, DECLARE).await?;
+        assert_eq!(report(&shop, "consumers backfill billing order.paid").await?["events"], 4000);
+        Ok(())
+    }
 }

@@ -51,11 +51,6 @@ async fn a_running_dispatcher_puts_back_lost_types_on_the_newest_servers() -> Re
     a_running_dispatcher_puts_back_the_types_that_a_restore_has_lost(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_running_dispatcher_puts_back_lost_types_on_the_oldest_servers() -> Result<()> {
-    a_running_dispatcher_puts_back_the_types_that_a_restore_has_lost(oldest().await?).await
-}
-
 async fn after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration(
     rig: Rig,
 ) -> Result<()> {
@@ -82,11 +77,6 @@ async fn after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_type_counts_from_the_restored_position_on_the_newest_servers() -> Result<()> {
     after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration(newest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_missing_type_counts_from_the_restored_position_on_the_oldest_servers() -> Result<()> {
-    after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration(oldest().await?).await
 }
 
 async fn after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new(rig: Rig) -> Result<()> {
@@ -122,11 +112,6 @@ async fn an_operator_decides_about_an_unsure_type_on_the_newest_servers() -> Res
     after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_operator_decides_about_an_unsure_type_on_the_oldest_servers() -> Result<()> {
-    after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new(oldest().await?).await
-}
-
 async fn workers_and_dispatcher_wait_while_the_tables_lack_their_keys(rig: Rig) -> Result<()> {
     let shop = Shop::open(rig).await?;
     sql_on(&shop.rig, "ALTER TABLE waljet.consumer_type DROP CONSTRAINT consumer_type_pkey").await?;
@@ -144,11 +129,6 @@ async fn workers_and_dispatcher_wait_while_the_tables_lack_their_keys(rig: Rig) 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_wait_for_the_end_of_a_restore_on_the_newest_servers() -> Result<()> {
     workers_and_dispatcher_wait_while_the_tables_lack_their_keys(newest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_wait_for_the_end_of_a_restore_on_the_oldest_servers() -> Result<()> {
-    workers_and_dispatcher_wait_while_the_tables_lack_their_keys(oldest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,4 +165,29 @@ async fn a_physical_copy_has_another_subject_and_running_workers_are_led_to_the_
     // As long as it asks at the old subject, it may be the worker of a copy.
     billing.reply().await?;
     shop.until("(SELECT workers = 0 FROM waljet.consumer_dispatch)").await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_running_dispatcher_puts_back_lost_types_on_the_oldest_servers() -> Result<()> {
+        a_running_dispatcher_puts_back_the_types_that_a_restore_has_lost(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_missing_type_counts_from_the_restored_position_on_the_oldest_servers() -> Result<()> {
+        after_a_restore_a_missing_type_counts_from_the_position_and_a_later_one_from_its_declaration(oldest().await?)
+            .await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_operator_decides_about_an_unsure_type_on_the_oldest_servers() -> Result<()> {
+        after_a_restart_an_operator_decides_whether_a_type_with_earlier_events_is_new(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_wait_for_the_end_of_a_restore_on_the_oldest_servers() -> Result<()> {
+        workers_and_dispatcher_wait_while_the_tables_lack_their_keys(oldest().await?).await
+    }
 }

@@ -19,7 +19,7 @@ use super::known_handlers::KnownHandlers;
 use super::post::read_request;
 use super::rules::{Beginning, Dispatch, WorkerAddress};
 
-const TEST: &str = "dispatcher::cost::the_work_for_an_event_does_not_grow_with_the_service";
+const TEST: &str = "dispatcher::cost::long::the_work_for_an_event_does_not_grow_with_the_service";
 /// Names the shape that a process under valgrind runs.
 const SHAPE_VARIABLE: &str = "WALJET_COST_SHAPE";
 /// The events before the count begins, and those that are counted.
@@ -205,16 +205,23 @@ fn instructions(shape: Shape) -> f64 {
     instructions / events
 }
 
-#[test]
-#[ignore = "needs valgrind"]
-fn the_work_for_an_event_does_not_grow_with_the_service() {
-    if let Ok(name) = std::env::var(SHAPE_VARIABLE) {
-        let mut service = Service::new(SHAPES.into_iter().find(|shape| shape.name == name).unwrap());
-        service.process(WARM_UP);
-        return count_from_here(&mut service);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs valgrind"]
+    fn the_work_for_an_event_does_not_grow_with_the_service() {
+        if let Ok(name) = std::env::var(SHAPE_VARIABLE) {
+            let mut service = Service::new(SHAPES.into_iter().find(|shape| shape.name == name).unwrap());
+            service.process(WARM_UP);
+            return count_from_here(&mut service);
+        }
+        let counts = SHAPES.map(instructions);
+        let too_costly = SHAPES.iter().zip(counts).filter(|(_, count)| *count > MOST_GROWTH * counts[0]);
+        let names: Vec<_> = too_costly.map(|(shape, _)| shape.name).collect();
+        assert!(
+            names.is_empty(),
+            "an event costs more than {MOST_GROWTH} times as much as in the plain shape: {names:?}"
+        );
     }
-    let counts = SHAPES.map(instructions);
-    let too_costly = SHAPES.iter().zip(counts).filter(|(_, count)| *count > MOST_GROWTH * counts[0]);
-    let names: Vec<_> = too_costly.map(|(shape, _)| shape.name).collect();
-    assert!(names.is_empty(), "an event costs more than {MOST_GROWTH} times as much as in the plain shape: {names:?}");
 }

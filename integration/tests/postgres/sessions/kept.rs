@@ -51,7 +51,11 @@ async fn forgotten_transactions_and_slots_are_named_on_the_newest_servers() -> R
     forgotten(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn forgotten_transactions_and_slots_are_named_on_the_oldest_servers() -> Result<()> {
-    forgotten(oldest().await?).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn forgotten_transactions_and_slots_are_named_on_the_oldest_servers() -> Result<()> {
+        forgotten(oldest().await?).await
+    }
 }

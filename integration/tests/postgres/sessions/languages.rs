@@ -105,14 +105,18 @@ async fn a_server_that_speaks_german_is_understood() -> Result<()> {
     speaks("de_DE", "existiert nicht").await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a PostgreSQL with translations, and localedef"]
-async fn a_server_that_speaks_russian_is_understood() -> Result<()> {
-    speaks("ru_RU", "не существует").await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a PostgreSQL with translations, and localedef"]
-async fn a_server_that_speaks_japanese_is_understood() -> Result<()> {
-    speaks("ja_JP", "存在しません").await
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs a PostgreSQL with translations, and localedef"]
+    async fn a_server_that_speaks_russian_is_understood() -> Result<()> {
+        speaks("ru_RU", "не существует").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs a PostgreSQL with translations, and localedef"]
+    async fn a_server_that_speaks_japanese_is_understood() -> Result<()> {
+        speaks("ja_JP", "存在しません").await
+    }
 }

@@ -36,11 +36,6 @@ async fn commands_say_that_a_server_is_a_standby_on_the_newest_servers() -> Resu
     commands_at_a_standby(newest().await?, Pair::newest()?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn commands_say_that_a_server_is_a_standby_on_the_oldest_servers() -> Result<()> {
-    commands_at_a_standby(oldest().await?, Pair::oldest()?).await
-}
-
 /// An address may lead to the standby before that is promoted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_a_standby_copies_is_waited_for_until_the_promotion() -> Result<()> {
@@ -80,4 +75,13 @@ async fn a_slot_that_a_standby_copies_is_waited_for_until_the_promotion() -> Res
     let shown = run_cli(&rig, &["slot", "show", "--json"]).await?.out;
     ensure!(shown.contains("\"synced\": false"), "the mark of a copy means nothing on a primary: {shown}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn commands_say_that_a_server_is_a_standby_on_the_oldest_servers() -> Result<()> {
+        commands_at_a_standby(oldest().await?, Pair::oldest()?).await
+    }
 }

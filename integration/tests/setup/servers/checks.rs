@@ -64,11 +64,6 @@ async fn ids_that_nothing_keeps_unique_are_refused_and_no_others() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ids_that_nothing_keeps_unique_are_refused_on_the_oldest_servers() -> Result<()> {
-    are_judged_rightly(oldest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn tables_of_init_are_good() -> Result<()> {
     for rig in [newest().await?, oldest().await?] {
         for args in [&["init"][..], &["init", "--partitioned"]] {
@@ -259,4 +254,13 @@ async fn a_column_of_a_rule_or_a_header_that_no_table_has_is_named() -> Result<(
     let printed = good(&rig).await?;
     ensure!(!printed.contains("no outbox table has"), "{printed}");
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn ids_that_nothing_keeps_unique_are_refused_on_the_oldest_servers() -> Result<()> {
+        are_judged_rightly(oldest().await?).await
+    }
 }

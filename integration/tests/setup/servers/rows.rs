@@ -80,11 +80,6 @@ async fn rows_of_another_cluster_are_published_once_on_the_newest_servers() -> R
     are_published_once(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn rows_of_another_cluster_are_published_once_on_the_oldest_servers() -> Result<()> {
-    are_published_once(oldest().await?).await
-}
-
 /// What the cleanup would delete, and how many rows there are.
 async fn due(rig: &Rig) -> Result<(u64, u64)> {
     let printed = run_cli(rig, &["retention", "--json"]).await?;
@@ -152,4 +147,13 @@ async fn rows_of_another_cluster_that_the_server_skipped_come_from_the_table() -
         Ok::<_, anyhow::Error>(true)
     };
     wait_for("26 events to be stored", Duration::from_secs(60), all).await.with_context(|| rig.log())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rows_of_another_cluster_are_published_once_on_the_oldest_servers() -> Result<()> {
+        are_published_once(oldest().await?).await
+    }
 }

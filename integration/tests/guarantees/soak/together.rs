@@ -219,7 +219,11 @@ async fn with_a_journal_each_event_reaches_stream_consumer_and_target_whatever_g
     Box::pin(together("fast", "postgres", Journal::On)).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn with_stores_in_jetstream_each_event_reaches_stream_consumer_and_target_whatever_goes_back() -> Result<()> {
-    Box::pin(together("chain", "nats", Journal::Off)).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn with_stores_in_jetstream_each_event_reaches_stream_consumer_and_target_whatever_goes_back() -> Result<()> {
+        Box::pin(together("chain", "nats", Journal::Off)).await
+    }
 }

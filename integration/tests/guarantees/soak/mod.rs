@@ -4,16 +4,15 @@
 //! - [`fault`]: what is done to a relay between one broker and one database.
 //! - [`bench`]: the servers, the proxies and the load that a run needs.
 //! - [`tally`]: what was done, counted.
-//! - [`runs`]: one run for each publisher mode; [`poison`]: events among them that are refused; [`history`]: servers that go back to an earlier time or get another [`change`]; [`cluster`]: three brokers; [`disk`]: a disk that fills up.
+//! - [`runs`]: one run for each publisher mode; [`poison`]: events among them that are refused; [`history`]: servers that go back to an earlier time or get another [`change`]; [`cluster`]: three brokers.
 //! - [`together`]: the relay and its [`readers`], with cleanup and dead letters, compared with a [`ledger`].
 //!
 //! The seed is printed, and `WALJET_SEED=7` repeats the schedule (but not the timing of the servers). `WALJET_SOAK_MINUTES`, set by `./test
-//! --soak`, is divided among the random runs, which then go one after the other, so that together they take about that long.
+//! --long soak`, is divided among the random runs, which then go one after the other, so that together they take about that long.
 
 mod bench;
 mod change;
 mod cluster;
-mod disk;
 mod fault;
 mod history;
 mod ledger;
@@ -39,7 +38,7 @@ const RUNS: u32 = 22;
 /// How long a run lasts unless minutes are given.
 const SHORT: Duration = Duration::from_secs(12);
 
-/// Returns the minutes of `./test --soak`, or `None` in a short run.
+/// Returns the minutes of `./test --long soak`, or `None` in a short run.
 fn soak_minutes() -> Option<u64> {
     std::env::var("WALJET_SOAK_MINUTES").ok().map(|text| text.parse().unwrap())
 }

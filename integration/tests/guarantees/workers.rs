@@ -8,7 +8,7 @@ use tokio_postgres::NoTls;
 use waljet_consumer::{Consumer, Database, Event, Pool, connect};
 use waljet_integration::newest;
 
-use super::shop::{EFFECT, Shop, dispatcher, url};
+use crate::common::shop::{EFFECT, Shop, dispatcher, url};
 
 async fn worker<P: Pool + Clone>(nats: &str, pool: P, stop: &watch::Sender<()>) -> Result<Consumer<P>> {
     let mut stop = stop.subscribe();

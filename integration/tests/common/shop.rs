@@ -5,16 +5,16 @@ use serde_json::Value;
 use waljet_integration::{LIMIT, run_cli, sql_on, until_true};
 use waljet_testbed::{HttpResponse, PortLease, Program, ProgramOptions, Rig, connect, http_get, wait_for};
 
-pub(super) const EFFECT: &str = "INSERT INTO effect (aggregate, number) VALUES ($1, $2)";
+pub(crate) const EFFECT: &str = "INSERT INTO effect (aggregate, number) VALUES ($1, $2)";
 
-pub(super) struct Shop {
-    pub(super) rig: Rig,
-    pub(super) dispatcher: Program,
-    pub(super) port: PortLease,
+pub(crate) struct Shop {
+    pub(crate) rig: Rig,
+    pub(crate) dispatcher: Program,
+    pub(crate) port: PortLease,
 }
 
 impl Shop {
-    pub(super) async fn open(mut rig: Rig) -> Result<Self> {
+    pub(crate) async fn open(mut rig: Rig) -> Result<Self> {
         rig.up().await?;
         let objects = "CREATE ROLE billing LOGIN PASSWORD 'secret'; CREATE ROLE dispatcher LOGIN PASSWORD 'secret';
             CREATE TABLE effect (n bigint GENERATED ALWAYS AS IDENTITY, aggregate text, number integer);
@@ -30,7 +30,7 @@ impl Shop {
     }
 
     /// Commits the next event of each aggregate, so many times. Its payload is its number in the aggregate.
-    pub(super) async fn publish(&self, event_type: &str, aggregates: &str, times: u32) -> Result<()> {
+    pub(crate) async fn publish(&self, event_type: &str, aggregates: &str, times: u32) -> Result<()> {
         let one = format!(
             "WITH next AS (
                 INSERT INTO published SELECT a::text, 1 FROM {aggregates} a
@@ -42,12 +42,12 @@ impl Shop {
     }
 
     /// Waits until a condition of SQL holds.
-    pub(super) async fn until(&self, condition: &str) -> Result<()> {
+    pub(crate) async fn until(&self, condition: &str) -> Result<()> {
         until_true(&self.rig, condition).await.with_context(|| self.dispatcher.log())
     }
 
     /// Waits until each event has an effect, and checks that it has one, in the order of its aggregate.
-    pub(super) async fn check(&self) -> Result<()> {
+    pub(crate) async fn check(&self) -> Result<()> {
         self.until("(SELECT count(*) FROM effect) >= (SELECT sum(events) FROM published)").await?;
         let wrong = "SELECT aggregate, numbers::text FROM published FULL JOIN (
                 SELECT aggregate, array_agg(number ORDER BY n) AS numbers FROM effect GROUP BY 1) e USING (aggregate)
@@ -59,18 +59,18 @@ impl Shop {
     }
 
     /// Runs a command that has to succeed, and returns all that it has printed.
-    pub(super) async fn run(&self, args: &[&str]) -> Result<String> {
+    pub(crate) async fn run(&self, args: &[&str]) -> Result<String> {
         let output = run_cli(&self.rig, args).await?;
         ensure!(output.code == 0, "{args:?}: {}{}", output.out, output.err);
         Ok(output.out + &output.err)
     }
 
-    pub(super) fn get(&self, path: &str) -> Result<HttpResponse> {
+    pub(crate) fn get(&self, path: &str) -> Result<HttpResponse> {
         http_get(self.port.port(), path)
     }
 
     /// Waits until the dispatcher's status of a consumer is as wanted.
-    pub(super) async fn until_status(&self, name: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<()> {
+    pub(crate) async fn until_status(&self, name: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<()> {
         wait_for("the status of the consumer", LIMIT, async || {
             let status: Value = serde_json::from_str(&self.get("/status")?.body)?;
             let mut consumers = status["dispatch"]["consumers"].as_array().into_iter().flatten();
@@ -87,12 +87,12 @@ pub(crate) fn url(rig: &Rig, role: &str) -> String {
     format!("postgres://{role}:secret@{}", url.split_once('@').map_or("", |(_, server)| server))
 }
 
-pub(super) fn dispatcher(rig: &Rig, listen: &str) -> Result<Program> {
+pub(crate) fn dispatcher(rig: &Rig, listen: &str) -> Result<Program> {
     dispatcher_with(rig, listen, &[])
 }
 
 /// Starts a dispatcher with further variables. All dispatchers share one log.
-pub(super) fn dispatcher_with(rig: &Rig, listen: &str, more: &[(&str, &str)]) -> Result<Program> {
+pub(crate) fn dispatcher_with(rig: &Rig, listen: &str, more: &[(&str, &str)]) -> Result<Program> {
     let env = [("WALJET_DISPATCH__DATABASES", &*url(rig, "dispatcher")), ("WALJET_DISPATCH__LISTEN", listen)];
     Program::start(ProgramOptions {
         env: env.iter().chain(more).map(|(name, value)| (name.into(), value.into())).collect(),

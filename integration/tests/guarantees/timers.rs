@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use waljet_integration::{newest, sql_on};
 use waljet_testbed::{Rig, connect};
 
-use super::{published, set_up, until, url, value};
+use crate::common::timers::{published, set_up, until, url, value};
 
 /// The service. It notes what it was told in the same transaction, so a crash leaves no doubt about it.
 ///
@@ -45,11 +45,6 @@ const SERVICE: &str = "
 #[tokio::test(flavor = "multi_thread")]
 async fn each_timer_fires_once_unless_it_was_cancelled_or_replaced() -> Result<()> {
     Box::pin(under_faults(1500, 3)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn each_of_ten_thousand_timers_fires_once_unless_it_was_cancelled_or_replaced() -> Result<()> {
-    Box::pin(under_faults(10_000, 24)).await
 }
 
 async fn under_faults(timers: u32, faults: u32) -> Result<()> {
@@ -113,4 +108,13 @@ async fn compare(rig: &Rig) -> Result<()> {
     stored.sort();
     ensure!(stored == fired, "the stream has {} events, and the outbox {}", stored.len(), fired.len());
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_of_ten_thousand_timers_fires_once_unless_it_was_cancelled_or_replaced() -> Result<()> {
+        Box::pin(under_faults(10_000, 24)).await
+    }
 }

@@ -56,28 +56,32 @@ async fn longest_pause(url: &str) -> Result<f64> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn five_thousand_events_a_second_survive_the_death_of_the_leader() -> Result<()> {
-    let (cluster, rig) = start("fast").await?;
-    let load = tokio::spawn(commit(rig.postgres.url()));
-    // In the middle of it.
-    let middle = (TRANSACTIONS * EVENTS / 3) as u64;
-    wait_for("a third of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > middle)).await?;
-    let node = leader_first(&cluster).await?[0];
-    node.kill().await?;
-    let took = load.await??;
-    node.start_again().await?;
-    cluster.wait_ready().await?;
-    rig.settle(LIMIT).await?;
-    let comparison = rig.compare().await?;
-    // A consumer may be placed on the member that has just come back.
-    let url = cluster.url();
-    let pause = wait_for("the stream to be read", LIMIT, async || longest_pause(&url).await.map(Some)).await?;
-    println!(
-        "steady load: {:.0} events a second committed, longest pause of the stream {:.2} s; {comparison}",
-        comparison.committed as f64 / took.as_secs_f64(),
-        pause
-    );
-    ensure!(comparison.committed == (TRANSACTIONS * EVENTS) as u64, "{comparison}");
-    comparison.check()
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn five_thousand_events_a_second_survive_the_death_of_the_leader() -> Result<()> {
+        let (cluster, rig) = start("fast").await?;
+        let load = tokio::spawn(commit(rig.postgres.url()));
+        // In the middle of it.
+        let middle = (TRANSACTIONS * EVENTS / 3) as u64;
+        wait_for("a third of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > middle)).await?;
+        let node = leader_first(&cluster).await?[0];
+        node.kill().await?;
+        let took = load.await??;
+        node.start_again().await?;
+        cluster.wait_ready().await?;
+        rig.settle(LIMIT).await?;
+        let comparison = rig.compare().await?;
+        // A consumer may be placed on the member that has just come back.
+        let url = cluster.url();
+        let pause = wait_for("the stream to be read", LIMIT, async || longest_pause(&url).await.map(Some)).await?;
+        println!(
+            "steady load: {:.0} events a second committed, longest pause of the stream {:.2} s; {comparison}",
+            comparison.committed as f64 / took.as_secs_f64(),
+            pause
+        );
+        ensure!(comparison.committed == (TRANSACTIONS * EVENTS) as u64, "{comparison}");
+        comparison.check()
+    }
 }

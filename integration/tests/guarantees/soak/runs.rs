@@ -55,26 +55,6 @@ async fn in_fast_mode_each_event_is_stored_once_whatever_happens() -> Result<()>
     whatever_happens("fast", Comparison::check).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
-    whatever_happens("chain", Comparison::check).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn in_atomic_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
-    whatever_happens("atomic", Comparison::check).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn in_serial_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
-    whatever_happens("serial", Comparison::check).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_happens() -> Result<()> {
-    whatever_happens("lanes", Comparison::check_by_key).await
-}
-
 /// The relay is killed at work and PostgreSQL forgets what was confirmed since its last checkpoint; when both are back, the broker has
 /// forgotten the ids. In every mode the stream itself prevents duplicates.
 async fn outage(mode: &str) -> Result<Comparison> {
@@ -109,12 +89,36 @@ async fn in_chain_mode_an_outage_past_the_duplicate_window_duplicates_nothing() 
     outage("chain").await?.check()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
-    outage("lanes").await?.check_by_key()
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_serial_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
-    outage("serial").await?.check()
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_chain_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
+        whatever_happens("chain", Comparison::check).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_atomic_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
+        whatever_happens("atomic", Comparison::check).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_serial_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
+        whatever_happens("serial", Comparison::check).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_happens() -> Result<()> {
+        whatever_happens("lanes", Comparison::check_by_key).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_lanes_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
+        outage("lanes").await?.check_by_key()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_serial_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
+        outage("serial").await?.check()
+    }
 }

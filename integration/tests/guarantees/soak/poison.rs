@@ -11,7 +11,7 @@ use super::bench::Bench;
 use super::fault::all;
 use super::schedule::Schedule;
 use super::{LIMIT, length, printed_seed, soak_minutes};
-use crate::dead_letters::list;
+use crate::common::dead_letters::list;
 
 /// As in the modes that depend on the duplicate window: a delayed message arrives within this time.
 const WINDOW: Duration = Duration::from_secs(20);
@@ -105,12 +105,16 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     bench.end().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_dead_letters_in_postgres_lose_no_event_whatever_happens() -> Result<()> {
-    whatever_happens("fast", "postgres").await?.check_by_key()
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_dead_letters_in_jetstream_lose_no_event_whatever_happens() -> Result<()> {
-    whatever_happens("lanes", "nats").await?.check_by_key()
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_fast_mode_dead_letters_in_postgres_lose_no_event_whatever_happens() -> Result<()> {
+        whatever_happens("fast", "postgres").await?.check_by_key()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_lanes_mode_dead_letters_in_jetstream_lose_no_event_whatever_happens() -> Result<()> {
+        whatever_happens("lanes", "nats").await?.check_by_key()
+    }
 }

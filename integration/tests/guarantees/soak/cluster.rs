@@ -116,12 +116,16 @@ async fn members_die(mode: &str) -> Result<()> {
     comparison.check()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_each_event_is_stored_once_while_members_of_a_cluster_die() -> Result<()> {
-    members_die("fast").await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_each_event_is_stored_once_while_members_of_a_cluster_die() -> Result<()> {
-    members_die("chain").await
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_fast_mode_each_event_is_stored_once_while_members_of_a_cluster_die() -> Result<()> {
+        members_die("fast").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_chain_mode_each_event_is_stored_once_while_members_of_a_cluster_die() -> Result<()> {
+        members_die("chain").await
+    }
 }

@@ -12,7 +12,8 @@ use anyhow::{Context, Result, bail, ensure};
 use waljet_integration::options;
 use waljet_testbed::{Pair, Rig, Workload, WorkloadOptions, large_transaction, wait_for};
 
-use super::LIMIT;
+/// How long the relay may take to recover.
+const LIMIT: Duration = Duration::from_secs(180);
 
 /// A nats-server whose streams are on a small disk, as a script that stands in for the program.
 ///

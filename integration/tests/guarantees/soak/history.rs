@@ -116,22 +116,26 @@ async fn changed(run: &str, pair: &Pair, mode: &str, store: &str) -> Result<()> 
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_one_command_repairs_whatever_goes_back() -> Result<()> {
-    whatever_goes_back("fast", "postgres").await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_one_command_repairs_whatever_goes_back() -> Result<()> {
-    whatever_goes_back("chain", "nats").await
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_fast_mode_one_command_repairs_whatever_goes_back() -> Result<()> {
+        whatever_goes_back("fast", "postgres").await
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_serial_mode_beside_another_publisher_one_command_repairs_whatever_goes_back() -> Result<()> {
-    whatever_goes_back("serial", "postgres").await
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_chain_mode_one_command_repairs_whatever_goes_back() -> Result<()> {
+        whatever_goes_back("chain", "nats").await
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_beside_another_publisher_one_command_repairs_whatever_goes_back() -> Result<()> {
-    whatever_goes_back("lanes", "postgres").await
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_serial_mode_beside_another_publisher_one_command_repairs_whatever_goes_back() -> Result<()> {
+        whatever_goes_back("serial", "postgres").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_lanes_mode_beside_another_publisher_one_command_repairs_whatever_goes_back() -> Result<()> {
+        whatever_goes_back("lanes", "postgres").await
+    }
 }

@@ -49,11 +49,6 @@ async fn a_relay_that_is_killed_twenty_times_loses_and_duplicates_nothing() -> R
     kill_the_relay(newest().await?).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_twenty_times_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
-    kill_the_relay(oldest().await?).await
-}
-
 async fn kill_the_broker(mut rig: Rig) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(printed_seed()?);
     rig.up().await?;
@@ -70,11 +65,6 @@ async fn kill_the_broker(mut rig: Rig) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_that_is_killed_twenty_times_loses_and_duplicates_nothing() -> Result<()> {
     kill_the_broker(newest().await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_killed_twenty_times_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
-    kill_the_broker(oldest().await?).await
 }
 
 /// A crash test needs durable commits, so this server syncs to disk.
@@ -100,11 +90,6 @@ async fn kill_postgres(pair: &Pair) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_that_crashes_again_and_again_loses_and_duplicates_nothing() -> Result<()> {
     kill_postgres(&Pair::newest()?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_crashes_again_and_again_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
-    kill_postgres(&Pair::oldest()?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,4 +198,24 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     first.kill()?;
     rig.ready().await?;
     compare(&rig, workload).await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_that_is_killed_twenty_times_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
+        kill_the_relay(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_broker_that_is_killed_twenty_times_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
+        kill_the_broker(oldest().await?).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_database_that_crashes_again_and_again_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()>
+    {
+        kill_postgres(&Pair::oldest()?).await
+    }
 }

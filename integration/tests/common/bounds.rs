@@ -1,0 +1,18 @@
+//! Sizes and measurements for the tests of bounded memory.
+
+use std::time::Duration;
+
+/// How long the relay may need for a backlog.
+pub(crate) const LIMIT: Duration = Duration::from_secs(240);
+
+/// Reads a size from the environment.
+pub(crate) fn size(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
+/// Reads a line of `/proc/<pid>/status` in KiB, such as `VmHWM`; none if there is no such file.
+pub(crate) fn memory_kib(pid: u32, key: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
+    line.split_whitespace().next()?.parse().ok()
+}
