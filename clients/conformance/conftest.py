@@ -14,9 +14,7 @@ def service() -> Iterator[Service]:
 
 
 def marks_of(program: Program) -> list[pytest.MarkDecorator]:
-    """The first adapter of each language is in the first tier."""
-    first = next(other for other in registered().values() if other.folder == program.folder)
-    return [pytest.mark.long] if program.is_long else [] if program == first else [pytest.mark.slow]
+    return [pytest.mark.long] if program.is_long else []
 
 
 @pytest.fixture(scope="module", params=[pytest.param(name, marks=marks_of(one)) for name, one in registered().items()])

@@ -1,6 +1,6 @@
 """waljet beside programs that we did not write: whatever they do, each event of the database takes effect once.
 
-Only `./test --real` runs this file, since its name does not begin with `test_`. `rig/real/checks.py` has what has to
+Only `./test --long real` runs this file, since its name does not begin with `test_`. `rig/real/checks.py` has what has to
 hold after each incident. WALJET_ROUNDS=2 ends each scenario after two incidents.
 """
 

@@ -19,7 +19,7 @@ from rig.process import PATIENCE, Process, environment, free_port
 from rig.serve import Installation, Instance, installed
 from rig.servers import Nats, program
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 FIRST, LAST, UNKNOWN = (f"00000000-0000-4000-8000-{number:012}" for number in (1, 6, 99))
 COMMANDS = (

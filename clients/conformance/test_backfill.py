@@ -85,7 +85,6 @@ def start_waljet(service: Service, name: str, *arguments: str, version: str | No
     return Process(service.folder / name, [path, *arguments], variables=variables)
 
 
-@pytest.mark.slow
 def test_a_publisher_may_restart_before_its_worker(service: Service, programs: list[Program]) -> None:
     one_of_each_language = {program.folder: program for program in reversed(programs)}.values()
     with ExitStack() as cleanup:
@@ -101,7 +100,6 @@ def test_a_publisher_may_restart_before_its_worker(service: Service, programs: l
             check_effects(consumer)
 
 
-@pytest.mark.slow
 def test_skipped_events_are_reported_with_a_command_that_repeats_nothing(consumer: Consumer) -> None:
     service, paid = consumer.service, f"{consumer.name}.paid"
     deploy(consumer)
@@ -123,7 +121,6 @@ def test_skipped_events_are_reported_with_a_command_that_repeats_nothing(consume
     assert "skipped events" not in causes(consumer)
 
 
-@pytest.mark.slow
 def test_a_wider_pattern_gets_only_what_no_type_has_covered(consumer: Consumer) -> None:
     service, paid = consumer.service, f"{consumer.name}.paid"
     before_the_consumer, processed, dropped = events("sent"), events("paid"), events("paid")
@@ -152,7 +149,6 @@ def test_a_wider_pattern_gets_only_what_no_type_has_covered(consumer: Consumer) 
     check_effects(consumer, *before_the_consumer, *dropped)
 
 
-@pytest.mark.slow
 def test_events_from_before_the_record_need_a_time(consumer: Consumer) -> None:
     service, old = consumer.service, events("paid-early")
     deploy(consumer)
@@ -170,7 +166,6 @@ def test_events_from_before_the_record_need_a_time(consumer: Consumer) -> None:
     check_effects(consumer)
 
 
-@pytest.mark.slow
 def test_events_are_in_doubt_until_a_dispatcher_takes_over_from_the_crate(consumer: Consumer) -> None:
     service, of_the_crate = consumer.service, events("paid")
     deploy(consumer)
@@ -190,7 +185,6 @@ def test_events_are_in_doubt_until_a_dispatcher_takes_over_from_the_crate(consum
     check_effects(consumer, *of_the_crate)
 
 
-@pytest.mark.slow
 def test_a_handler_for_an_old_type_is_no_problem_and_a_skip_ends_a_backfill(consumer: Consumer) -> None:
     service, news = consumer.service, f"{consumer.name}.news"
     unwanted = [Event(str(n), event_type="news") for n in range(1000)]
@@ -217,7 +211,6 @@ def test_a_handler_for_an_old_type_is_no_problem_and_a_skip_ends_a_backfill(cons
     check_effects(consumer, *unwanted)
 
 
-@pytest.mark.slow
 def test_the_repair_in_the_status_of_serve_needs_only_the_database() -> None:
     with installed(has_slot=False) as shop:
         earlier = shop.serve(())
@@ -265,7 +258,6 @@ def check_dry_runs(shop: Installation, count: int) -> None:
         assert sum(report.get(member, 0) for member in ("events", "waiting", "in_stream")) == count, command
 
 
-@pytest.mark.slow
 def test_dry_runs_count_the_events_of_a_requested_backfill() -> None:
     with installed(has_slot=False) as shop:
         pass_over_in_a_tiny_store(shop, 10).stop()

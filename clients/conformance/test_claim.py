@@ -1,4 +1,4 @@
-"""Each condition of `waljet.claim`, on its short path and on the general one. `./test --mutants claim` removes them."""
+"""Each condition of `waljet.claim`, on its short and its general path. `./test --long mutants claim` removes them."""
 
 from collections.abc import Iterator
 

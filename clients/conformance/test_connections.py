@@ -14,8 +14,6 @@ from rig.service import ROLE, Service
 
 from waljet.sqlalchemy import Database
 
-pytestmark = pytest.mark.slow
-
 CONCURRENCY = 2
 # The other programs give the library a pool.
 WITH_OWN_CONNECTIONS = ("psycopg", "psycopg-async", "postgres3", "postgres4", "tokio-postgres")

@@ -48,7 +48,6 @@ def requests_of_events(log: str) -> list[list[str]]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_a_library_sends_only_these_statements_for_an_event(consumer: Consumer, library: str) -> None:
     program, service = registered()[library], consumer.service

@@ -107,7 +107,6 @@ def test_an_operator_corrects_a_dead_letter_and_its_aggregate_continues(consumer
 
 
 @pytest.mark.parametrize("seconds", [8, pytest.param(120, marks=pytest.mark.long)])
-@pytest.mark.slow
 def test_a_slow_handler_runs_once_and_holds_back_only_its_aggregate(consumer: Consumer, seconds: int) -> None:
     """Eight seconds are more than the dispatcher waits for a silent worker. The others overfill its window."""
     consumer.start(registered()[FIRST], timeout=3600, attempts=1)

@@ -12,8 +12,6 @@ from rig.process import Process, free_port
 from rig.serve import Installation, installed
 from rig.servers import Nats, Postgres, program
 
-pytestmark = pytest.mark.slow
-
 USE_IDS = "DO $$ BEGIN FOR n IN 1..2000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
 SHORT_RETENTION = {"WALJET_RETENTION__KEEP": "1s", "WALJET_RETENTION__INTERVAL": "200ms"}
 WITHOUT_LEASES = """

@@ -19,8 +19,6 @@ from rig.process import Process, wait_for
 from rig.programs import CLIENTS
 from rig.service import Service, Setup, running
 
-pytestmark = pytest.mark.slow
-
 EXAMPLES = CLIENTS.parent / "examples"
 PARTITIONS = 3
 

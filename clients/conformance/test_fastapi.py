@@ -20,8 +20,6 @@ from rig.service import Service
 
 import waljet
 
-pytestmark = pytest.mark.slow
-
 PAGE = (CLIENTS.parent / "docs/build/fastapi.md").read_text()
 
 

@@ -15,8 +15,6 @@ from rig.programs import CLIENTS
 from rig.serve import Installation, installed
 from rig.servers import Nats, answers, program
 
-pytestmark = pytest.mark.slow
-
 DEFAULT_PORTS = {"admin": "9464", "deliver": "9465", "dispatch": "9466"}
 
 _numbers = itertools.count(1)

@@ -15,8 +15,6 @@ from rig.programs import CLIENTS, registered, search_path
 from rig.servers import program
 from rig.service import Service
 
-pytestmark = pytest.mark.slow
-
 PAGE = (CLIENTS.parent / "docs/build/testing.md").read_text()
 
 # It comes before the page's test, and leaves a dead letter and a timer for the same order.

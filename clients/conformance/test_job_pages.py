@@ -21,8 +21,6 @@ import waljet
 from waljet.sqlalchemy import Database
 from waljet.testing import Outbox
 
-pytestmark = pytest.mark.slow
-
 PAGE = "../docs/start/job-queues.md"
 
 Names = dict[str, Any]

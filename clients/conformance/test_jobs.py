@@ -12,8 +12,6 @@ from rig.programs import Program
 from rig.service import Service
 from rig.trial import new_trial
 
-pytestmark = pytest.mark.slow
-
 HOUR, UNFINISHED = 3600, 3
 OVERRIDES: dict[str, dict[str, object]] = {
     "ordered": {"on_dead": "park", "backoff": 2 * HOUR},

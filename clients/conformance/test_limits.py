@@ -20,8 +20,6 @@ from rig.provider import Call, providing
 from rig.servers import Nats, program, temporary_folder
 from rig.service import Service
 
-pytestmark = pytest.mark.slow
-
 LIMITS: dict[str, dict[str, object]] = {
     "paced": {"rate": "600/m", "per": "tenant"},
     "single": {"max_running": 1},

@@ -9,7 +9,6 @@ import urllib.request
 from pathlib import Path
 
 import psycopg
-import pytest
 from rig.process import PATIENCE, Process, environment, free_port
 from rig.programs import CLIENTS
 from rig.servers import program
@@ -25,7 +24,6 @@ def printed(pattern: str) -> str:
     return str(text)
 
 
-@pytest.mark.slow
 def test_the_service_of_compose_works_and_a_new_container_continues(service: Service, tmp_path: Path) -> None:
     service.sql("CREATE DATABASE with_compose")
     url, port, volume = service.postgres.url("postgres", "with_compose"), free_port(), tmp_path / "app"

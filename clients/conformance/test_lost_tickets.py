@@ -3,7 +3,6 @@
 from contextlib import ExitStack, closing
 from signal import SIGTERM
 
-import pytest
 from rig.consumer import Consumer, Event
 from rig.process import wait_for
 from rig.programs import Program
@@ -13,7 +12,6 @@ RESET = """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"""
 
 
-@pytest.mark.slow
 def test_a_long_job_is_told_to_stop_after_a_reset_of_all_connections(programs: list[Program]) -> None:
     # The adapters of a library have no part in this.
     libraries = {program.folder: program for program in reversed(programs) if "no-transaction" not in program.lacks}

@@ -15,8 +15,6 @@ from rig.process import Process, wait_for
 from rig.programs import CLIENTS
 from rig.servers import Nats, Postgres, program, temporary_folder
 
-pytestmark = pytest.mark.slow
-
 PAGE = (CLIENTS.parent / "docs/advanced/migrate.md").read_text()
 WAYS = ["status", "sent_at", "inline"]
 

@@ -3,14 +3,11 @@
 import json
 from contextlib import closing
 
-import pytest
 from rig.consumer import Consumer, Event
 from rig.process import wait_for
 from rig.programs import registered
 from rig.serve import installed
 from rig.trial import PROGRAM, new_trial
-
-pytestmark = pytest.mark.slow
 
 DRY_RUN, UNFINISHED = 2, 3
 DUE = "SELECT due FROM waljet.consumer_event WHERE event_id = %s"

@@ -13,8 +13,6 @@ from rig.service import Service
 
 from waljet.testing import Outbox
 
-pytestmark = pytest.mark.slow
-
 TABLE = """CREATE TABLE order_events (id bigserial PRIMARY KEY, order_id text, kind text, body jsonb,
     sent_at timestamptz, xid xid8 NOT NULL DEFAULT pg_current_xact_id())"""
 INSERT = "INSERT INTO order_events (order_id, kind, body) VALUES ('42', %s, '{}')"

@@ -16,8 +16,6 @@ from rig.service import Service
 
 import waljet
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def variables(service: Service) -> Iterator[dict[str, str]]:

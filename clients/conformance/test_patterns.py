@@ -24,8 +24,6 @@ from rig.service import Service
 
 import waljet
 
-pytestmark = pytest.mark.slow
-
 PATTERNS = (CLIENTS.parent / "docs/advanced/patterns.md").read_text()
 PERSONAL_DATA = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
 SERVERLESS = (CLIENTS.parent / "docs/build/serverless.md").read_text()

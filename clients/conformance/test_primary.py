@@ -13,7 +13,7 @@ from rig.proxy import Proxy
 from rig.serve import WORKER, Installation, installed
 from rig.servers import Nats, Postgres, program
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 READ_ONLY = "is read-only (default_transaction_read_only = on)"
 SESSIONS = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'waljet%'"

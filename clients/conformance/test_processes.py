@@ -3,13 +3,10 @@
 import signal
 import time
 
-import pytest
 from rig.consumer import Event
 from rig.fleet import Member, working
 from rig.programs import Program
 from rig.service import Service
-
-pytestmark = pytest.mark.slow
 
 # In seconds: longer than the dispatcher waits for a worker, unless the worker asks for more.
 FREEZE = 9

@@ -3,13 +3,10 @@
 import contextlib
 import uuid
 
-import pytest
 from rig.consumer import Consumer, Event
 from rig.process import wait_for
 from rig.programs import registered
 from rig.service import Setup, running
-
-pytestmark = pytest.mark.slow
 
 WRITTEN_AT = "SELECT handover_at FROM waljet.consumer_dispatch UNION ALL SELECT written_at FROM waljet.consumer_wait"
 # Release 0.4.0 takes over like this, and keeps the waits only in that column.

@@ -13,8 +13,6 @@ from rig.process import environment
 from rig.programs import CLIENTS, UNAVAILABLE
 from rig.servers import program
 
-pytestmark = pytest.mark.slow
-
 ROOT = CLIENTS.parent
 LICENCES = {
     "LICENSE-APACHE",

@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from rig.serve import installed
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 
 def test_a_consumer_that_is_removed_before_its_first_position_leaves_no_row() -> None:

@@ -14,8 +14,6 @@ from rig.process import wait_for
 from rig.programs import Program
 from rig.service import ROLE, Service
 
-pytestmark = pytest.mark.slow
-
 DECLARE = "SELECT waljet.add_consumer(%s, '{rename.a}', 'new')"
 MARK = "SELECT waljet.first_time_exact(%s, %s)"
 

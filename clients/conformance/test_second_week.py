@@ -14,7 +14,7 @@ from rig.programs import CLIENTS
 from rig.serve import Installation, Instance, installed
 from rig.servers import Nats, program
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 OFTEN = {"WALJET_RETENTION__INTERVAL": "300ms"}
 SHORT_RETENTION = OFTEN | {"WALJET_RETENTION__KEEP": "1s"}

@@ -3,12 +3,10 @@
 import re
 from dataclasses import replace
 
-import pytest
 from rig.consumer import Consumer, Event
 from rig.programs import registered
 
 
-@pytest.mark.slow
 def test_each_failure_that_makes_a_dead_letter_is_reported_once(consumer: Consumer) -> None:
     program = replace(registered()["psycopg"], command=("python", "with_sentry.py", "psycopg"))
     worker = consumer.start(program, attempts=1, limits={"mail": {"retry_for": 0.5}})

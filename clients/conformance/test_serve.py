@@ -133,7 +133,6 @@ def connections_during_work(shop: Installation, end_of_round: Callable[[], objec
     return samples
 
 
-@pytest.mark.slow
 @short_form_with("polling")
 def test_it_keeps_six_connections_for_two_consumers_with_timers_and_webhooks(either: Installation) -> None:
     either.lead()
@@ -142,7 +141,6 @@ def test_it_keeps_six_connections_for_two_consumers_with_timers_and_webhooks(eit
     assert 0 < statistics.median(samples) <= 6, Counter(samples)
 
 
-@pytest.mark.slow
 @short_form_with("slot")
 def test_a_clean_up_takes_two_more_connections_and_gives_them_back(either: Installation) -> None:
     level = "info,waljet_postgres::connect::common=debug"
@@ -178,7 +176,6 @@ def test_the_steps_of_the_manual_erase_a_person(either: Installation) -> None:
     assert new.payload_at(1) == {}
 
 
-@pytest.mark.slow
 @short_form_with("slot")
 def test_two_that_start_at_the_same_moment_both_come_up(either: Installation) -> None:
     both = [either.serve(), either.serve()]
@@ -207,7 +204,6 @@ def test_it_ends_with_the_exit_code_of_its_command(shop: Installation) -> None:
     assert "start it: waljet serve" in shop.waljet("status", code=1, variables=nowhere)
 
 
-@pytest.mark.slow
 def test_a_new_process_gets_the_address_of_the_page_when_it_takes_over(shop: Installation) -> None:
     old = shop.lead()
     new = shop.serve(WALJET_ADMIN__LISTEN=f"127.0.0.1:{old.port}")
@@ -246,7 +242,6 @@ def fail_over(shop: Installation, standby: Postgres) -> None:
 
 
 @pytest.mark.parametrize("count", [8, pytest.param(30, marks=pytest.mark.long)])
-@pytest.mark.slow
 @short_form_with("slot")
 def test_deployments_on_empty_disks_lose_and_repeat_nothing(either: Installation, count: int) -> None:
     shop, seed = either, int(os.environ.get("WALJET_SEED", random.randrange(1 << 32)))
@@ -299,7 +294,6 @@ def test_deployments_on_empty_disks_lose_and_repeat_nothing(either: Installation
     assert "new timeline" in "".join(log.read_text() for log in shop.folder.glob("serve-*.log"))
 
 
-@pytest.mark.slow
 def test_a_first_start_that_loses_a_connection_still_cleans_up() -> None:
     with installed(has_slot=False) as shop:
         with psycopg.connect(shop.postgres.url(database="shop"), autocommit=True) as connection:
@@ -320,7 +314,6 @@ def test_a_first_start_that_loses_a_connection_still_cleans_up() -> None:
         wait_for("the cleanup", lambda: shop.count("outbox") == 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("either", "backlog"),
     [("polling", 3000), ("slot", 300), pytest.param("slot", 3000, marks=pytest.mark.long)],
@@ -389,7 +382,6 @@ def test_it_moves_to_a_shared_server_or_cluster_and_back(either: Installation, s
         assert shop.check_webhooks() == 0
 
 
-@pytest.mark.slow
 @short_form_with("slot")
 def test_an_installation_of_run_moves_to_serve(either: Installation) -> None:
     shop, nats = either, Nats(either.folder, program("WALJET_NATS_SERVER"))
@@ -454,7 +446,6 @@ def test_its_own_server_is_refused_what_a_refill_cannot_bring_back(
         pytest.param("dump", ("serve", "--is-original"), None, marks=pytest.mark.long),
     ],
 )
-@pytest.mark.slow
 @short_form_with("slot")
 def test_a_database_that_may_be_a_copy_waits_for_an_answer(
     either: Installation, kind: str, answer: tuple[str, str], slot: str | None

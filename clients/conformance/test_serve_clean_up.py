@@ -11,7 +11,7 @@ from rig.programs import CLIENTS
 from rig.serve import Installation, Instance, installed
 from rig.servers import program
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 WITH_WORKER = ("--", sys.executable, str(Path(__file__).parent / "rig/history_worker.py"))
 AT_ONCE = {"WALJET_RETENTION__KEEP": "0s", "WALJET_RETENTION__INTERVAL": "200ms"}

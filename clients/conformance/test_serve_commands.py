@@ -11,7 +11,7 @@ from rig.programs import CLIENTS
 from rig.serve import MASTER_KEY, WORKER, Installation, Instance, installed
 from rig.servers import program
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 # None of this is a default, so a command elsewhere has to get it from the database. The store keeps about one event.
 SETTINGS = """

@@ -5,8 +5,6 @@ import pytest
 from rig.serve import installed
 from rig.servers import Postgres
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(
     ("source", "lost", "is_killed"),

@@ -14,7 +14,7 @@ from rig.serve import Installation, Instance, installed
 
 import waljet
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 WITH_WORKER = ("--", sys.executable, str(Path(__file__).parent / "rig/history_worker.py"))
 LOAD = """INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, created_at)

@@ -10,7 +10,7 @@ from rig.process import wait_for
 from rig.programs import CLIENTS
 from rig.serve import Installation, Instance, installed
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 WITH_WORKER = ("--", sys.executable, str(Path(__file__).parent / "rig/history_worker.py"))
 FIRST_STORED = "Waljet-First-Stored"

@@ -11,7 +11,7 @@ from rig.process import wait_for
 from rig.proxy import Proxy
 from rig.serve import WORKER, Installation, Instance, installed
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 MONTH = 30 * 86400
 # Longer than the pauses of the cleanup and of the metrics, and than that between two stored states.

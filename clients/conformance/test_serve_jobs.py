@@ -12,7 +12,7 @@ from rig.process import wait_for
 from rig.programs import registered
 from rig.serve import Installation, Instance, installed
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 COMMAND = ("--", sys.executable, str(Path(__file__).with_name("rig") / "job_worker.py"))
 DEAD_LETTERS = "waljet.consumer_event WHERE dead"

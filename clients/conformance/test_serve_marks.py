@@ -5,8 +5,6 @@ import pytest
 from rig.process import wait_for
 from rig.serve import Installation, Instance, installed
 
-pytestmark = pytest.mark.slow
-
 PUBLISH = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES (%s, %s, 'changed', '{}')"
 WAITING = "SELECT consumer, event_id, sequence FROM waljet.consumer_event ORDER BY number"
 

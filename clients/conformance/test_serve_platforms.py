@@ -17,7 +17,7 @@ from rig.proxy import Mode, Proxy
 from rig.serve import WORKER, Installation, installed
 from rig.servers import Nats, Pooler, answers, body_of, program
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from rig.proxy import Proxy
 from rig.serve import Installation, Instance, installed
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 EVENTS = 30
 

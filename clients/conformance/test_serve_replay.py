@@ -1,10 +1,8 @@
 """A new store of `waljet serve` lacks the copies of a replay."""
 
-import pytest
 from rig.serve import installed
 
 
-@pytest.mark.slow
 def test_lost_copies_stop_only_a_consumer_that_has_accepted_a_replay() -> None:
     with installed(has_slot=True) as shop:
         serve = shop.lead()

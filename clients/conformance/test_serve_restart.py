@@ -10,7 +10,7 @@ from rig.proxy import Proxy
 from rig.serve import WORKER, installed
 from rig.usage import folder_sizes
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 MIB = 1 << 20
 

@@ -44,14 +44,18 @@ TABLE = [
     *itertools.product(WRAPPERS, ["main"], [2], ["older-python", "older-node", *RELEASED]),
     *itertools.product(["none", "sh"], ["all"], [1], ["older-python", "older-node", *RELEASED]),
 ]
-FIRST_TIER = [("sh", "all", 2, "python"), ("sh", "main", 2, "go")]
-SECOND_TIER = [("npm", "all", 2, "node"), ("trap", "main", 1, "go"), ("none", "all", 1, "older-python")]
+SHORT_FORM = [
+    ("sh", "all", 2, "python"),
+    ("sh", "main", 2, "go"),
+    ("npm", "all", 2, "node"),
+    ("trap", "main", 1, "go"),
+    ("none", "all", 1, "older-python"),
+]
 
 
-def in_its_tier(row: tuple[object, ...]) -> object:
-    marks = [] if row in FIRST_TIER else [pytest.mark.slow if row in SECOND_TIER else pytest.mark.long]
+def with_marks(row: tuple[object, ...]) -> object:
     # The long form has over a hundred rows, which mostly wait.
-    return pytest.param(*row, marks=[*marks, pytest.mark.independent] if pytest.mark.long in marks else marks)
+    return pytest.param(*row, marks=[] if row in SHORT_FORM else [pytest.mark.long, pytest.mark.independent])
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +106,7 @@ def terminate(serve: Instance, whom: str) -> None:
             os.kill(process, signal.SIGTERM)
 
 
-@pytest.mark.parametrize(("wrapper", "whom", "times", "language"), [in_its_tier(row) for row in TABLE])
+@pytest.mark.parametrize(("wrapper", "whom", "times", "language"), [with_marks(row) for row in TABLE])
 def test_running_handlers_finish_and_no_process_is_left(
     shop: Installation,
     request: pytest.FixtureRequest,
@@ -149,7 +153,6 @@ def test_running_handlers_finish_and_no_process_is_left(
         assert calls() == effects() == sorted(events)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", ['"$@" | cat', 'setsid --wait "$@"; true'])
 def test_a_subprocess_gets_no_signal_and_a_second_ctrl_c_ends_all(shop: Installation, wrapper: str) -> None:
     # An unbuffered print writes the end of the line separately, and the signal could come in between.
@@ -170,7 +173,6 @@ print("the subprocess has ended with", child.wait())
         serve.wait()
 
 
-@pytest.mark.slow
 def test_a_leftover_that_catches_the_signal_and_stays_is_killed(shop: Installation) -> None:
     worker = "import socket, subprocess, sys; connection = socket.socket(); subprocess.run(sys.argv[1:])"
     leftover = "import signal, time; signal.signal(signal.SIGTERM, lambda *_: None); print('started'); time.sleep(600)"
@@ -187,7 +189,6 @@ def test_the_command_gets_every_variable_but_that_of_systemd(shop: Installation,
         assert {name: seen.get(name) for name in [*given, "NOTIFY_SOCKET"]} == given | {"NOTIFY_SOCKET": None}
 
 
-@pytest.mark.slow
 def test_a_command_that_is_no_program_ends_as_in_a_shell(shop: Installation, tmp_path: Path) -> None:
     script = tmp_path / "without-first-line"
     script.write_text("sleep 600 & exit 7\n")
@@ -197,7 +198,6 @@ def test_a_command_that_is_no_program_ends_as_in_a_shell(shop: Installation, tmp
             assert serve.wait() == code
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("whom", ["serve", "worker"])
 def test_the_two_workers_of_the_manual_share_events_and_end_together(
     shop: Installation, tmp_path: Path, whom: str

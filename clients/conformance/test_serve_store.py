@@ -15,7 +15,7 @@ from rig.serve import WORKER, Installation, Instance, installed
 from rig.servers import Nats, program
 from rig.usage import folder_sizes
 
-pytestmark = [pytest.mark.independent, pytest.mark.slow]
+pytestmark = pytest.mark.independent
 
 MAX_STORE = "WALJET_SERVE__MAX_STORE"
 # With the least value, each event evicts the earlier ones.

@@ -24,8 +24,6 @@ from rig.programs import CLIENTS, registered, search_path
 from rig.servers import program
 from rig.service import Service
 
-pytestmark = pytest.mark.slow
-
 SHOPS = CLIENTS.with_name("examples") / "shops"
 
 

@@ -24,7 +24,6 @@ def skip(consumer: Consumer) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("size", [5000, pytest.param(100_000, marks=pytest.mark.long)])
-@pytest.mark.slow
 def test_a_skip_touches_no_other_type_tenant_or_later_event(size: int) -> None:
     with new_trial() as trial:
         consumer, service = trial.consumer, trial.service

@@ -17,8 +17,6 @@ from rig.process import wait_for
 from rig.programs import Program, registered
 from rig.service import ROLE, Service
 
-pytestmark = pytest.mark.slow
-
 DECLARED = "SELECT waljet.add_consumer('tracking', '{a.b}', 'first', 15, 'ORDERS');"
 
 # For each refusal, the statements that cause it, and regular expressions for the words that a worker has to say.

@@ -16,8 +16,6 @@ from rig.example.ledger import ROUTES, Event, Ledger
 from rig.process import wait_for
 from rig.programs import registered
 
-pytestmark = pytest.mark.slow
-
 
 def follow_block(company: Company, number: int) -> Iterator[str]:
     """Types the commands of a block of the page, and gives the output of each."""

@@ -22,7 +22,6 @@ def consumers_of_0_4_0() -> bytes:
     return b"".join(next(CLIENTS.parent.glob(f"migrations/{number:04}_*.up.sql")).read_bytes() for number in numbers)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", CLAIMS)
 def test_a_claim_that_comes_during_an_upgrade_waits_for_its_end(service: Service, kind: str) -> None:
     name = f"busy_{kind}"

@@ -13,8 +13,6 @@ from rig.service import ROLE, Service, Setup, running
 
 import waljet
 
-pytestmark = pytest.mark.slow
-
 # For each language, an adapter that prepares its folder, and the command of the program with the generated values.
 GENERATORS = {
     "python": ("psycopg", ["python", "values.py"]),

@@ -1,4 +1,4 @@
-"""The suite's options for pytest. They choose tests by their tier, and say which tests run in the same process."""
+"""The suite's options for pytest. They choose the long tests, and say which tests run in the same process."""
 
 import pytest
 
@@ -11,19 +11,17 @@ LONG_TIMEOUT = 7200
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="also the long form: all faults, all setups, all adapters")
-    parser.addoption("--tier", choices=["first", "second", "long"], help="only the tests of this tier")
-    parser.addoption("--partition", default="1/1", help="only a part of the chosen tests, such as 3/16")
+    parser.addoption("--only-long", action="store_true", help="only the tests that the long form adds or extends")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.option.long |= config.option.tier == "long"
+    config.option.long |= config.option.only_long
 
 
 # pytest-xdist reads the groups in its own hook.
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
-    part, parts = map(int, config.option.partition.split("/"))
-    chosen = [item for item in items if _is_chosen(item, config)][part - 1 :: parts]
+    chosen = [item for item in items if _is_chosen(item, config)]
     config.hook.pytest_deselected(items=list(set(items) - set(chosen)))
     items[:] = chosen
     for item in items:
@@ -34,14 +32,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
 
 
 def _is_chosen(item: pytest.Function, config: pytest.Config) -> bool:
-    tier = "long" if item.get_closest_marker("long") else "second" if item.get_closest_marker("slow") else "first"
-    match config.option.tier:
-        case None:
-            return tier != "long" or bool(config.option.long)
-        case "long":
-            return tier == "long" or not GROWING_FIXTURES.isdisjoint(item.fixturenames)
-        case wanted:
-            return bool(tier == wanted)
+    if item.get_closest_marker("long"):
+        return bool(config.option.long)
+    return not config.option.only_long or not GROWING_FIXTURES.isdisjoint(item.fixturenames)
 
 
 def _group_of(item: pytest.Function) -> str:

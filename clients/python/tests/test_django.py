@@ -53,7 +53,6 @@ def manage(url: str, *arguments: str, status: int = 0, project: Path = SHOP, **v
     return result.stdout + result.stderr
 
 
-@pytest.mark.slow
 def test_the_app_migrates_and_then_has_no_changes(empty_url: str) -> None:
     assert "hint: run the service's migrations" in manage(empty_url, "waljet_worker", status=1)
     assert "waljet.0001_initial... OK" in manage(empty_url, "migrate")
@@ -70,7 +69,6 @@ def test_the_shops_own_tests_pass(empty_url: str, variables: dict[str, str]) -> 
     assert "Ran 11 tests" in manage(empty_url, "test", "billing", **variables)
 
 
-@pytest.mark.slow
 def test_a_dump_has_the_outbox_only_if_that_is_named(empty_url: str) -> None:
     with psycopg.connect(empty_url) as connection:
         connection.execute(waljet.schema())
@@ -79,7 +77,6 @@ def test_a_dump_has_the_outbox_only_if_that_is_named(empty_url: str) -> None:
     assert id in manage(empty_url, "dumpdata", "waljet")
 
 
-@pytest.mark.slow
 def test_a_project_keeps_its_tests_on_sqlite_and_its_own_dumpdata(tmp_path: Path) -> None:
     for name, text in ON_SQLITE.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
