@@ -1,7 +1,7 @@
 """waljet beside programs that we did not write: whatever they do, each event of the database takes effect once.
 
-Only `./test --long real` runs this file, since its name does not begin with `test_`. `rig/real/checks.py` has what has to
-hold after each incident. WALJET_ROUNDS=2 ends each scenario after two incidents.
+Only `./test --long real` runs this file, since its name does not begin with `test_`. `rig/real/checks.py` has what
+has to hold after each incident. WALJET_ROUNDS=2 ends each scenario after two incidents.
 """
 
 import functools

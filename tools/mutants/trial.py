@@ -48,7 +48,9 @@ class Test:
             resource.setrlimit(resource.RLIMIT_CPU, (cpu_seconds, cpu_seconds))
             resource.setrlimit(resource.RLIMIT_DATA, (4 << 30, 4 << 30))
 
-        command, variables = [self.program, "--exact", "--nocapture", self.name], os.environ | SETTINGS | {"MUTANT": mutant}
+        # Plain `cargo test` ignores the tests that start a server.
+        command = [self.program, "--exact", "--include-ignored", "--nocapture", self.name]
+        variables = os.environ | SETTINGS | {"MUTANT": mutant}
         before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
         with tempfile.TemporaryFile("w+", errors="replace") as output:
             process = subprocess.Popen(command, cwd=self.folder, env=variables, stdout=output, stderr=output, preexec_fn=set_limits)

@@ -56,6 +56,7 @@ fn password(user: &str, password: &str) -> Auth {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn each_login_works_with_each_encryption_and_a_wrong_one_with_none() {
     let authority = Authority::create().unwrap();
     authority.issue("server", "server", &["IP:127.0.0.1"], Validity::InForce).unwrap();
@@ -117,6 +118,7 @@ async fn each_login_works_with_each_encryption_and_a_wrong_one_with_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn a_refused_certificate_is_reported_with_the_reason() {
     let (authority, others) = (Authority::create().unwrap(), Authority::create().unwrap());
     authority.issue("server", "server", &["IP:127.0.0.1"], Validity::InForce).unwrap();
@@ -177,6 +179,7 @@ async fn a_refused_certificate_is_reported_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn a_server_announced_by_address_may_have_a_configured_name_in_its_certificate() {
     let authority = Authority::create().unwrap();
     authority.issue("server", "server", &["DNS:localhost"], Validity::InForce).unwrap();

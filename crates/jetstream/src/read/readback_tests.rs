@@ -90,6 +90,7 @@ impl Server {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
     let server = Server::with(1..=4).await;
     assert_eq!(server.read_back(3, Matching::Position).await, (placed(3..=4), None));
@@ -109,6 +110,7 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn a_removed_message_matters_unless_an_event_before_the_position_follows_it() {
     let server = Server::with(1..=6).await;
     let missing = async |from| server.read_back(from, Matching::Position).await.1;
@@ -139,6 +141,7 @@ async fn a_removed_message_matters_unless_an_event_before_the_position_follows_i
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn events_far_before_the_end_are_found() {
     let last = DISORDER as u64 + 1500;
     let server = Server::with(1..=last).await;
@@ -158,6 +161,7 @@ async fn events_far_before_the_end_are_found() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn all_events_remain_until_a_purge_and_a_dead_letter_proves_nothing_about_them() {
     let server = Server::with(1..=2).await;
     let left = remains(&server.client, &server.options, &StreamOptions::default(), HashMap::new()).await.unwrap();

@@ -125,6 +125,7 @@ async fn stream(options: &ConnectOptions) -> Result<bool, Fault> {
 const ENCRYPTION: &str = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn each_encryption_and_each_proof_is_what_was_asked_for_or_says_why_not() {
     let server = Server::start().await;
     let (ca, other) = (server.ours.path("ca.crt"), server.others.path("ca.crt"));
@@ -236,6 +237,7 @@ async fn each_encryption_and_each_proof_is_what_was_asked_for_or_says_why_not() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn a_client_certificate_lets_in_or_the_server_says_what_it_has_against_it() {
     let server = Server::start().await;
     let issue =
@@ -271,6 +273,7 @@ async fn a_client_certificate_lets_in_or_the_server_says_what_it_has_against_it(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn passwords_come_from_files_that_may_change_between_connections() {
     let server = Server::start().await;
     let client = connect(&server.postgres.url()).await.unwrap();

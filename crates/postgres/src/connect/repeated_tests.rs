@@ -10,6 +10,7 @@ const CONTEXT: &str = "run a statement of the test";
 const QUERY: &str = "SELECT coalesce(note, 'none') FROM note ORDER BY id";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn a_cached_result_follows_each_change_and_the_server_keeps_few_statements() -> Result<(), Fault> {
     let postgres = Postgres::start(PostgresOptions::new(&Pair::newest().unwrap())).await.unwrap();
     let session = SqlSession::connect(&ConnectOptions::parse(&postgres.url())?).await?;

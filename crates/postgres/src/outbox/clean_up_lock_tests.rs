@@ -8,6 +8,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::queries::SqlSession;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn no_work_begins_after_the_lock_was_lost() -> Result<(), Fault> {
     let postgres = Postgres::start(PostgresOptions::new(&Pair::newest().unwrap())).await.unwrap();
     let options = ConnectOptions::parse(&postgres.url())?;

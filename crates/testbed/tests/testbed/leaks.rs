@@ -43,6 +43,7 @@ async fn start_servers_and_end_abnormally() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn no_server_outlives_its_parent() {
     for ending in ["panic", "exit", "abort", "kill", "frozen"] {
         let mut child = Command::new(env::current_exe().unwrap())
@@ -76,6 +77,7 @@ async fn no_server_outlives_its_parent() {
 }
 
 #[test]
+#[ignore = "needs servers"]
 fn a_test_that_is_ended_because_it_hangs_prints_the_logs_of_its_servers() {
     let mut child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "leaks::start_servers_and_end_abnormally", "--nocapture"])

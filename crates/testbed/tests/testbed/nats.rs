@@ -33,6 +33,7 @@ fn options() -> NatsOptions {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn it_keeps_port_and_store_over_every_kind_of_end() {
     let nats = Nats::start(options()).await.unwrap();
     assert!(pongs(nats.port()).unwrap().contains("\"jetstream\":true"));
@@ -52,6 +53,7 @@ async fn it_keeps_port_and_store_over_every_kind_of_end() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn a_frozen_server_does_not_answer_and_continues_when_thawed() {
     let nats = Nats::start(options()).await.unwrap();
     nats.freeze().await.unwrap();
@@ -62,6 +64,7 @@ async fn a_frozen_server_does_not_answer_and_continues_when_thawed() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn a_reload_is_in_effect_or_refused() {
     let nats = Nats::start(NatsOptions { jetstream: None, ..options() }).await.unwrap();
     assert!(!pongs(nats.port()).unwrap().contains("\"jetstream\":true"));
@@ -72,6 +75,7 @@ async fn a_reload_is_in_effect_or_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn three_servers_form_a_cluster_that_survives_its_leader() {
     let cluster = NatsCluster::start(options(), 3).await.unwrap();
     assert_eq!(cluster.url().split(',').count(), 3);

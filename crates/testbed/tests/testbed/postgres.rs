@@ -44,6 +44,7 @@ fn system_identifier(data: &Path) -> [u8; 8] {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn it_keeps_port_and_data_over_every_kind_of_end() {
     let postgres = Postgres::start(PostgresOptions { durability: Durability::Durable, ..options() }).await.unwrap();
     let (port, first) = (postgres.port(), postgres.pid().unwrap());
@@ -66,6 +67,7 @@ async fn it_keeps_port_and_data_over_every_kind_of_end() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn everything_is_removed_when_it_is_dropped() {
     let postgres = Postgres::start(options()).await.unwrap();
     let (pid, data) = (postgres.pid().unwrap(), postgres.data_dir().to_owned());
@@ -82,6 +84,7 @@ async fn everything_is_removed_when_it_is_dropped() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn a_frozen_server_does_not_answer_and_continues_when_thawed() {
     let postgres = Postgres::start(options()).await.unwrap();
     postgres.freeze().await.unwrap();
@@ -97,6 +100,7 @@ async fn a_frozen_server_does_not_answer_and_continues_when_thawed() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn only_its_own_backends_can_be_frozen() {
     let postgres = Postgres::start(options()).await.unwrap();
     assert!(postgres.freeze_backend(std::process::id()).await.is_err());
@@ -111,6 +115,7 @@ async fn only_its_own_backends_can_be_frozen() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn settings_reach_a_running_server_and_the_next_start() {
     let mut options = options();
     options.settings.push(("max_connections".into(), "7".into()));
@@ -128,6 +133,7 @@ async fn settings_reach_a_running_server_and_the_next_start() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn copies_share_the_system_identifier_and_fresh_clusters_do_not() {
     let (one, two) = tokio::join!(Postgres::start(options()), Postgres::start(options()));
     let fresh = Postgres::start(PostgresOptions { fresh_initdb: true, ..options() }).await.unwrap();
@@ -137,6 +143,7 @@ async fn copies_share_the_system_identifier_and_fresh_clusters_do_not() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn passwords_are_required_if_configured() {
     let postgres = Postgres::start(PostgresOptions { auth: Auth::Scram("pw1".into()), ..options() }).await.unwrap();
     assert_eq!(postgres.url(), format!("postgres://postgres:pw1@127.0.0.1:{}/postgres", postgres.port()));
@@ -150,6 +157,7 @@ async fn passwords_are_required_if_configured() {
 }
 
 #[tokio::test]
+#[ignore = "needs servers"]
 async fn a_server_that_cannot_start_says_why() {
     let mut options = options();
     options.settings.push(("shared_buffers".into(), "nonsense".into()));
@@ -158,6 +166,7 @@ async fn a_server_that_cannot_start_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
 async fn the_oldest_and_the_newest_pair_run_at_once_and_four_times() {
     let (oldest, newest) = (Pair::oldest().unwrap(), Pair::newest().unwrap());
     assert!(oldest.postgres_major().unwrap() >= 14);
