@@ -116,13 +116,16 @@ fn every_relative_link_leads_to_a_file_and_to_a_heading_of_it() -> Result<()> {
 
 #[test]
 fn the_contents_list_each_page_of_the_manual() -> Result<()> {
-    let contents = read(&root().join("docs/README.md"))?;
-    let rows = contents.lines().filter(|line| line.starts_with("| ["));
-    let listed: HashSet<PathBuf> = rows.filter_map(|row| Some(root().join("docs").join(links(row).first()?))).collect();
-    for folder in ["start", "build", "run", "advanced", "reference"] {
-        for page in files(&root().join("docs").join(folder), "md")? {
-            ensure!(listed.contains(&page), "docs/README.md has no row for {}", page.display());
+    let mut listed = HashSet::new();
+    for contents in ["docs/README.md", "docs/contributing/README.md"].map(|page| root().join(page)) {
+        for row in read(&contents)?.lines().filter(|line| line.starts_with("| [")) {
+            listed.extend(links(row).first().and_then(|link| contents.with_file_name(link).canonicalize().ok()));
         }
+    }
+    for page in files(&root().join("docs"), "md")? {
+        // One row stands for the folder of the decisions.
+        let has_row = page.ancestors().any(|path| listed.contains(path));
+        ensure!(has_row || page.ends_with("README.md"), "no contents have a row for {}", page.display());
     }
     Ok(())
 }
