@@ -23,6 +23,9 @@ const READ_BLOCK: usize = 64 * 1024;
 /// PostgreSQL sends no message larger than this. A larger length is damaged data, and must not reserve memory.
 const MAX_MESSAGE_SIZE: usize = 1 << 30;
 
+/// The limit until the login has succeeded, since anybody may have answered. libpq allows less.
+const MAX_LOGIN_MESSAGE_SIZE: usize = 64 * 1024;
+
 /// One message of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
@@ -33,12 +36,29 @@ pub(crate) struct Frame {
 }
 
 /// Received bytes, and the messages in them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Frames {
     bytes: BytesMut,
+    max_message_size: usize,
+}
+
+impl Default for Frames {
+    fn default() -> Self {
+        Self { bytes: BytesMut::new(), max_message_size: MAX_MESSAGE_SIZE }
+    }
 }
 
 impl Frames {
+    /// Creates a buffer that accepts only small messages.
+    pub(crate) fn before_login() -> Self {
+        Self { max_message_size: MAX_LOGIN_MESSAGE_SIZE, ..Self::default() }
+    }
+
+    /// Ends the limit of the login.
+    pub(crate) fn allow_large_messages(&mut self) {
+        self.max_message_size = MAX_MESSAGE_SIZE;
+    }
+
     /// Reads available bytes into the buffer. Returns their number; 0 means that the connection has ended.
     ///
     /// # Cancel safety
@@ -50,7 +70,7 @@ impl Frames {
             Ok(Some(header)) => usize::try_from(header.len()).unwrap_or(0) + 1,
             _ => 0,
         };
-        let missing = wanted.min(MAX_MESSAGE_SIZE).saturating_sub(self.bytes.len());
+        let missing = wanted.min(self.max_message_size).saturating_sub(self.bytes.len());
         // Fill the rest of the current block first, unless the message would not fit.
         if self.bytes.capacity() - self.bytes.len() < missing.max(READ_BLOCK / 16) {
             self.bytes.reserve(missing.max(READ_BLOCK));
@@ -62,7 +82,7 @@ impl Frames {
     pub(crate) fn next(&mut self) -> Result<Option<Frame>, Fault> {
         let Some(header) = Header::parse(&self.bytes).map_err(error::protocol)? else { return Ok(None) };
         let len = usize::try_from(header.len()).map_err(error::protocol)?;
-        if len > MAX_MESSAGE_SIZE {
+        if len > self.max_message_size {
             return Err(error::protocol(format_args!("it announced a message of {len} bytes")));
         }
         if self.bytes.len() <= len {

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{self, ScramSha256};
 use postgres_protocol::message::backend::{
@@ -70,7 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         end_point: Option<Vec<u8>>,
         limit: Duration,
     ) -> Result<Self, Fault> {
-        let mut wire = Self { stream, frames: Frames::default(), has_pending_answer: false };
+        let mut wire = Self { stream, frames: Frames::before_login(), has_pending_answer: false };
         let login = Login::at(endpoint, options)?;
         let context = format!("connect to {endpoint}");
         let started = timeout(limit, wire.start_up(options, &login, &context, end_point)).await;
@@ -98,6 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
         send(&mut self.stream, |to| startup_message(parameters, to)).await.map_err(unwritten)?;
         self.authenticate(login, context, options.channel_binding, end_point).await?;
+        self.frames.allow_large_messages();
         let (mut version, mut encoding) = (String::new(), String::new());
         loop {
             let message = self.read(context).await?;
@@ -130,6 +131,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Ok(())
     }
 
+    /// Logs in with the method that the server names first. After that, only the next step of this method is valid.
+    /// Otherwise a server that does not know the password could skip its proof, or ask for the password itself.
     async fn authenticate(
         &mut self,
         login: &Login,
@@ -138,55 +141,60 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         end_point: Option<Vec<u8>>,
     ) -> Result<(), Fault> {
         let password = || login.password.as_deref().ok_or_else(|| login.missing());
-        let mut scram: Option<ScramSha256> = None;
-        let mut bound = false;
-        loop {
-            let message = self.read(context).await?;
-            match message.tag {
-                AUTHENTICATION_TAG => {}
-                NEGOTIATE_PROTOCOL_VERSION_TAG | NOTICE_RESPONSE_TAG => continue,
-                tag => return Err(unexpected(tag)),
-            }
-            let mut data = &message.payload[..];
-            let method = data
-                .try_get_i32()
-                .map_err(|_| error::protocol("it sent an authentication request that is too short"))?;
-            if binding == ChannelBinding::Require
-                && !bound
-                && matches!(method, request::OK | request::CLEARTEXT_PASSWORD | request::MD5_PASSWORD)
-            {
+        let (method, data) = self.read_request(context).await?;
+        match method {
+            request::OK | request::CLEARTEXT_PASSWORD | request::MD5_PASSWORD if binding == ChannelBinding::Require => {
                 return Err(error::unbound());
             }
-            match method {
-                request::OK => return Ok(()),
-                request::CLEARTEXT_PASSWORD => self.send_password(password()?).await?,
-                request::MD5_PASSWORD => {
-                    let salt = data
-                        .first_chunk::<4>()
-                        .ok_or_else(|| error::protocol("it sent an MD5 salt that is too short"))?;
-                    let hash = md5_hash(login.user.as_bytes(), password()?, *salt);
-                    self.send_password(hash.as_bytes()).await?;
-                }
-                request::SASL => {
-                    let (mechanism, channel) = choose_mechanism(data, binding, end_point.clone())?;
-                    bound = mechanism == sasl::SCRAM_SHA_256_PLUS;
-                    let client = ScramSha256::new(password()?, channel);
-                    let first = |to: &mut _| sasl_initial_response(mechanism, client.message(), to);
-                    send(&mut self.stream, first).await.map_err(unwritten)?;
-                    scram = Some(client);
-                }
-                request::SASL_CONTINUE => {
-                    let client = scram.as_mut().ok_or_else(|| unexpected(AUTHENTICATION_TAG))?;
-                    client.update(data).map_err(refused)?;
-                    send(&mut self.stream, |to| sasl_response(client.message(), to)).await.map_err(unwritten)?;
-                }
-                request::SASL_FINAL => {
-                    let client = scram.as_mut().ok_or_else(|| unexpected(AUTHENTICATION_TAG))?;
-                    client.finish(data).map_err(refused)?;
-                }
-                method => return Err(method_fault(method)),
+            request::OK => return Ok(()),
+            request::CLEARTEXT_PASSWORD => self.send_password(password()?).await?,
+            request::MD5_PASSWORD => {
+                let salt =
+                    data.first_chunk::<4>().ok_or_else(|| error::protocol("it sent an MD5 salt that is too short"))?;
+                let hash = md5_hash(login.user.as_bytes(), password()?, *salt);
+                self.send_password(hash.as_bytes()).await?;
             }
+            request::SASL => {
+                let (mechanism, channel) = choose_mechanism(&data, binding, end_point)?;
+                let mut scram = ScramSha256::new(password()?, channel);
+                let first = |to: &mut _| sasl_initial_response(mechanism, scram.message(), to);
+                send(&mut self.stream, first).await.map_err(unwritten)?;
+                let challenge = self.read_step(context, request::SASL_CONTINUE, "the challenge of SCRAM").await?;
+                scram.update(&challenge).map_err(refused)?;
+                send(&mut self.stream, |to| sasl_response(scram.message(), to)).await.map_err(unwritten)?;
+                let proof =
+                    self.read_step(context, request::SASL_FINAL, "its proof that it knows the password").await?;
+                scram.finish(&proof).map_err(refused)?;
+            }
+            request::SASL_CONTINUE | request::SASL_FINAL => return Err(unexpected(AUTHENTICATION_TAG)),
+            method => return Err(method_fault(method)),
         }
+        self.read_step(context, request::OK, "the end of the login").await.map(drop)
+    }
+
+    /// Returns the data of the next authentication request, which must be the expected one.
+    async fn read_step(&mut self, context: &str, expected: i32, description: &str) -> Result<Bytes, Fault> {
+        let (found, data) = self.read_request(context).await?;
+        if found != expected {
+            return Err(error::protocol(format_args!("expected {description}, found authentication request {found}"))
+                .hint("another program may answer in the server's place; sslmode=verify-full rules that out"));
+        }
+        Ok(data)
+    }
+
+    /// Returns the number and the data of the next authentication request.
+    async fn read_request(&mut self, context: &str) -> Result<(i32, Bytes), Fault> {
+        let mut data = loop {
+            let message = self.read(context).await?;
+            match message.tag {
+                AUTHENTICATION_TAG => break message.payload,
+                NEGOTIATE_PROTOCOL_VERSION_TAG | NOTICE_RESPONSE_TAG => {}
+                tag => return Err(unexpected(tag)),
+            }
+        };
+        let number =
+            data.try_get_i32().map_err(|_| error::protocol("it sent an authentication request that is too short"))?;
+        Ok((number, data))
     }
 
     async fn send_password(&mut self, password: &[u8]) -> Result<(), Fault> {
