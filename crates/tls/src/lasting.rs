@@ -17,7 +17,9 @@ use crate::{Names, Prepared, Session, Verify};
 
 impl Session<'_> {
     /// Like [`prepare_for`](Self::prepare_for), but the result reads the files again in each handshake.
-    pub fn prepare_lasting(&self, hosts: &[&str]) -> Result<Prepared, Fault> {
+    ///
+    /// It sets `verified` whenever it accepts a certificate, for a client that does not tell whether it uses TLS.
+    pub fn prepare_lasting(&self, hosts: &[&str], verified: Arc<AtomicBool>) -> Result<Prepared, Fault> {
         let Prepared { mut config, explainer } = self.prepare_for(hosts)?;
         let provider = Arc::clone(config.crypto_provider());
         let files = Arc::new(Files {
@@ -29,6 +31,7 @@ impl Session<'_> {
             signatures: Verifier::new(self, Arc::clone(&provider), hosts)?,
             provider,
             asked: Arc::clone(&explainer.asked),
+            verified,
         });
         config.dangerous().set_certificate_verifier(files.clone());
         config.client_auth_cert_resolver = files;
@@ -50,6 +53,7 @@ struct Files {
     /// Verifies the signatures of handshakes, which do not depend on a file.
     signatures: Verifier,
     asked: Arc<AtomicBool>,
+    verified: Arc<AtomicBool>,
 }
 
 impl Files {
@@ -83,7 +87,9 @@ impl ServerCertVerifier for Files {
         let hosts: Vec<&str> = self.hosts.iter().map(String::as_str).collect();
         let verifier = Verifier::new(&self.session(), Arc::clone(&self.provider), &hosts);
         let verifier = verifier.map_err(|fault| Error::General(fault.summary()))?;
-        verifier.verify_server_cert(certificate, intermediates, name, ocsp, now)
+        let result = verifier.verify_server_cert(certificate, intermediates, name, ocsp, now);
+        self.verified.store(result.is_ok(), Ordering::Relaxed);
+        result
     }
 
     fn verify_tls12_signature(

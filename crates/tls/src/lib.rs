@@ -13,6 +13,7 @@ mod lasting;
 mod public_key;
 mod text;
 mod verify;
+mod weakness;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use rustls::{ClientConfig, SignatureScheme};
 pub use text::{MAX_FILE_BYTES, as_text, read_bytes, read_limited, read_lines, read_text, without_mark};
 pub use verify::Verify;
 use waljet_fault::{Code, Fault};
+pub use weakness::Weakness;
 
 /// The settings of a session. Its files are read again for each session, so that renewed ones are used without a
 /// restart.

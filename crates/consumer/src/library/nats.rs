@@ -3,14 +3,18 @@
 use std::error::Error as StdError;
 use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use async_nats::{ConnectOptions, ServerAddr};
+use async_nats::{Client, ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
 use waljet_fault::Fault;
 use waljet_stream::Requests;
 
 use super::tls;
 use crate::error::BROKER;
+
+/// How long to wait until the client has taken a list of servers. Without a connection, it takes the list later.
+const SERVER_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A NATS server, and how to log in. A URL alone is enough in many cases.
 ///
@@ -33,6 +37,8 @@ pub struct Nats {
 
 impl Nats {
     /// Names the server, or several ones with commas between them. A URL can have a user and a password, or a token.
+    ///
+    /// If all URLs begin with `tls://`, each connection needs TLS, also one to another server of the cluster.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
         Self {
@@ -122,6 +128,7 @@ impl Nats {
         if let Some(prefix) = self.inbox_prefix {
             options = options.custom_inbox_prefix(prefix.trim_end_matches('.'));
         }
+        let has_certificates = self.authorities.is_some() || self.identity.is_some();
         options = options.tls_client_config(tls::config(self.authorities.as_deref(), self.identity).map_err(failed)?);
         let urls: Result<Vec<ServerAddr>, _> = self.url.split(',').map(|url| url.trim().parse()).collect();
         let urls = urls.map_err(|error| failed(error.into()))?;
@@ -132,9 +139,33 @@ impl Nats {
             Some((token, None)) => options.token(decoded(token)),
             None => options,
         };
-        let client = options.connect(urls).await.map_err(|error| failed(error.into()))?;
+        // Anybody on the network can write addresses into a greeting that comes before TLS. The client would log in to
+        // them in plain text. If one begins with `ws://`, it does so even with `require_tls`.
+        let expects_tls = has_certificates || urls.iter().any(ServerAddr::tls_required);
+        let distrusts_greeting = expects_tls && !self.tls_first && !urls.iter().any(ServerAddr::is_websocket);
+        if distrusts_greeting {
+            options = options.ignore_discovered_servers();
+        }
+        let client = options.connect(urls.clone()).await.map_err(|error| failed(error.into()))?;
+        if distrusts_greeting {
+            if !client.server_info().tls_required && !urls.iter().all(ServerAddr::tls_required) {
+                tracing::warn!("TLS is configured for NATS, but plain text is allowed; begin each URL with tls://");
+            }
+            add_announced_servers(&client, urls).await;
+        }
         Ok(Requests::new(client, &self.api_prefix))
     }
+}
+
+/// Lets the client reconnect to the other servers of the cluster. They need TLS if this server or a URL asks for it.
+async fn add_announced_servers(client: &Client, mut urls: Vec<ServerAddr>) {
+    let info = client.server_info();
+    let scheme = if info.tls_required || urls.iter().any(ServerAddr::tls_required) { "tls" } else { "nats" };
+    for url in &info.connect_urls {
+        let host = url.split_once("://").map_or(url.as_str(), |(_, host)| host);
+        urls.extend(format!("{scheme}://{host}").parse::<ServerAddr>().ok());
+    }
+    let _ = tokio::time::timeout(SERVER_LIST_TIMEOUT, client.set_server_pool(urls)).await;
 }
 
 impl From<&str> for Nats {

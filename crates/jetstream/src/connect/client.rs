@@ -4,7 +4,7 @@ use std::error::Error;
 use std::future::ready;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::connection::State;
@@ -15,6 +15,7 @@ use waljet_fault::Fault;
 use waljet_tls::{FailureExplainer, Names, Prepared, Session, Verify};
 
 use crate::connect::credentials::Credentials;
+use crate::connect::encryption::{self, with_tls};
 use crate::error;
 use crate::options::{NatsOptions, Secret, shown};
 
@@ -110,13 +111,30 @@ impl Connection {
             if reconnect == Reconnect::Once {
                 connect = connect.max_reconnects(servers.len().max(1));
             }
-            let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
-            match tokio::time::timeout(limit, connect.connect(servers)).await {
-                Ok(Ok(client)) => Ok(Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) }),
-                Ok(Err(error)) => Err(fault(options, &explainer, error)),
-                Err(_) => Err(silent(options)),
+            // The library would log in to announced servers in plain text. If an address begins with `ws://`, it does
+            // so even with `require_tls`. A greeting inside of TLS can be trusted.
+            let distrusts_greeting = encryption::is_expected(options, &servers) && !options.tls.first;
+            if distrusts_greeting {
+                connect = connect.ignore_discovered_servers();
             }
+            let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
+            let connected = tokio::time::timeout(limit, connect.connect(servers)).await.map_err(|_| silent(options))?;
+            let client = connected.map_err(|error| fault(options, &explainer, error))?;
+            let connection = Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) };
+            let announced = connection.announced();
+            if !announced.is_empty() && (distrusts_greeting || connection.client.server_info().tls_required) {
+                let added = connection.client.set_server_pool(addresses(options, &announced)?);
+                // This fails only if the connection is lost, which the first request reports.
+                let _ = tokio::time::timeout(options.connect_timeout, added).await;
+            }
+            Ok(connection)
         })
+    }
+
+    /// Returns the servers that this one has announced. They need TLS if it does.
+    pub(crate) fn announced(&self) -> Vec<String> {
+        let info = self.client.server_info();
+        if info.tls_required { info.connect_urls.iter().map(|url| with_tls(url)).collect() } else { info.connect_urls }
     }
 
     /// Returns whether the connection exists and was never lost.
@@ -153,10 +171,9 @@ pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<S
     let mut servers: Vec<ServerAddr> = listed.into_iter().map(address).collect::<Result<_, _>>()?;
     // A cluster announces addresses without a scheme. They must not turn off the encryption that the configured ones
     // ask for.
-    let needs_tls = servers.iter().any(ServerAddr::tls_required);
+    let needs_tls = options.tls.required || servers.iter().any(ServerAddr::tls_required);
     for server in known {
-        let host = server.split_once("://").map_or(server.as_str(), |(_, host)| host);
-        servers.push(if needs_tls { address(&format!("tls://{host}")) } else { address(server) }?);
+        servers.push(if needs_tls { address(&with_tls(server)) } else { address(server) }?);
     }
     Ok(servers)
 }
@@ -174,14 +191,18 @@ fn address(server: &str) -> Result<ServerAddr, Fault> {
 fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, FailureExplainer), Fault> {
     // Report unreadable credentials now; they are read again for each connection.
     Credentials::read(options, servers)?.answer(b"")?;
-    let of_client = options.clone();
+    let verified = Arc::new(AtomicBool::new(false));
+    let Prepared { config, explainer } = tls_session(options, Arc::clone(&verified))?;
+    let (of_client, first_servers) = (options.clone(), servers.to_vec());
     let connect = ConnectOptions::with_auth_callback(move |nonce| {
+        if !verified.swap(false, Ordering::Relaxed) {
+            encryption::warn_of_plain_text(&of_client, &first_servers);
+        }
         // The addresses are read again, too: they may be in a file, and contain the login.
         let credentials = addresses(&of_client, &[]).and_then(|servers| Credentials::read(&of_client, &servers));
         let proof = credentials.and_then(|credentials| credentials.answer(&nonce));
         ready(proof.map_err(|fault| AuthError::new(fault.summary())))
     });
-    let Prepared { config, explainer } = tls_session(options)?;
     let mut connect = connect
         .name(&options.name)
         .connection_timeout(options.connect_timeout)
@@ -202,8 +223,8 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
 const NAMES: Names =
     Names { code: error::TLS, authorities: "nats.tls.ca", identity: ("nats.tls.cert", "nats.tls.key"), any_name: None };
 
-/// Reads certificates and keys, for both connections.
-pub(crate) fn tls_session(options: &NatsOptions) -> Result<Prepared, Fault> {
+/// Reads certificates and keys, for both connections. Each handshake sets `verified`.
+pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> Result<Prepared, Fault> {
     let tls = &options.tls;
     let identity = match (&tls.cert_file, &tls.key_file) {
         (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
@@ -218,7 +239,7 @@ pub(crate) fn tls_session(options: &NatsOptions) -> Result<Prepared, Fault> {
     let servers = addresses(options, &[])?;
     let hosts: Vec<&str> =
         servers.iter().map(ServerAddr::host).filter(|host| host.parse::<IpAddr>().is_err()).collect();
-    session.prepare_lasting(&hosts)
+    session.prepare_lasting(&hosts, verified)
 }
 
 /// Converts an error of a connection attempt.

@@ -29,6 +29,7 @@ pub(crate) use self::protocol::Delivery;
 use self::protocol::{ServerInfo, ServerMessage};
 use crate::connect::api::inbox_filter;
 use crate::connect::client::Violation;
+use crate::connect::encryption::with_tls;
 use crate::error;
 
 /// The space that is reserved for one read.
@@ -81,6 +82,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
 /// A connection with at most one subscription.
 pub(crate) struct Link {
     stream: Box<dyn Duplex>,
+    is_encrypted: bool,
     /// The server's address, for messages.
     server: String,
     /// The server's name in its cluster.
@@ -91,7 +93,7 @@ pub(crate) struct Link {
     unflushed: bool,
     /// The largest message that the server accepts, including headers.
     pub(crate) max_payload: usize,
-    /// The servers that the cluster has announced.
+    /// The servers that the cluster has announced. They need TLS if this connection has it.
     pub(crate) servers: Vec<String>,
     /// The number of the subscription; 0 before the first.
     subscription: u64,
@@ -109,6 +111,7 @@ impl Link {
         let now = Instant::now();
         Self {
             stream,
+            is_encrypted: false,
             server,
             server_name: String::new(),
             input: BytesMut::new(),
@@ -279,7 +282,8 @@ impl Link {
             self.max_payload = info.max_payload;
         }
         if !info.connect_urls.is_empty() {
-            self.servers.clone_from(&info.connect_urls);
+            let address = |url: &String| if self.is_encrypted { with_tls(url) } else { url.clone() };
+            self.servers = info.connect_urls.iter().map(address).collect();
         }
     }
 

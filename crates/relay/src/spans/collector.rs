@@ -3,6 +3,7 @@
 //! (OTLP specification 1.x, "OTLP/HTTP Response": which answers are to be tried again, partial success, `Retry-After`.)
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -66,7 +67,7 @@ impl Collector {
         // Where nothing is encrypted, no file is read.
         let authorities = options.ca_file.as_deref().filter(|_| options.endpoint.scheme_str() == Some("https"));
         let session = Session { verify: Verify::Name, authorities, identity: None, names: &NAMES };
-        let config = session.prepare_lasting(&[])?.config;
+        let config = session.prepare_lasting(&[], Arc::default())?.config;
         let connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().build();
         Ok(Self {
             client: Client::builder(TokioExecutor::new()).build(connector),

@@ -21,6 +21,7 @@ use super::protocol::{self, ServerMessage};
 use crate::connect::client;
 use crate::connect::client::addresses;
 use crate::connect::credentials::Credentials;
+use crate::connect::encryption::warn_of_plain_text;
 use crate::error;
 use crate::options::NatsOptions;
 
@@ -91,6 +92,9 @@ async fn log_in(
     if !options.tls.first && (options.tls.required || info.tls_required || server.tls_required()) {
         (link, explainer) = secure(options, server, link).await?;
     }
+    if !link.is_encrypted {
+        warn_of_plain_text(options, &addresses(options, &[])?);
+    }
     let proof = credentials.clone().answer(info.nonce.as_bytes())?;
     let login = Login::new(options, server, &proof);
     link.take_note(&info);
@@ -113,13 +117,17 @@ async fn log_in(
     Ok(link)
 }
 
-/// Waits for the next message of the server.
+/// Waits for the next message of the server during the login.
 async fn server_message(link: &mut Link) -> Result<ServerMessage, Error> {
     loop {
         if let Some(server_message) =
             protocol::next(&mut link.input).map_err(|what| Error::new(ErrorKind::InvalidData, what))?
         {
             return Ok(server_message);
+        }
+        // A login has only single lines. Anybody may have answered, and could fill the memory with an endless payload.
+        if link.input.len() > protocol::MAX_LINE {
+            return Err(Error::new(ErrorKind::InvalidData, "it sent a message that is too large for a login"));
         }
         std::future::poll_fn(|cx| link.poll_exchange(cx, false)).await?;
     }
@@ -135,10 +143,13 @@ async fn secure(
     if !link.input.is_empty() {
         return Err(client::tls(options, "the server sent something before the session began"));
     }
-    let Prepared { config, explainer } = client::tls_session(options)?;
+    let Prepared { config, explainer } = client::tls_session(options, Arc::default())?;
     let name = ServerName::try_from(server.host().to_owned()).map_err(|error| client::tls(options, error))?;
     match TlsConnector::from(Arc::new(config)).connect(name, link.stream).await {
-        Ok(session) => Ok((Link::new(Box::new(session), link.server, options.ping_interval), Some(explainer))),
+        Ok(session) => {
+            let link = Link::new(Box::new(session), link.server, options.ping_interval);
+            Ok((Link { is_encrypted: true, ..link }, Some(explainer)))
+        }
         Err(error) => Err(match explainer.explain(&options.describe(), &error) {
             Some(fault) => fault.cause(error),
             None => client::tls(options, error),

@@ -13,7 +13,7 @@ use memchr::memchr;
 use serde::Deserialize;
 
 /// The longest line that is accepted. The `INFO` of a large cluster has some thousand bytes.
-const MAX_LINE: usize = 1024 * 1024;
+pub(crate) const MAX_LINE: usize = 1024 * 1024;
 
 /// One message of the server.
 #[derive(Debug, PartialEq, Eq)]
