@@ -2,6 +2,8 @@
 //!
 //! An option that neither `postgres.url` nor its own key sets is taken from the environment variables of libpq.
 
+mod ignored;
+
 use std::ffi::OsString;
 use std::time::Duration;
 
@@ -124,10 +126,9 @@ fn as_option<'a>(name: &str, value: &'a str) -> &'a str {
 /// Applies what `DATABASE_URL` demands of TLS, if another setting has named the same server. Only a value in waljet's
 /// own settings can ask for less.
 pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
-    let project =
-        exported(DATABASE_URL).and_then(|url| Conninfo::parse(&DatabaseUrl::of_project(&url, true).ok()?.text).ok());
-    let (Some(mut project), Ok(own_url), Ok(used)) = (project, url(effective), options(effective)) else { return };
-    add_variables(&mut project, &OPTIONS[..2], &exported);
+    let (Some(mut project), Ok(own_url), Ok(used)) = (of_database_url(), url(effective), options(effective)) else {
+        return;
+    };
     if Address::of(&project).servers != Address::of(&used).servers {
         return;
     }
@@ -149,6 +150,13 @@ pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
     for (name, value) in names.into_iter().filter_map(|name| Some((name, project.get(name)?))) {
         effective.set_from_variable(&format!("postgres.{name}"), DATABASE_URL, Value::Text(value.to_owned()));
     }
+}
+
+/// Returns the options of `DATABASE_URL`. A missing host or port comes from the variables of libpq.
+fn of_database_url() -> Option<Conninfo> {
+    let mut project = Conninfo::parse(&DatabaseUrl::of_project(&exported(DATABASE_URL)?, true).ok()?.text).ok()?;
+    add_variables(&mut project, &OPTIONS[..2], &exported);
+    Some(project)
 }
 
 /// Returns the options of `postgres.url` together with those of the single keys.

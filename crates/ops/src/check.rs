@@ -16,6 +16,7 @@ use waljet_fault::{Action, Check, Code, Finding, Hint, hint};
 use waljet_postgres::error::{COLUMN_MISSING, SLOT_MISSING};
 use waljet_postgres::{Duty, SharedControl, risks, subscribers};
 use waljet_relay::preflight::Preflight;
+use waljet_tls::Weakness;
 
 pub use self::standby::StandbyChecks;
 use crate::init::Parts;
@@ -142,6 +143,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
                 copy::add_to_hint(fault);
             }
         }
+        warn_of_weak_logins(config, &mut preflight);
         let runs = running_relay::probe(config, "/livez").await.is_ok();
         let mut results: Vec<_> = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Box::pin(propose_columns(config, &mut results)).await;
@@ -149,6 +151,17 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             preflight.summary(runs, |name| if name == "run" { Hint::from(StartRelay) } else { with.command(name) });
         Ok(Outcome::of(Checks { results, summary }).shows_fault(preflight.has_fault()))
     })
+}
+
+/// Adds the protections that logins lack. This comes last, since the connections of the other checks find them.
+fn warn_of_weak_logins(config: &Config, preflight: &mut Preflight) {
+    for (message, hint) in config.ignored_protections() {
+        preflight.postgres.push(Check::warning("login", message, hint));
+    }
+    for Weakness { end, message, hint } in Weakness::recorded() {
+        let checks = if end == "nats" { &mut preflight.nats } else { &mut preflight.postgres };
+        checks.push(Check::warning("encryption", message, hint));
+    }
 }
 
 /// Adds a proposal to the fault of each table that lacks columns. Both are in the order of the tables.

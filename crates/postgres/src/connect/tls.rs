@@ -6,10 +6,11 @@ use std::sync::Arc;
 use rustls::pki_types::ServerName;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
+use tokio_postgres::config::ChannelBinding;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use waljet_fault::Fault;
-use waljet_tls::{FailureExplainer, Names, Session, Verify};
+use waljet_tls::{FailureExplainer, Names, Session, Verify, Weakness};
 
 use crate::connect::options::{ConnectOptions, SslMode, SslNegotiation};
 use crate::error::{TLS, lost};
@@ -53,8 +54,48 @@ pub(crate) async fn handshake(
     let stream = BufReader::with_capacity(READ_BLOCK, stream);
     let connected = TlsConnector::from(Arc::new(prepared.config)).connect(name, stream).await;
     match connected {
-        Ok(stream) => Ok((stream, prepared.explainer)),
+        Ok(stream) => {
+            warn_of_weaknesses(options, host, &stream);
+            Ok((stream, prepared.explainer))
+        }
         Err(error) => Err(failed(options, host, &prepared.explainer, error)),
+    }
+}
+
+impl ConnectOptions {
+    /// Returns whether a login must be bound to the TLS session.
+    #[must_use]
+    pub fn requires_channel_binding(&self) -> bool {
+        self.channel_binding == ChannelBinding::Require
+    }
+}
+
+/// Warns of a session that libpq would have refused, or verified more strictly.
+fn warn_of_weaknesses(options: &ConnectOptions, host: &str, stream: &Encrypted) {
+    let warn = |message: String, hint| {
+        let weakness = Weakness { end: "postgres", message, hint };
+        if weakness.record() {
+            tracing::warn!(hint = weakness.hint, "{}", weakness.message);
+        }
+    };
+    let has_libpq_root = || std::env::home_dir().is_some_and(|home| home.join(".postgresql/root.crt").exists());
+    match (options.ssl_mode, &options.ssl_root_cert) {
+        (SslMode::VerifyCa, None) => warn(
+            format!("sslmode=verify-ca without sslrootcert accepts anybody's public certificate for {host}"),
+            "set sslmode=verify-full, or name your own authority in sslrootcert",
+        ),
+        (SslMode::Require, None) if has_libpq_root() => warn(
+            format!("the certificate of {host} is not verified: waljet does not read ~/.postgresql/root.crt by itself"),
+            "name that file in sslrootcert",
+        ),
+        _ => {}
+    }
+    // rustls refuses a protocol that was not offered, but accepts a server that chooses none.
+    if options.ssl_negotiation == SslNegotiation::Direct && stream.get_ref().1.alpn_protocol().is_none() {
+        warn(
+            format!("{host} has not confirmed with ALPN that it is PostgreSQL, as sslnegotiation=direct expects"),
+            "let the proxy that ends TLS choose the protocol \"postgresql\", or set sslnegotiation=postgres",
+        );
     }
 }
 

@@ -106,6 +106,7 @@ pub(super) fn process<T: Default>(
         }
         let config = Arc::new(choice.config);
         config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        config.ignored_protections().iter().for_each(|(message, hint)| tracing::warn!(hint, "{message}"));
         let traces = Traces::of(&config.relay);
         let ended = part(&config, choice.inputs, traces.as_ref(), shutdown.clone()).await;
         if let Some(traces) = traces {

@@ -1,0 +1,51 @@
+//! Protections that the environment demands of other clients of PostgreSQL, and that waljet does not apply.
+//!
+//! They cause only warnings, since the variables may be meant for another program, or another role.
+
+use waljet_postgres::SslMode;
+
+use super::of_database_url;
+use crate::database_url::{DATABASE_URL, exported};
+use crate::{Address, Config};
+
+const REQUIRE_BINDING: &str = "set postgres.channel_binding = \"require\", which allows only SCRAM over TLS";
+const REQUIRE_TLS: &str = "set postgres.sslmode = \"verify-full\"";
+const REPLACE_AUTHORITY: &str = "if a certificate was revoked, name a new authority in postgres.sslrootcert";
+
+/// Each variable of libpq, the value with which it demands something (`None` for all), and the nearest replacement.
+const VARIABLES: [(&str, Option<&str>, &str); 8] = [
+    ("PGREQUIREAUTH", None, REQUIRE_BINDING),
+    ("PGREQUIRESSL", Some("1"), REQUIRE_TLS),
+    ("PGGSSENCMODE", Some("require"), REQUIRE_TLS),
+    ("PGSSLCERTMODE", Some("require"), "require the client's certificate in pg_hba.conf"),
+    ("PGSSLCRL", None, REPLACE_AUTHORITY),
+    ("PGSSLCRLDIR", None, REPLACE_AUTHORITY),
+    ("PGSSLMINPROTOCOLVERSION", Some("TLSv1.3"), "set ssl_min_protocol_version on the server"),
+    ("PGREQUIREPEER", None, "use a socket in a folder to which only the server can write"),
+];
+
+impl Config {
+    /// Returns a message and a hint for each protection of the login that the environment demands in vain.
+    pub fn ignored_protections(&self) -> Vec<(String, String)> {
+        let mut ignored = Vec::new();
+        for (name, demand, instead) in VARIABLES {
+            if exported(name).is_some_and(|value| demand.is_none_or(|demand| demand.eq_ignore_ascii_case(&value))) {
+                let message = format!("{name} is set, but waljet ignores this variable");
+                ignored.push((message, format!("{instead}; then unset {name} for waljet")));
+            }
+        }
+        let is_used = of_database_url().is_some_and(|url| Address::of(&url).servers == self.servers.database.servers);
+        let Some(url) = exported(DATABASE_URL).filter(|_| is_used) else { return ignored };
+        let has = |start: &str| url.split(['?', '&']).any(|part| part.starts_with(start));
+        let connect = &self.relay.source.connect;
+        if has("channelBinding=require") && !connect.requires_channel_binding() {
+            let message = "DATABASE_URL has channelBinding=require, but waljet ignores this option";
+            ignored.push((message.to_owned(), REQUIRE_BINDING.to_owned()));
+        }
+        if url.contains("jdbc:") && has("ssl=true") && !has("sslmode=") && connect.ssl_mode == SslMode::Require {
+            let message = "DATABASE_URL has ssl=true, with which JDBC verifies the server's name, but waljet does not";
+            ignored.push((message.to_owned(), REQUIRE_TLS.to_owned()));
+        }
+        ignored
+    }
+}
