@@ -6,6 +6,7 @@ mod connection;
 mod deduplication;
 mod expiry;
 mod forwarding;
+mod impostors;
 mod leaf;
 mod limits;
 mod logins;

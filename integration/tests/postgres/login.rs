@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{
-    LIMIT, fails, found, good, insert, newest, not_ready, rig, run_cli, run_ends, settings, sql_on,
+    LIMIT, fails, found, good, insert, newest, not_ready, rig, run_cli, run_cli_with, run_ends, settings, sql_on,
 };
-use waljet_testbed::Auth;
+use waljet_testbed::{Auth, Program, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wal_level_that_is_too_low_is_named_with_the_statement_that_raises_it() -> Result<()> {
@@ -92,6 +92,50 @@ async fn a_wrong_password_and_an_unknown_database_are_reported_without_showing_t
         );
     }
     ensure!(!rig.log().contains("-secret"), "{}", rig.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn protections_that_the_environment_demands_in_vain_are_named_by_check_and_in_the_log() -> Result<()> {
+    let rig = newest().await?;
+    rig.init().await?;
+    let jdbc = |port: u16, option: &str| format!("jdbc:postgresql://127.0.0.1:{port}/postgres?{option}");
+    let bound = jdbc(rig.postgres.port(), "channelBinding=require");
+    let demands = [
+        ("PGREQUIREAUTH", "scram-sha-256"),
+        ("PGREQUIRESSL", "1"),
+        ("PGREQUIREPEER", "postgres"),
+        ("PGGSSENCMODE", "require"),
+        ("PGSSLCERTMODE", "require"),
+        ("PGSSLCRL", "revoked.pem"),
+        ("PGSSLCRLDIR", "revoked"),
+        ("PGSSLMINPROTOCOLVERSION", "TLSv1.3"),
+        ("DATABASE_URL", bound.as_str()),
+    ];
+    let names_all = |text: &str| {
+        let is_named = |name: &str| text.lines().any(|line| line.contains(name) && line.contains("waljet ignores"));
+        demands.iter().all(|(name, _)| is_named(&format!("{name} ")))
+    };
+    let checked = run_cli_with(&rig, &demands, &["check"]).await?;
+    ensure!(checked.code == 0 && names_all(&checked.out), "{}", checked.out);
+    let mut options = rig.program_options(&["run"]);
+    options.env = demands.iter().map(|(name, value)| (name.into(), value.into())).collect();
+    let relay = Program::start(options)?;
+    wait_for("the warnings", LIMIT, async || names_all(&relay.log())).await?;
+    rig.ready().await?;
+
+    let of_another_server = jdbc(rig.nats.port(), "channelBinding=require");
+    for met in [
+        &[("PGGSSENCMODE", "disable"), ("PGSSLMINPROTOCOLVERSION", "TLSv1.2"), ("PGSSLCRL", "")][..],
+        &[("DATABASE_URL", of_another_server.as_str())],
+        &[("DATABASE_URL", bound.as_str()), ("WALJET_POSTGRES__CHANNEL_BINDING", "require")],
+    ] {
+        let out = run_cli_with(&rig, met, &["check"]).await?.out;
+        ensure!(!out.contains("waljet ignores"), "{met:?}: {out}");
+    }
+    let verified = jdbc(rig.postgres.port(), "ssl=true");
+    let out = run_cli_with(&rig, &[("DATABASE_URL", verified.as_str())], &["check"]).await?.out;
+    ensure!(out.contains("JDBC verifies the server's name"), "{out}");
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! What people do to PostgreSQL: its logins, sessions, tables, publications and slots.
 
+mod impostors;
 mod login;
 mod pooler;
 mod publication;
@@ -13,4 +14,5 @@ mod transactions;
 mod unread_slots;
 mod values;
 
+pub(crate) use impostors::tls_server;
 pub(crate) use slot::start_another;
