@@ -129,7 +129,7 @@ jobs:
   long-forms:
     uses: ./.github/workflows/nightly.yml
     with:
-      forms: '["--heavy", "--simulations"]'
+      forms: '["heavy", "simulations"]'
 
   # Only the last two jobs may write, and they run no code of the repository.
   release:
