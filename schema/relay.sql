@@ -246,6 +246,32 @@ CREATE TABLE waljet.store_lease (
 COMMENT ON TABLE waljet.store_lease IS 'The processes of waljet serve that work. All of them use the same store of NATS.';
 COMMENT ON COLUMN waljet.store_lease.state IS 'The status of the process at state_at, as JSON in ASCII.';
 
+CREATE TABLE waljet.takeover (
+    slot            text     NOT NULL,
+    outbox          regclass NOT NULL,
+    id_column       text     NOT NULL,
+    time_column     text,
+    newest          bigint,
+    by_condition    boolean  NOT NULL,
+    stream_created  text     NOT NULL,
+    stream_sequence bigint   NOT NULL,
+    PRIMARY KEY (slot, outbox)
+);
+COMMENT ON TABLE waljet.takeover IS 'The outbox tables that had rows before their relay began.';
+COMMENT ON COLUMN waljet.takeover.newest IS 'The latest time of these rows in microseconds since 1970, if their ids are numbers, which can begin again.';
+COMMENT ON COLUMN waljet.takeover.by_condition IS 'Whether waljet init --backfill --where has chosen the rows.';
+COMMENT ON COLUMN waljet.takeover.stream_sequence IS 'The messages up to this sequence are from before the relay.';
+
+CREATE TABLE waljet.earlier_rows (
+    slot   text     NOT NULL,
+    outbox regclass NOT NULL,
+    bucket integer  NOT NULL,
+    hashes bigint[] NOT NULL,
+    PRIMARY KEY (slot, outbox, bucket)
+);
+COMMENT ON TABLE waljet.earlier_rows IS 'The hashed ids of the rows that the relay must not publish.';
+COMMENT ON COLUMN waljet.earlier_rows.bucket IS 'The last 16 bits of these hashes.';
+
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
 ALTER TABLE waljet.checkpoint DISABLE ROW LEVEL SECURITY;
@@ -257,6 +283,8 @@ ALTER TABLE waljet.journal DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.journal_page DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.installation DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.store_lease DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.takeover DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.earlier_rows DISABLE ROW LEVEL SECURITY;
 
 -- ==== Functions ====
 
@@ -418,7 +446,7 @@ $$;
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 7, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
 
 -- ==== Privileges ====
 

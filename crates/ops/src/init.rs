@@ -2,6 +2,7 @@
 
 mod backfill;
 mod changes;
+mod condition;
 pub mod first_start;
 mod outbox;
 mod parts;
@@ -18,7 +19,7 @@ use waljet_config::{Config, has_pghost_beside_url};
 use waljet_fault::{Action, Fault, Hint, hint, shell_option};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
-use waljet_postgres::error::PUBLICATION_MISSING;
+use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
 use waljet_postgres::installation::{copied_at, is_complete, remove_mark};
 use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
@@ -27,7 +28,7 @@ use waljet_postgres::{
     subscribers,
 };
 use waljet_relay::retention::cleans_up;
-use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, gap};
+use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, gap, takeover};
 
 pub use self::backfill::backfill;
 pub use self::changes::{Changes, Warnings};
@@ -35,6 +36,7 @@ pub use self::outbox::{create_stream, is_stream_built_in};
 pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
 pub use self::roles::Roles;
 pub use self::warnings::warn_of_subscribers;
+use crate::problem::counted;
 use crate::proposed_columns::{self, Proposal};
 
 /// How the outbox is set up.
@@ -46,6 +48,8 @@ pub struct InitRequest {
     pub failover: bool,
     /// The rows that are in the table already are published by [`backfill()`], which then creates the slot.
     pub backfill: bool,
+    /// The backfill publishes only the rows that meet this condition of SQL.
+    pub condition: Option<String>,
     /// The rows that are in the table already count as sent, so nobody is advised to publish them.
     pub has_sent_rows: bool,
     /// A relay has run already. If its slot is lost, it creates a new one by itself, when it catches up.
@@ -113,6 +117,9 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         let (is_new_slot, mut unsent) = Box::pin(check_and_create(config, request, reporter)).await?;
         let (relay, roles) = (&config.relay, &request.roles);
         let options = &request.options_for_now(relay)?;
+        if options.create_slot {
+            record_existing_rows(relay, is_new_slot, reporter).await;
+        }
         // The rows of a copy are the original's, so nobody is advised to publish them.
         if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
             unsent.clear();
@@ -138,6 +145,20 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
     })
 }
 
+/// The relay works without this record, so a failure is only a warning.
+async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter: &dyn StepReporter) {
+    match takeover::record_existing(relay, is_new_slot).await {
+        Ok(0) => {}
+        Ok(rows) => reporter.step(Step::Created(&format!("record of {}", counted(rows, "earlier row")))),
+        Err(fault) => reporter.warn(&hint!(
+            "the rows from before the relay are not recorded, so a repair may publish them ({}); to try again before \
+             the first start: {}",
+            fault.summary(),
+            hint::command("init")
+        )),
+    }
+}
+
 /// Returns whether the slot is new, and the tables with rows that a new slot does not send.
 ///
 /// Its short steps share a connection. That ends here, so that it takes no place of a role with a connection limit
@@ -150,6 +171,7 @@ async fn check_and_create(
     let config = &Config { relay: config.relay.with_common_connection(), ..config.clone() };
     let relay = &config.relay;
     let options = &request.options_for_now(relay)?;
+    Box::pin(condition::check(relay, request.condition.as_deref())).await?;
     let flags = request.superuser_flags(options.connect.user());
     for Proposal { table, section } in Box::pin(proposed_columns::of_unfit_tables(relay)).await {
         reporter.warn(&hint!(
@@ -160,8 +182,8 @@ async fn check_and_create(
     let (verdict, checked) =
         tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, request, &flags)));
     let checked = match (verdict, checked) {
-        // The other faults would be about the wrong publication.
-        (Err(fault), _) if fault.code == PUBLICATION_MISSING => Err(fault.into()),
+        // The other faults would be about the wrong publication or table.
+        (Err(fault), _) if [PUBLICATION_MISSING, TABLE_MISSING].contains(&fault.code) => Err(fault.into()),
         (Ok(verdict), Err(Failure { faults, .. }))
             if request.keeps_position && faults.iter().all(|fault| fault.action == Action::Gap) =>
         {
@@ -352,6 +374,7 @@ impl InitRequest {
             self.partitioned.then(|| "--partitioned".to_owned()),
             self.failover.then(|| "--failover".to_owned()),
             self.backfill.then(|| "--backfill".to_owned()),
+            self.condition.as_deref().map(|condition| shell_option("--where", condition)),
             self.with.flag(),
             self.roles.grant_to.as_deref().or(grant_to).map(|role| shell_option("--grant-to", role)),
             self.roles.producer.as_deref().map(|role| shell_option("--producer", role)),

@@ -11,6 +11,8 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, Remedy, hint};
 use waljet_jetstream::Copier;
 use waljet_job::Exit;
+use waljet_pipeline::error::STREAM_AHEAD;
+use waljet_pipeline::recovery::Missing;
 
 pub use self::diagnosis::diagnose;
 pub use self::readers::repair_readers;
@@ -88,6 +90,9 @@ pub struct Repair {
     pub found: Vec<Fault>,
     /// What repairs that.
     pub steps: Vec<Step>,
+    /// What the catch-up will publish from the tables. Only a dry run counts that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing: Option<Missing>,
     /// What the steps delete, or cannot bring back.
     pub losses: Vec<Hint>,
     /// Who may get the events of a refill a second time.
@@ -130,7 +135,11 @@ impl Repair {
         let faults: Vec<Fault> =
             open.map(|fault| Fault::new(fault.code, fault.summary()).with_advice(fault.advice.clone())).collect();
         let has_steps_left = self.steps.iter().any(|step| !step.done);
-        let next = if has_steps_left {
+        // Accepting the stream of another database would stop that database's relay.
+        let is_of_another = self.found.iter().any(|fault| fault.code == STREAM_AHEAD && !request.allows(fault.remedy));
+        let next = if is_of_another {
+            None
+        } else if has_steps_left {
             let mut flags: Vec<&str> = self.found.iter().filter_map(|fault| fault.remedy.repair_flag()).collect();
             flags.sort_unstable();
             flags.dedup();

@@ -14,6 +14,7 @@
 
 mod attempts;
 mod loss;
+mod missing;
 mod operator;
 mod pass_store;
 mod plan;
@@ -30,6 +31,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
 pub use self::attempts::{CatchUps, NextStep, Policy};
+pub use self::missing::{Forecast, Missing};
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::pass_store::PassStore;
 pub use self::plan::SlotPosition;
@@ -165,9 +167,16 @@ pub struct Recovery {
     pass_store: PassStore,
     publication: Option<String>,
     rows: KnownRows,
+    uncertainty: Option<String>,
 }
 
 impl Recovery {
+    /// Says that it publishes some events in an [uncertain order](Missing::uncertainty), if it does.
+    #[must_use]
+    pub fn uncertainty(&self) -> Option<&str> {
+        self.uncertainty.as_deref()
+    }
+
     /// Takes what the pass over the tables has to know about its rows.
     pub fn take_rows(&mut self) -> KnownRows {
         std::mem::take(&mut self.rows)

@@ -6,9 +6,11 @@
 //! original. Both must work with the tables of every release, and with any subset of the parts. `waljet reset`
 //! [removes](Installation::reset) the events of `waljet dev`.
 
+pub mod backfill;
 mod catalog;
 mod complete;
 mod contents;
+pub mod earlier_rows;
 mod first_start;
 mod leader;
 mod places;
@@ -34,6 +36,7 @@ pub use self::reset::Pending;
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
 use crate::options::SourceOptions;
+use crate::setup::publication::Published;
 use crate::sql::quote_literal;
 
 /// The time in the function `waljet.copied_at`, which only a copy has. It is read from the catalogue, so it needs no
@@ -145,4 +148,13 @@ pub async fn original_streams(database: &ConnectOptions) -> Result<Vec<Timestamp
     let sql = format!("SELECT unnest({ORIGINAL_STREAMS}) AS created");
     let rows = Control::connect(database).await?.rows("read the streams of the original", &sql).await?;
     Ok(rows.iter().filter_map(|row| text(row, "created").parse().ok().map(Timestamp)).collect())
+}
+
+/// Returns the publication's row filter for each table. Polling has none.
+pub async fn row_filters(source: &SourceOptions) -> Result<Vec<Option<String>>, Fault> {
+    if source.polled.is_some() {
+        return Ok(Vec::new());
+    }
+    let published = Published::read(&Control::connect(&source.connect).await?, source).await?;
+    Ok(published.of(source).map(|(membership, _)| membership.filters.clone()).collect())
 }

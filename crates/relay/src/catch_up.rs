@@ -3,6 +3,7 @@
 //! The steps use the relay's own parts: a snapshot of the tables becomes a source, and each pass is a separate relay
 //! that ends when its source ends.
 
+mod forecast;
 pub(crate) mod owner;
 mod passes;
 mod rows;
@@ -15,11 +16,12 @@ use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::{Fault, hint};
 use waljet_job::{Job, Progress, Shutdown, halt};
 pub use waljet_pipeline::recovery::Policy;
-use waljet_pipeline::recovery::{Recovered, Recovery, Terms};
+use waljet_pipeline::recovery::{Compare, Recovered, Recovery, Terms};
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::installation::{Installation, copied_at};
-use waljet_postgres::{AgeColumns, Failover};
+use waljet_postgres::installation::backfill;
+use waljet_postgres::{Failover, SharedControl};
 
+pub use self::forecast::{StreamFound, check_order, forecast};
 use self::owner::Owner;
 use self::passes::Publisher;
 use self::site::Servers;
@@ -64,17 +66,15 @@ pub fn prepare<'a>(
                 .hint(hint!("to continue without them: {}", AcceptGap))
                 .asking_for(AcceptGap));
         }
-        let config = config.fitted().await?;
-        let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
-        let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
-        let unsent = unsent.and_then(|unsent| unsent.condition);
-        let ages = AgeColumns::of(&config.source.connect, &Vec::from_iter(config.tables())).await?;
+        if !matches!(terms.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
+            backfill::obstacle(&config.source, &SharedControl::default(), None).await?.map_or(Ok(()), Err)?;
+        }
+        let servers = Box::pin(Servers::read(config)).await?;
         // Everything is checked again: another relay may have published what was missing.
-        let owner = Arc::new(Box::pin(Owner::take(&config)).await?);
+        let owner = Arc::new(Box::pin(Owner::take(&servers.config)).await?);
         let terms = Terms { compare: owner.compare(terms.compare).await?, ..terms };
         let polls = config.polls();
-        let mut servers =
-            Servers::new((config, ages), failover, Arc::clone(&owner), (copied_at.as_deref(), unsent.as_deref()));
+        let mut servers = servers.owned_by(Arc::clone(&owner), failover);
         let recovery = tokio::select! {
             biased;
             fault = owner.lost(), if polls => return Err(fault),
@@ -103,6 +103,11 @@ impl Servers {
 }
 
 impl Prepared {
+    /// Says that it publishes some events in an uncertain order, if it does.
+    pub fn uncertainty(&self) -> Option<&str> {
+        self.recovery.uncertainty()
+    }
+
     /// Returns its state, for the admin endpoint.
     pub fn views(&self) -> &Arc<Views> {
         &self.tables.views

@@ -28,6 +28,7 @@ pub static RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix
     "0040_journal_evidence",
     "0042_served_state",
     "0050_unsent_rows",
+    "0051_earlier_rows",
 ]};
 
 /// The table and the functions with which an event takes effect once.

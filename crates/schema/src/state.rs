@@ -47,7 +47,7 @@ impl Part {
     /// It reads only the catalogue. So it needs no privilege, and runs no code of the schema's owner.
     ///
     /// A feature that an older program would get wrong marks its first use with a function `waljet.PART_uses_FEATURE`,
-    /// whose body names the release that has introduced it.
+    /// whose body names the release that has introduced it. The mark of an unfinished backfill is left to the relay.
     #[must_use]
     pub fn query(&self) -> String {
         format!(
@@ -57,6 +57,7 @@ impl Part {
                     substring(proname::text FROM '^{}_uses_([a-z0-9_]+)$') feature,
                     substring(prosrc FROM '''([0-9]{{1,9}}[.][0-9]{{1,9}}[.][0-9]{{1,9}})''') release
                 WHERE nspname = 'waljet' AND feature IS NOT NULL AND release IS NOT NULL
+                    AND NOT starts_with(proname::text, 'relay_uses_backfill_')
                 ORDER BY string_to_array(release, '.')::integer[] DESC, feature LIMIT 1), ({}))",
             self.name,
             self.version_query()

@@ -1,10 +1,10 @@
-//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay, or
-//! are dead letters.
+//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay, are
+//! dead letters, or are from before the relay.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use waljet_event::Lsn;
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
@@ -12,6 +12,7 @@ use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::poll::{Lease, Tables, compare_checkpoint};
 use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState, Selection, SurveyedEvent, survey};
 use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
 use waljet_relay::RelayOptions;
 use waljet_relay::checkpoint::{self, Store};
@@ -126,6 +127,33 @@ async fn after_snapshot(
         added?;
     }
     Ok(())
+}
+
+/// Adds the rows from before the relay, which are not compared. Returns a note about them.
+pub(super) async fn earlier_rows(config: &RelayOptions, collector: &mut Collector) -> Result<Option<String>, Fault> {
+    let (tables, mut count) = (Vec::from_iter(config.tables()), 0_u64);
+    let earlier = match EarlierRows::read(&config.source, &tables).await {
+        Err(Fault { code, hint: Some(grant), .. }) if code == PRIVILEGE => {
+            return Ok(Some(format!("rows from before waljet init count as missing without this privilege: {grant}")));
+        }
+        earlier => earlier?,
+    };
+    for ((table, name), condition) in tables.into_iter().zip(earlier.conditions) {
+        let Some(condition) = condition else { continue };
+        let (connect, id) = (config.source.connect.clone(), table.columns.id.clone());
+        let rows = RowOptions { connect, table: name.clone(), id, created_at: None, stored: None };
+        let (ids, mut added) = (config.outbox.event_ids(table), Ok(()));
+        rows.ids(&condition, |id| {
+            count += 1;
+            if added.is_ok() {
+                added = collector.reason(Kind::OtherRow, &ids.event_id(id), Timestamp(0));
+            }
+        })
+        .await?;
+        added?;
+    }
+    Ok((count > 0)
+        .then(|| format!("{count} rows are not compared: they are from before waljet init, and were left out")))
 }
 
 /// Adds the dead letters.

@@ -1,59 +1,135 @@
 //! Publishes the rows that a table has before its slot exists.
 
+use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint};
-use waljet_job::{Exit, Job, Reporter, Shutdown, halt};
+use waljet_fault::{Fault, Hint, hint};
+use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
+use waljet_pipeline::error::{CHECKPOINT_MISSING, ROWS_IN_DOUBT};
 use waljet_pipeline::recovery::{Compare, Terms};
 use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::installation::backfill::{backfill_command, unmark};
+use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::remove_mark;
 use waljet_postgres::{owner_below_superuser, slot};
 use waljet_relay::catch_up::{self, Policy};
 use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
-use waljet_relay::{RelayOptions, checkpoint};
+use waljet_relay::{RelayOptions, checkpoint, takeover};
 
 use super::warnings::warn_of_unread_slot;
 use super::{InitRequest, Step, StepReporter};
+use crate::problem::counted;
 
 /// Publishes what is in the table, and creates the slot that continues from there.
 pub fn backfill<'a>(
     relay: &'a RelayOptions,
     request: &'a InitRequest,
-    mut shutdown: Shutdown,
+    shutdown: Shutdown,
     reporter: &'a dyn StepReporter,
 ) -> Job<'a, Exit> {
     Box::pin(async move {
         warn_of_superuser(relay, reporter).await?;
-        let name = &relay.source.slot;
-        let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
-        if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
-            let what = format!("slot {name:?} exists: it sends what was committed since it was created");
-            let hint = hint!(
-                "if no relay has ever read from it: {}, then {}",
-                command("slot drop --yes"),
-                command("init --backfill")
-            );
-            return Err(halt(CATCH_UP, what).hint(hint).into());
-        }
-        let process = ProcessState::default();
-        let terms = Terms { compare: Compare::All, accepts_move: relay.polls(), ..Policy::Any.into() };
-        let prepare = catch_up::prepare(relay, request.failover(), terms, &process);
-        let Some(prepared) = prepare.await? else {
-            reporter.remark("nothing is missing in the stream");
-            return Ok(Exit::Done);
+        let Some(condition) = request.condition.as_deref() else {
+            choose_all(relay, reporter).await?;
+            return Box::pin(publish(relay, (request, Compare::All), shutdown, reporter)).await;
         };
-        let ended = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
-        if !matches!(ended, Ok(Ended::Done)) {
-            warn_of_unread_slot(relay, reporter).await;
+        let compare = choose_matching(relay, condition, reporter).await?;
+        let mut ended = Box::pin(publish(relay, (request, compare), shutdown, reporter)).await;
+        match &mut ended {
+            Ok(Exit::Done) => {
+                unmark(&relay.source).await?;
+                reporter.advise(&hint!("next: {}", StartRelay));
+            }
+            Ok(_) => {}
+            Err(failure) => {
+                let again = backfill_command(Some(condition));
+                failure.faults.iter_mut().for_each(|fault| advise_to_repeat(fault, &again));
+                reporter.advise(&hint!("stopped; after the error below, only this command continues: {}", again));
+            }
         }
-        if ended? == Ended::Stopped {
-            reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", command("init --backfill")));
-            return Ok(Exit::Failed);
-        }
-        remove_mark(&relay.source.connect).await?;
-        reporter.step(Step::Created(&format!("{} {name}", if relay.polls() { "checkpoint" } else { "slot" })));
-        Ok(Exit::Done)
+        ended
     })
+}
+
+/// Returns whether the slot exists, and was not left by an unfinished catch-up or backfill.
+pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Fault> {
+    if relay.polls() || slot::show(&relay.source.connect, &relay.source.slot).await?.is_none() {
+        return Ok(false);
+    }
+    match checkpoint::load(relay).await {
+        Err(fault) if fault.code == CHECKPOINT_MISSING => Ok(true),
+        stored => Ok(!stored?.is_some_and(|stored| stored.has_gap(CATCH_UP))),
+    }
+}
+
+async fn choose_all(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
+    if has_finished_slot(relay).await? {
+        let what = format!("slot {:?} exists: it sends what was committed since it was created", relay.source.slot);
+        let hint =
+            hint!("if no relay has ever read from it: {}, then {}", command("slot drop --yes"), backfill_command(None));
+        return Err(halt(CATCH_UP, what).hint(hint));
+    }
+    if !Box::pin(EarlierRows::release(&relay.source)).await? {
+        reporter.warn(&"the rows that --where has excluded stay unpublished; only --where true includes them".into());
+    }
+    Ok(())
+}
+
+async fn choose_matching(relay: &RelayOptions, condition: &str, reporter: &dyn Reporter) -> Result<Compare, Fault> {
+    let excluded = takeover::record_excluded(relay, condition).await?;
+    reporter.remark(&format!("--where excludes {}, which will never be published", counted(excluded.rows, "row")));
+    if excluded.stream_has_all {
+        return Ok(Compare::Chosen);
+    }
+    let stream = &relay.stream.stream;
+    reporter.warn(&hint!(
+        "stream {stream:?} has removed messages since waljet began, so all rows from before the relay's last checkpoint \
+         count as published"
+    ));
+    Ok(Compare::ChosenAfterExpiry)
+}
+
+async fn publish(
+    relay: &RelayOptions,
+    (request, compare): (&InitRequest, Compare),
+    mut shutdown: Shutdown,
+    reporter: &dyn StepReporter,
+) -> Result<Exit, Failure> {
+    let (process, in_doubt) = (ProcessState::default(), relay.in_doubt);
+    let terms = Terms { compare, in_doubt, accepts_move: relay.polls(), is_attended: true, ..Policy::Any.into() };
+    let Some(prepared) = catch_up::prepare(relay, request.failover(), terms, &process).await? else {
+        reporter.remark("nothing is missing in the stream");
+        return Ok(Exit::Done);
+    };
+    if let Some(uncertainty) = prepared.uncertainty() {
+        reporter.warn(&uncertainty.into());
+    }
+    let ended = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
+    if !matches!(ended, Ok(Ended::Done)) {
+        warn_of_unread_slot(relay, reporter).await;
+    }
+    if ended? == Ended::Stopped {
+        let again = backfill_command(request.condition.as_deref());
+        reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", again));
+        return Ok(Exit::Failed);
+    }
+    remove_mark(&relay.source.connect).await?;
+    let kind = if relay.polls() { "checkpoint" } else { "slot" };
+    reporter.step(Step::Created(&format!("{kind} {}", relay.source.slot)));
+    Ok(Exit::Done)
+}
+
+/// Replaces the hints of a catch-up, since `waljet repair` does not continue a backfill with a condition.
+fn advise_to_repeat(fault: &mut Fault, again: &Hint) {
+    if fault.code == ROWS_IN_DOUBT {
+        fault.set_advice(Some(hint!(
+            "to publish them, perhaps for a second time: WALJET_POSTGRES__IN_DOUBT=publish {0}; to leave them out: \
+             WALJET_POSTGRES__IN_DOUBT=skip {0}",
+            again
+        )));
+    } else if fault.code == CATCH_UP {
+        fault.set_advice(Some(again.clone()));
+    }
 }
 
 /// The other steps of `init` run as the schema's owner. A backfill cannot: its transactions take several requests.

@@ -13,9 +13,10 @@ use waljet_pipeline::journal::Holes;
 use waljet_pipeline::recovery::CatchUps;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
 use waljet_postgres::{SharedControl, identify, slot};
+use waljet_relay::catch_up::{StreamFound, forecast};
 use waljet_relay::gap::Unconfirmed;
 use waljet_relay::preflight::Preflight;
-use waljet_relay::{RelayOptions, checkpoint, gap, journal};
+use waljet_relay::{RelayOptions, checkpoint, gap, journal, takeover};
 
 use super::servers::running_relay;
 use super::{Repair, Request, StepKind, names};
@@ -29,6 +30,7 @@ use crate::{copy, served};
 pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
     Box::pin(async move {
         let (relay, mut repair) = (&config.relay, Repair::default());
+        takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
         // The checks report a store that is missing.
         let stored = checkpoint::load(relay).await.or_else(|fault| match fault.action {
             Action::Retry => Err(fault),
@@ -61,6 +63,9 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
         }
         if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
             repair.plan_catch_up(relay, needs_table);
+            if !request.effect.is_confirmed() && !relay.outbox.tables.is_empty() {
+                repair.count_missing(relay).await;
+            }
             repair.in_the_way = running;
         } else if is_unproven {
             let why =
@@ -205,6 +210,20 @@ impl Repair {
             ));
         }
         Ok(())
+    }
+
+    async fn count_missing(&mut self, relay: &RelayOptions) {
+        let stream = if relay.has_own_broker || self.steps.iter().any(|step| step.kind == StepKind::CreateStream) {
+            StreamFound::Replaced
+        } else if self.awaits_refill {
+            StreamFound::WentBack
+        } else {
+            StreamFound::Intact
+        };
+        match forecast(relay, stream).await {
+            Ok(missing) => self.missing = Some(missing),
+            Err(fault) => self.unchecked.push(hint!("how many rows will be published: {}", fault.summary())),
+        }
     }
 
     fn plan_catch_up(&mut self, relay: &RelayOptions, needs_table: bool) {

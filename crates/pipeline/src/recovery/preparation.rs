@@ -8,8 +8,8 @@ use waljet_fault::{Fault, Remedy};
 
 use super::loss::Loss;
 use super::plan::{Past, Plan, StoredCheckpoint, plan};
-use super::settled::Ledger;
-use super::{Compare, KeptSlot, PassStore, Policy, Recovery, ServerState, Site, Terms, remains, rows};
+use super::settled::{Ledger, Sorted};
+use super::{Compare, KeptSlot, Missing, PassStore, Policy, Recovery, ServerState, Site, Terms, remains, rows};
 use crate::broker_view::Comparison;
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
 use crate::journal::Recorder;
@@ -70,17 +70,20 @@ impl Recovery {
             return Err(gap::publication_changed(situation.stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
         }
         situation.reused_ids(&task).check(site, known.as_ref()).await?;
-        site.check_order()?;
-        let settled = if let Some(ledger) = ledger {
-            Box::pin(situation.settled(site, ledger, known.as_ref())).await?
-        } else {
-            rows::check_comparable(site, known.as_ref()).await?;
+        let has_ledger = ledger.is_some();
+        let settled = match ledger {
+            Some(ledger) => Box::pin(situation.settled(site, ledger, known.as_ref())).await?,
+            None => Box::pin(situation.settled_without_journal(site, &task, known.as_ref())).await?,
+        };
+        if !terms.is_attended {
+            situation.check_order(site, known.as_ref(), &settled).await?;
+        }
+        if !has_ledger {
             situation.report_loss(site, &task, known.as_ref()).await;
             if let Some(recorder) = &recorder {
                 recorder.remove_boundary().await?;
             }
-            HashSet::new()
-        };
+        }
         Box::pin(situation.begin(site, &task, known.as_ref(), settled)).await.map(Some)
     }
 }
@@ -163,7 +166,8 @@ impl Situation {
     /// removed. A backfill asks only the stream.
     async fn ledger<'a>(&self, recorder: Option<&'a Recorder>, now: Timestamp) -> Result<Option<Ledger<'a>>, Fault> {
         // A refill has come first. It leaves the gap open only if it has failed, or if dead letters are lost, too.
-        let may_ask = self.terms.compare != Compare::All && (!self.went_back() || self.has_lost_letters());
+        let may_ask = !matches!(self.terms.compare, Compare::All | Compare::Chosen)
+            && (!self.went_back() || self.has_lost_letters());
         let Some(recorder) = recorder.filter(|_| may_ask) else { return Ok(None) };
         match recorder.continued(self.seen.as_ref().map_or(0, |seen| seen.last_sequence), now).await? {
             Some((journal, head)) => Ledger::read(journal, head).await.map(Some),
@@ -232,7 +236,43 @@ impl Situation {
             ledger.inherit(stored).await?;
         }
         let repeat = if self.has_moved() { Remedy::ConfirmOriginal } else { Remedy::CatchUp };
-        ledger.settled(site, known, (self.found.server.history, self.terms.in_doubt, repeat)).await
+        let sorted = ledger.sort(site, known, self.found.server.history).await?;
+        sorted.decide(&site.table_names(), self.terms.in_doubt, repeat)
+    }
+
+    async fn settled_without_journal(
+        &self,
+        site: &impl Site,
+        task: &Task,
+        known: Option<&Visible>,
+    ) -> Result<HashSet<IdDigest>, Fault> {
+        match self.terms.compare {
+            Compare::Chosen => Ok(HashSet::new()),
+            // Nothing else may run until this backfill has ended, so it needs a way forward.
+            Compare::ChosenAfterExpiry if known.is_none() => {
+                let snapshot = task.held.as_ref().and_then(|held| held.visible.as_ref());
+                let sorted = Sorted::by_snapshot(site, snapshot, self.found.server.history).await?;
+                sorted.decide(&site.table_names(), self.terms.in_doubt, Remedy::CatchUp)
+            }
+            _ => rows::check_comparable(site, known).await.map(|()| HashSet::new()),
+        }
+    }
+
+    /// Returns what a person has to know about the order of the missing events. Without a person, that is an error.
+    async fn check_order(
+        &self,
+        site: &impl Site,
+        known: Option<&Visible>,
+        settled: &HashSet<IdDigest>,
+    ) -> Result<Option<String>, Fault> {
+        if site.has_order() {
+            return Ok(None);
+        }
+        let missing = Box::pin(Missing::count(site, self.found.server.history, known, settled)).await?;
+        if !self.terms.is_attended {
+            missing.require_order()?;
+        }
+        Ok(missing.uncertainty())
     }
 
     /// Logs what the stream has lost. Once the recovery is stored, nothing shows any more what it had.
@@ -278,10 +318,11 @@ impl Situation {
         // Services have written more rows meanwhile.
         rows::check_unique_ids(site, known).await?;
         self.reused_ids(task).check(site, known).await?;
+        let uncertainty = self.check_order(site, known, &settled).await?;
         let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
         let pass_store =
             PassStore::new(site.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
         let rows = KnownRows { settled, dead_letters: site.open_dead_letters(known).await? };
-        Ok(Recovery { snapshot, kept, pending, pass_store, publication: server.publication.clone(), rows })
+        Ok(Recovery { snapshot, kept, pending, pass_store, publication: server.publication.clone(), rows, uncertainty })
     }
 }

@@ -13,7 +13,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 
 use super::plan::Past;
-use super::{KeptSlot, Remains, RowAge};
+use super::{KeptSlot, Missing, Remains, RowAge};
 use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
 use crate::journal::Limits;
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
@@ -63,8 +63,25 @@ pub trait Rows {
     /// Returns the names of the tables, for messages.
     fn table_names(&self) -> String;
 
-    /// Checks that each table has a column with the order of its rows.
-    fn check_order(&self) -> Result<(), Fault>;
+    /// Returns whether each table has a column with the order of its rows.
+    fn has_order(&self) -> bool;
+
+    /// Counts the rows for whose event `is_missing` holds.
+    fn count_missing(
+        &self,
+        stored: Option<&Visible>,
+        is_missing: impl Fn(IdDigest) -> bool,
+    ) -> impl Future<Output = Result<Missing, Fault>>;
+
+    /// Returns whether the stream has removed no event of this relay.
+    fn stream_has_all(&self) -> impl Future<Output = Result<bool, Fault>> {
+        async { self.broker().is_whole().await }
+    }
+
+    /// Returns what stored limits say about the columns that are configured now.
+    fn fit(&self, limits: Limits) -> Limits {
+        limits
+    }
 
     /// Returns the broker.
     fn broker(&self) -> impl BrokerView;
@@ -177,7 +194,7 @@ pub(super) async fn nothing_is_missing(
 
 /// Refuses to compare all rows with a stream that has removed messages, because their events would be sent again.
 pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-    if stored.is_some() || site.broker().is_whole().await? {
+    if stored.is_some() || site.stream_has_all().await? {
         return Ok(());
     }
     let (stream, tables) = (site.stream_name(), site.table_names());

@@ -38,6 +38,14 @@ pub(super) struct Ledger<'a> {
     boundary: Boundary,
 }
 
+/// The rows that are not certainly missing.
+#[derive(Default)]
+pub(super) struct Sorted {
+    pub(super) settled: HashSet<IdDigest>,
+    /// Each with its time.
+    pub(super) in_doubt: HashMap<IdDigest, Option<i64>>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Settled,
@@ -67,11 +75,19 @@ impl<'a> Ledger<'a> {
     /// Keeps the snapshot of a checkpoint that is about to be replaced, so that a repeated catch-up has it, too. An
     /// earlier one stays: no page was removed since then.
     pub(super) async fn inherit(&mut self, stored: &Checkpoint) -> Result<(), Fault> {
+        if !self.adopt(stored) {
+            return Ok(());
+        }
+        self.journal.change(Change::Boundary(Some(self.boundary.clone()))).await
+    }
+
+    /// Does that only in memory, and returns whether anything has changed.
+    pub(super) fn adopt(&mut self, stored: &Checkpoint) -> bool {
         let boundary = &mut self.boundary;
-        let (Some(visible), None) = (&stored.visible, &boundary.inherited) else { return Ok(()) };
+        let (Some(visible), None) = (&stored.visible, &boundary.inherited) else { return false };
         let (system_id, at) = (stored.confirmed.history.system_id, stored.at.unix_micros());
         boundary.inherited = Some(InheritedSnapshot { system_id, snapshot: visible.snapshot.clone(), at });
-        self.journal.change(Change::Boundary(Some(boundary.clone()))).await
+        true
     }
 
     /// Gives up an inherited snapshot.
@@ -82,18 +98,15 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    /// Finds the settled rows among those that `known` does not show.
-    ///
-    /// # Errors
-    ///
-    /// [`ROWS_IN_DOUBT`] unless the operator has decided about such rows, or any fault of a server.
-    pub(super) async fn settled(
+    /// Sorts the rows that `known` does not show.
+    pub(super) async fn sort(
         self,
         site: &mut impl Rows,
         known: Option<&Visible>,
-        (history, in_doubt, repeat): (History, InDoubt, Remedy),
-    ) -> Result<HashSet<IdDigest>, Fault> {
+        history: History,
+    ) -> Result<Sorted, Fault> {
         let Boundary { settled_to, limits, except, inherited } = self.boundary.clone();
+        let limits = limits.map(|limits| site.fit(limits));
         if let Some(limits) = limits.as_ref().filter(|_| known.is_none() && except.is_empty()) {
             site.leave_out(limits);
         }
@@ -103,35 +116,25 @@ impl<'a> Ledger<'a> {
         let mut rows = HashMap::new();
         let add = |table: &str, id, age| _ = rows.insert(id, (limits.as_ref().and_then(|all| all.get(table)), age));
         site.ages(known, local, add).await?;
-        let mut settled = HashSet::new();
+        let mut sorted = Sorted::default();
         if rows.is_empty() {
-            return Ok(settled);
+            return Ok(sorted);
         }
         // A snapshot of the checkpoint is newer than the boundary, and the rows that it does not show are new.
         let from = if known.is_some() { settled_to + 1 } else { 1 };
-        let forgotten_to = self.read_ids(from, |id| settled.extend(rows.remove(&id).map(|_| id))).await?;
+        let forgotten_to = self.read_ids(from, |id| sorted.settled.extend(rows.remove(&id).map(|_| id))).await?;
         if known.is_some() {
-            return Ok(settled);
+            return Ok(sorted);
         }
         let reaches_boundary = forgotten_to <= settled_to;
         let has_all = forgotten_to == 0 || reaches_boundary && limits.is_none();
         let below_floor_at = self.head.below_floor_at.map(Timestamp::unix_micros);
         let evidence = Evidence { reaches_boundary, has_all, below_floor_at, snapshot, is_of_this_cluster };
         except.iter().for_each(|id| _ = rows.remove(&IdDigest::of(id)));
-        rows.retain(|id, (limit, age)| {
-            let verdict = evidence.judge(*limit, age);
-            settled.extend((verdict == Verdict::Settled).then_some(*id));
-            verdict == Verdict::InDoubt
-        });
-        if !rows.is_empty() {
-            let stored = site.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?;
-            rows.retain(|id, _| !stored.contains(id));
+        for (id, (limit, age)) in rows {
+            sorted.add(id, &age, evidence.judge(limit, &age));
         }
-        let newest = rows.values().filter_map(|(_, age)| age.created_at).max();
-        if !rows.is_empty() && !publishes(in_doubt, doubt(&site.table_names(), rows.len(), newest, repeat))? {
-            settled.extend(rows.into_keys());
-        }
-        Ok(settled)
+        sorted.without_stored(site, history).await
     }
 
     /// Reads the ids of the pages from a sequence on. Returns the last sequence below the floor that has no page. Above
@@ -156,6 +159,52 @@ impl<'a> Ledger<'a> {
     }
 }
 
+impl Sorted {
+    /// Sorts all rows without a journal: only the snapshot of the checkpoint shows that an expired event was published.
+    pub(super) async fn by_snapshot(
+        site: &impl Rows,
+        snapshot: Option<&Visible>,
+        history: History,
+    ) -> Result<Self, Fault> {
+        let mut sorted = Self::default();
+        let add = |_: &str, id, age: RowAge| {
+            sorted.add(id, &age, if age.is_before_snapshot { Verdict::Settled } else { Verdict::InDoubt });
+        };
+        site.ages(None, snapshot, add).await?;
+        sorted.without_stored(site, history).await
+    }
+
+    /// Returns the rows that the catch-up leaves out.
+    ///
+    /// # Errors
+    ///
+    /// [`ROWS_IN_DOUBT`] unless the operator has decided about such rows.
+    pub(super) fn decide(self, tables: &str, choice: InDoubt, repeat: Remedy) -> Result<HashSet<IdDigest>, Fault> {
+        let Self { mut settled, in_doubt } = self;
+        let newest = in_doubt.values().copied().flatten().max();
+        if !in_doubt.is_empty() && !publishes(choice, doubt(tables, in_doubt.len(), newest, repeat))? {
+            settled.extend(in_doubt.into_keys());
+        }
+        Ok(settled)
+    }
+
+    fn add(&mut self, id: IdDigest, age: &RowAge, verdict: Verdict) {
+        match verdict {
+            Verdict::Settled => _ = self.settled.insert(id),
+            Verdict::InDoubt => _ = self.in_doubt.insert(id, age.created_at),
+            Verdict::Missing => {}
+        }
+    }
+
+    async fn without_stored(mut self, site: &impl Rows, history: History) -> Result<Self, Fault> {
+        if !self.in_doubt.is_empty() {
+            let stored = site.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?;
+            self.in_doubt.retain(|id, _| !stored.contains(id));
+        }
+        Ok(self)
+    }
+}
+
 impl Evidence {
     fn judge(&self, limit: Option<&Limit>, row: &RowAge) -> Verdict {
         let is_after = |time: Option<i64>| row.created_at.zip(time).map(|(row, time)| row > time);
@@ -175,6 +224,7 @@ impl Evidence {
             return Verdict::Missing;
         }
         let is_above_floor = is_after(self.below_floor_at);
+        let is_after_snapshot = is_after(self.snapshot.as_ref().map(|(_, at)| *at)) == Some(true);
         match self.snapshot.as_ref().zip(row.xid) {
             Some(((visible, at), xid)) if visible.shows(xid) => match is_after(Some(*at)) {
                 // It may have been copied here with the id of another cluster.
@@ -185,6 +235,9 @@ impl Evidence {
                 None if self.is_of_this_cluster => Verdict::Settled,
                 None => Verdict::InDoubt,
             },
+            // Complete pages also lack the rows from before the relay, which release 0.5.0 has not recorded.
+            None if self.has_all && row.is_before_snapshot && !is_after_snapshot => Verdict::Settled,
+            None if self.has_all && limit.is_some() && !is_beyond => Verdict::InDoubt,
             _ if self.has_all => Verdict::Missing,
             // An old row with an id that the cluster had not reached may come from a cluster before that one.
             Some(((visible, _), xid)) if is_above_floor == Some(false) && !visible.lists(xid) => Verdict::InDoubt,
@@ -239,12 +292,14 @@ mod tests {
 
     #[test]
     fn a_time_alone_leaves_old_rows_in_doubt_unless_this_cluster_wrote_them() {
-        let evidence = Evidence { reaches_boundary: true, ..Evidence::default() };
-        let judge = |(time, is_before_snapshot)| {
-            let row = RowAge { created_at: Some(time), is_before_snapshot, ..RowAge::default() };
-            evidence.judge(Some(&Limit::Time(100)), &row)
-        };
-        assert_eq!([(101, false), (100, false), (100, true)].map(judge), [Missing, InDoubt, Settled]);
+        for has_all in [false, true] {
+            let evidence = Evidence { reaches_boundary: true, has_all, ..Evidence::default() };
+            let judge = |(time, is_before_snapshot)| {
+                let row = RowAge { created_at: Some(time), is_before_snapshot, ..RowAge::default() };
+                evidence.judge(Some(&Limit::Time(100)), &row)
+            };
+            assert_eq!([(101, false), (100, false), (100, true)].map(judge), [Missing, InDoubt, Settled]);
+        }
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub struct Terms {
     pub accepts_move: bool,
     /// Whether the stream was filled from this database, and so has no event that the database has lost.
     pub has_own_broker: bool,
+    /// Whether a person has started it, and is told if the order of some events is uncertain.
+    pub is_attended: bool,
 }
 
 /// Which rows a recovery compares with what was published.
@@ -31,6 +33,10 @@ pub enum Compare {
     Uncovered,
     /// Also those from before the installation, for a backfill.
     All,
+    /// All rows that the condition of a backfill has chosen. The stream has each event that the relay has published.
+    Chosen,
+    /// Those of the chosen rows that are not certainly stored, since the stream has removed events of the relay.
+    ChosenAfterExpiry,
 }
 
 /// The value of `postgres.in_doubt`.
@@ -47,7 +53,7 @@ pub enum InDoubt {
 impl From<Policy> for Terms {
     fn from(policy: Policy) -> Self {
         let (compare, in_doubt) = (Compare::Unconfirmed, InDoubt::Halt);
-        Self { policy, compare, in_doubt, accepts_move: false, has_own_broker: false }
+        Self { policy, compare, in_doubt, accepts_move: false, has_own_broker: false, is_attended: false }
     }
 }
 
@@ -64,8 +70,12 @@ impl Terms {
             let gap = Some(gap_text::of("the database was restored into another cluster", DATABASE_CHANGED));
             return Checkpoint { confirmed: Confirmed { history, lsn: Lsn::ZERO }, visible: None, gap, ..stored };
         }
-        // A backfill for a slot continues an interrupted catch-up, with its snapshot.
-        let counts = self.compare == Compare::Unconfirmed || server.publication.as_deref() != Some(POLLED);
+        let counts = match self.compare {
+            Compare::Unconfirmed | Compare::ChosenAfterExpiry => true,
+            Compare::Chosen => false,
+            // A backfill for a slot continues an interrupted catch-up, with its snapshot.
+            Compare::Uncovered | Compare::All => server.publication.as_deref() != Some(POLLED),
+        };
         Checkpoint { visible: stored.visible.filter(|_| counts), ..stored }
     }
 }

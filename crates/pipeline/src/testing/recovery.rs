@@ -12,8 +12,8 @@ use super::{Broker, Database, ListSource, MemoryCheckpoints, MemoryDeadLetters, 
 use crate::dead_letter::LossChecked;
 use crate::journal::{Limit, Limits, Recorder, Survey, Surveyor};
 use crate::recovery::{
-    KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowAge, RowId, Rows,
-    ServerState, Site, SlotPosition, Snapshot,
+    KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowAge, RowId,
+    Rows, ServerState, Site, SlotPosition, Snapshot,
 };
 use crate::{
     BrokerView, Checkpoint, Confirmed, DeadLetterState, DeadLetters, IdDigest, KnownRows, SourceChange, StreamMark,
@@ -207,8 +207,12 @@ impl Rows for Repair {
         "public.outbox".to_owned()
     }
 
-    fn check_order(&self) -> Result<(), Fault> {
-        Ok(())
+    fn has_order(&self) -> bool {
+        true
+    }
+
+    async fn count_missing(&self, _: Option<&Visible>, _: impl Fn(IdDigest) -> bool) -> Result<Missing, Fault> {
+        unreachable!("the simulated rows are numbered")
     }
 
     fn broker(&self) -> impl BrokerView {

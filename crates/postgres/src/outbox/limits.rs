@@ -19,9 +19,9 @@ use crate::sql::{quote_ident, quote_literal};
 pub struct AgeColumns {
     table: TableName,
     sequence: Option<String>,
-    created_at: Option<String>,
+    pub(crate) created_at: Option<String>,
     xid: Option<String>,
-    is_readable: bool,
+    pub(crate) is_readable: bool,
     /// Whether no session can keep numbers for later inserts, as it does with a cache, or with the blocks of an ORM.
     counts_up: bool,
 }
@@ -35,7 +35,7 @@ impl AgeColumns {
         Box::pin(async move { Self::read(&Control::connect(connect).await?, tables).await })
     }
 
-    async fn read(control: &Control, tables: &[(&OutboxTable, &TableName)]) -> Result<Vec<Self>, Fault> {
+    pub(crate) async fn read(control: &Control, tables: &[(&OutboxTable, &TableName)]) -> Result<Vec<Self>, Fault> {
         let mut all = Vec::new();
         for (table, name) in tables {
             let find = |column: &Option<String>, types: &str| {
@@ -72,6 +72,25 @@ impl AgeColumns {
     #[must_use]
     pub fn key(&self) -> String {
         format!("{} ({}, {})", self.table.quoted(), value(self.sequence.as_deref()), value(self.created_at.as_deref()))
+    }
+
+    /// Returns the table's limit. Of one that was read with other settings, it keeps the part of the unchanged column.
+    #[must_use]
+    pub fn limit_in(&self, limits: &Limits) -> Option<Limit> {
+        let table = format!("{} (", self.table.quoted());
+        let (columns, limit) = limits.iter().find_map(|(key, limit)| Some((key.strip_prefix(&table)?, *limit)))?;
+        let same_sequence = columns.starts_with(&format!("{}, ", value(self.sequence.as_deref())));
+        let same_time = columns.ends_with(&format!(", {})", value(self.created_at.as_deref())));
+        match limit {
+            Limit::Empty => Some(limit),
+            Limit::Time(_) => same_time.then_some(limit),
+            Limit::Sequence { last, created_at } => match (same_sequence, same_time) {
+                (true, true) => Some(limit),
+                (true, false) => self.counts_up.then_some(Limit::Sequence { last, created_at: None }),
+                (false, true) => created_at.map(Limit::Time),
+                (false, false) => None,
+            },
+        }
     }
 
     /// Returns the condition that a row is not within the table's limit, unless no row is known to be.

@@ -1,5 +1,7 @@
 //! Reads rows of an outbox table for a catch-up.
 
+pub(crate) mod order;
+
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
@@ -45,10 +47,8 @@ pub fn ids_not_stored<'a>(
     filter: Option<&'a str>,
 ) -> BoxFuture<'a, Result<HashSet<IdDigest>, Fault>> {
     Box::pin(async move {
-        let id = quote_ident(&options.id);
-        let sql = format!("SELECT {id}::text AS id FROM {}", options.rows_not_stored(filter));
         let mut ids = HashSet::new();
-        options.read(&sql, |row| _ = ids.insert(IdDigest::of(&event_ids.event_id(text(row, "id"))))).await?;
+        options.ids(filter.unwrap_or("true"), |id| _ = ids.insert(IdDigest::of(&event_ids.event_id(id)))).await?;
         Ok(ids)
     })
 }
@@ -181,7 +181,7 @@ pub(crate) fn not_stored(stored: Option<&(String, Visible)>, filter: Option<&str
 
 /// Returns the time in a column in microseconds since 1970, as SQL. A time that is infinite, or too late for that,
 /// counts as none.
-pub(super) fn micros(column: Option<&str>) -> String {
+pub(crate) fn micros(column: Option<&str>) -> String {
     match column.map(quote_ident) {
         Some(column) => {
             format!(
@@ -198,6 +198,13 @@ pub(super) fn created_at(row: &SimpleQueryRow) -> Option<Timestamp> {
 }
 
 impl RowOptions {
+    /// Reads the ids of the rows that meet a condition.
+    pub async fn ids(&self, condition: &str, mut each: impl FnMut(&str)) -> Result<(), Fault> {
+        let sql =
+            format!("SELECT {}::text AS id FROM {}", quote_ident(&self.id), self.rows_not_stored(Some(condition)));
+        self.read(&sql, |row| each(text(row, "id"))).await
+    }
+
     /// Reads the id of each row, with the transaction in its column `xid`.
     pub async fn writers(&self, xid: &str, mut each: impl FnMut(&str, u64)) -> Result<(), Fault> {
         let (id, xid) = (quote_ident(&self.id), quote_ident(xid));

@@ -14,6 +14,7 @@ use self::sequences::Sequences;
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{PRIVILEGE, ROLE_MISSING};
+use crate::installation::earlier_rows;
 use crate::options::TableName;
 use crate::setup::init_lock::wait_for_others;
 use crate::setup::polling::objects::ROUND_TABLE;
@@ -96,6 +97,11 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
     if options.dead_letters {
         for suffix in ["", "_payload", "_relay"] {
             all.table(own(&format!("{DEAD_LETTER_TABLE}{suffix}")), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
+        }
+    }
+    if options.checkpoint || options.dead_letters {
+        for table in earlier_rows::TABLES {
+            all.table(own(table), &["SELECT", "INSERT", "DELETE"]);
         }
     }
     for table in &options.tables {
@@ -585,8 +591,8 @@ mod tests {
         assert_eq!(all[1], format!("GRANT USAGE ON SCHEMA \"waljet\" {to}"));
         assert_eq!(all[2], format!("GRANT SELECT, INSERT, UPDATE ON \"waljet\".\"checkpoint\" {to}"));
         assert_eq!(all[3], format!("GRANT SELECT, INSERT, UPDATE, DELETE ON \"waljet\".\"journal\" {to}"));
-        assert_eq!(all[11], format!("GRANT SELECT, DELETE ON \"public\".\"outbox\" {to}"));
-        assert_eq!(all.len(), 12);
+        assert_eq!(all[13], format!("GRANT SELECT, DELETE ON \"public\".\"outbox\" {to}"));
+        assert_eq!(all.len(), 14);
         let elsewhere = ProvisionOptions { checkpoint: false, dead_letters: false, ..options() };
         let all = statements(&relay_grants(&elsewhere, CleansUp::Not));
         assert_eq!(

@@ -2,6 +2,7 @@
 //!
 //! No guarantee rests on this lock: a refill and a catch-up have their own.
 
+use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Fault, process_name};
 
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, text};
@@ -60,10 +61,20 @@ async fn name_session(options: &SourceOptions, shared: &SharedControl, pids: &st
         "SELECT concat(coalesce(nullif(application_name, ''), 'a process'), ' at ' || host(client_addr), \
          ' (pid ' || pid || ' in PostgreSQL)') AS name FROM ({pids}) found (pid) LEFT JOIN pg_stat_activity USING (pid)"
     );
-    let rows = match (shared.take_checked(), shared.current()) {
-        (Some(checked), _) => checked.rows(CONTEXT, &sql).await.inspect(|_| shared.put_checked(checked))?,
-        (None, Some(control)) => control.rows(CONTEXT, &sql).await?,
-        (None, None) => options.connect.rows(CONTEXT, &sql).await?,
-    };
+    let rows = ask(options, shared, CONTEXT, &sql).await?;
     Ok(rows.first().map(|row| text(row, "name").to_owned()))
+}
+
+/// Runs a query over the `shared` connection, if that is open.
+pub(crate) async fn ask(
+    options: &SourceOptions,
+    shared: &SharedControl,
+    context: &str,
+    sql: &str,
+) -> Result<Vec<SimpleQueryRow>, Fault> {
+    match (shared.take_checked(), shared.current()) {
+        (Some(checked), _) => checked.rows(context, sql).await.inspect(|_| shared.put_checked(checked)),
+        (None, Some(control)) => control.rows(context, sql).await,
+        (None, None) => options.connect.rows(context, sql).await,
+    }
 }

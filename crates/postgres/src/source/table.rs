@@ -44,6 +44,7 @@ use crate::error::{CATCH_UP, REPLAY_TABLE, TABLE_MISSING};
 use crate::options::TableName;
 use crate::outbox::layout;
 use crate::outbox::row::not_stored;
+use crate::outbox::row::order::order_by;
 use crate::outbox::search::{is_aggregate, is_id};
 use crate::setup::slot;
 use crate::setup::slot::SlotLifetime;
@@ -67,8 +68,10 @@ pub struct TableOptions {
 pub struct TableRows {
     /// The table.
     pub table: TableName,
-    /// The column whose value increases with each insert.
-    pub sequence: String,
+    /// The column whose value increases with each insert, if there is one.
+    pub sequence: Option<String>,
+    /// The column with the time of the insert. It orders the rows of a table without a sequence.
+    pub created_at: Option<String>,
     /// The column with the transaction, and the transactions that are already stored. If it is `None`, all rows are
     /// read.
     pub stored: Option<(String, Visible)>,
@@ -223,6 +226,7 @@ struct Part {
     layout: TableLayout,
     /// The `FROM` clause for its rows.
     from: String,
+    /// What follows `ORDER BY`.
     order: String,
 }
 
@@ -322,7 +326,9 @@ impl TableSource {
             let mut parts = VecDeque::new();
             for table in &options.tables {
                 let from = options.source(table)?;
-                parts.push_back(Part::read(&control, &table.table, table.needed(), &from, &table.order).await?);
+                parts.push_back(
+                    Part::read(&control, &table.table, table.needed(), &from, &quote_ident(&table.order)).await?,
+                );
             }
             let (history, at) = identify_with_end(&options.connect, &control).await?;
             let identity = Identity { slot_confirmed: at, ..Identity::new(history, at) };
@@ -490,7 +496,7 @@ impl Part {
     /// Returns the query that reads the table.
     fn sql(&self) -> String {
         let names: Vec<String> = self.layout.columns.iter().map(|column| quote_ident(&column.name)).collect();
-        format!("SELECT {} {} ORDER BY {}", names.join(", "), self.from, quote_ident(&self.order))
+        format!("SELECT {} {} ORDER BY {}", names.join(", "), self.from, self.order)
     }
 
     /// Adds a hint with the missing privilege, if that is the fault.
@@ -503,9 +509,11 @@ impl Part {
 async fn parts(control: &Control, tables: &[TableRows]) -> Result<VecDeque<Part>, Fault> {
     let mut parts = VecDeque::new();
     for rows in tables {
-        let needed = rows.stored.iter().map(|(xid, _)| xid).chain([&rows.sequence]);
+        let column = rows.sequence.as_ref().or(rows.created_at.as_ref());
+        let needed = rows.stored.iter().map(|(xid, _)| xid).chain(column);
+        let order = order_by(column.map(String::as_str), rows.sequence.is_some());
         let from = format!("FROM {}{}", rows.table.quoted(), not_stored(rows.stored.as_ref(), rows.filter.as_deref()));
-        parts.push_back(Part::read(control, &rows.table, needed, &from, &rows.sequence).await?);
+        parts.push_back(Part::read(control, &rows.table, needed, &from, &order).await?);
     }
     Ok(parts)
 }

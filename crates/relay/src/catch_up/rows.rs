@@ -16,15 +16,12 @@
 use std::collections::{HashMap, HashSet};
 
 use waljet_event::{Position, Timestamp};
-use waljet_fault::Remedy::AcceptGap;
-use waljet_fault::{Fault, Finding, hint};
-use waljet_job::halt;
+use waljet_fault::{Fault, Finding};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::journal::Limits;
-use waljet_pipeline::recovery::{KeptSlot, KnownId, Remains, RowAge, RowId, Rows};
+use waljet_pipeline::recovery::{KeptSlot, KnownId, Missing, Remains, RowAge, RowId, Rows};
 use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, Selection, SurveyedEvent, Visible, survey};
-use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{
     RowOptions, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
     reusable_ids, wait_for_writers,
@@ -33,6 +30,7 @@ use waljet_postgres::{
 use super::site::{OLDER_TRANSACTIONS, Servers};
 use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
+use crate::takeover::{has_all_since, stream_state};
 
 /// What is needed to query one outbox table.
 struct Table<'a> {
@@ -42,7 +40,7 @@ struct Table<'a> {
     event_ids: EventIds,
     /// The column with the id of the transaction that wrote the row.
     xid_column: Option<&'a str>,
-    /// A row that does not pass it is no event: the publication leaves it out, or it is from the original of a copy.
+    /// A row that does not pass it is no event: the publication leaves it out, or it is from before this relay.
     filter: Option<&'a str>,
 }
 
@@ -53,7 +51,7 @@ struct DeadLetterId {
     published_at: Option<u64>,
 }
 
-impl Servers {
+impl<O> Servers<O> {
     /// Describes each outbox table, without the rows that `stored` shows.
     fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<Table<'_>> {
         let tables = self.config.tables().zip(&self.filters);
@@ -90,7 +88,7 @@ impl Servers {
     }
 }
 
-impl Rows for Servers {
+impl<O> Rows for Servers<O> {
     fn stream_name(&self) -> &str {
         &self.config.stream.stream
     }
@@ -99,18 +97,39 @@ impl Rows for Servers {
         self.config.table_names()
     }
 
-    fn check_order(&self) -> Result<(), Fault> {
-        let Some((_, name)) = self.config.tables().find(|(table, _)| table.columns.sequence.is_none()) else {
-            return Ok(());
-        };
-        let what = format!("a catch-up needs to know in which order the rows of {name} were inserted");
-        let hint =
-            hint!("set outbox.columns.sequence to a column that grows with each insert; or give up: {}", AcceptGap);
-        Err(halt(CATCH_UP, what).hint(hint).asking_for(AcceptGap))
+    fn has_order(&self) -> bool {
+        self.config.tables().all(|(table, _)| table.columns.sequence.is_some())
+    }
+
+    async fn count_missing(
+        &self,
+        stored: Option<&Visible>,
+        is_missing: impl Fn(IdDigest) -> bool,
+    ) -> Result<Missing, Fault> {
+        let mut missing = Missing::default();
+        for (Table { rows, event_ids, filter, .. }, table) in
+            self.outbox_tables(stored).into_iter().zip(&self.config.outbox.tables)
+        {
+            let is_missing = |row_id: &str| is_missing(IdDigest::of(&event_ids.event_id(row_id)));
+            rows.count_missing((&table.columns, filter), is_missing, &mut missing).await?;
+        }
+        Ok(missing)
+    }
+
+    async fn stream_has_all(&self) -> Result<bool, Fault> {
+        if !self.has_stream || self.broker().is_whole().await? {
+            return Ok(true);
+        }
+        let Some(before) = &self.stream_before else { return Ok(false) };
+        Ok(has_all_since(&stream_state(&self.config).await?, before))
+    }
+
+    fn fit(&self, limits: Limits) -> Limits {
+        self.ages.iter().filter_map(|columns| Some((columns.key(), columns.limit_in(&limits)?))).collect()
     }
 
     fn broker(&self) -> impl BrokerView {
-        Broker::new(&self.config, self.owner.claim())
+        Broker::new(&self.config, self.claim.as_ref())
     }
 
     /// Reads the events that the stream still has, and finds the published dead letters that it has lost.
@@ -137,10 +156,8 @@ impl Rows for Servers {
     }
 
     fn leave_out(&mut self, limits: &Limits) {
-        for (filter, columns) in self.filters.iter_mut().zip(&self.ages) {
-            let conditions = filter.take().into_iter().chain(columns.is_beyond(limits));
-            *filter = conditions.reduce(|one, other| format!("({one}) AND {other}"));
-        }
+        let conditions: Vec<_> = self.ages.iter().map(|columns| columns.is_beyond(limits)).collect();
+        self.narrow(conditions);
     }
 
     async fn ages(
@@ -208,8 +225,11 @@ impl Rows for Servers {
 
     /// Returns the events from a position on that are safe: in the stream, or in the store of dead letters.
     async fn ids_stored(&self, from: &Position) -> Result<HashSet<IdDigest>, Fault> {
-        let client = waljet_jetstream::connect(&self.config.nats).await?;
-        let mut ids = waljet_jetstream::ids_since(&client, &self.config.nats, self.subjects(), from).await?;
+        let mut ids = HashSet::new();
+        if self.has_stream {
+            let client = waljet_jetstream::connect(&self.config.nats).await?;
+            ids = waljet_jetstream::ids_since(&client, &self.config.nats, self.subjects(), from).await?;
+        }
         // A failure is harmless here: the rows of the dead letters then seem to be missing, and the catch-up looks for
         // them again.
         let with_ids = true;

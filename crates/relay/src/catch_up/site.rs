@@ -9,9 +9,12 @@ use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
+use waljet_pipeline::poll::Claim;
 use waljet_pipeline::recovery::{KeptSlot, ServerState, Site, SlotPosition, Snapshot};
 use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
+use waljet_postgres::installation::{Installation, copied_at};
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::timers::TimerOptions;
@@ -26,11 +29,17 @@ use crate::{RelayOptions, journal};
 /// How long transactions that are older than the snapshot are waited for.
 pub(super) const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
 
-/// PostgreSQL and the stream, while this relay is the only one that catches up.
-pub(super) struct Servers {
+/// PostgreSQL and the stream. With an [`Owner`], this relay is the only one that catches up; without one, it only reads.
+pub(super) struct Servers<O = Arc<Owner>> {
     pub(super) config: RelayOptions,
     failover: Failover,
-    pub(super) owner: Arc<Owner>,
+    pub(super) owner: O,
+    /// What a polling relay found when it became the owner.
+    pub(super) claim: Option<Claim>,
+    /// `false` in the dry run of a repair that will replace the stream.
+    pub(super) has_stream: bool,
+    /// Where the messages from before the relay end, if that was recorded.
+    pub(super) stream_before: Option<StreamBefore>,
     /// For each table, the condition that a row is an event that may be missing.
     pub(super) filters: Vec<Option<String>>,
     /// For each table, the columns that show the age of a row.
@@ -41,34 +50,56 @@ pub(super) struct Servers {
     source: Option<TableSource>,
 }
 
-impl Servers {
-    /// In a copy of a database, the rows from before `copied_at` are the original's, and must not be published.
-    /// Neither must the rows of `public.outbox` that meet the condition `unsent`.
-    pub(super) fn new(
-        (config, ages): (RelayOptions, Vec<AgeColumns>),
-        failover: Failover,
-        owner: Arc<Owner>,
-        (copied_at, unsent): (Option<&str>, Option<&str>),
-    ) -> Self {
-        let filter = |((table, name), published): ((&OutboxTable, &TableName), &Option<String>)| {
-            let written = table.columns.created_at.as_deref().zip(copied_at);
+impl Servers<()> {
+    /// Finds out which rows are never published: the earlier rows, those that the first start of `waljet serve` has left
+    /// unsent, and in a copy of a database, those of the original.
+    pub(super) async fn read(config: &RelayOptions) -> Result<Self, Fault> {
+        let config = config.fitted().await?;
+        let tables = Vec::from_iter(config.tables());
+        let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
+        let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
+        let unsent = unsent.and_then(|unsent| unsent.condition);
+        let ages = AgeColumns::of(&config.source.connect, &tables).await?;
+        let EarlierRows { conditions, stream: stream_before } =
+            Box::pin(EarlierRows::read(&config.source, &tables)).await?;
+        let filter = |((table, name), earlier): ((&OutboxTable, &TableName), Option<String>)| {
+            let written = table.columns.created_at.as_deref().zip(copied_at.as_deref());
             let is_new = written.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
-            let is_own =
-                unsent.filter(|_| *name == TimerOptions::default_outbox()).map(|is| format!("({is}) IS NOT TRUE"));
-            published
-                .clone()
-                .into_iter()
-                .chain(is_new)
-                .chain(is_own)
-                .reduce(|one, other| format!("({one}) AND {other}"))
+            let unsent = unsent.clone().filter(|_| *name == TimerOptions::default_outbox());
+            let is_own = unsent.into_iter().chain(earlier).map(|is| format!("({is}) IS NOT TRUE"));
+            is_new.into_iter().chain(is_own).reduce(|one, other| format!("{one} AND {other}"))
         };
-        let filters = config.tables().zip(owner.filters()).map(filter).collect();
-        Self { config, failover, owner, filters, ages, slot: None, source: None }
+        let filters = tables.into_iter().zip(conditions).map(filter).collect();
+        let (failover, claim, has_stream) = (Failover::Off, None, true);
+        Ok(Self {
+            config,
+            failover,
+            owner: (),
+            claim,
+            has_stream,
+            stream_before,
+            filters,
+            ages,
+            slot: None,
+            source: None,
+        })
     }
 
-    /// Takes the rows of the snapshot.
-    pub(super) fn take_source(&mut self) -> Result<TableSource, Fault> {
-        self.source.take().ok_or_else(|| Fault::new(CATCH_UP, "no snapshot of the tables was taken"))
+    /// Adds the right to run a catch-up.
+    pub(super) fn owned_by(mut self, owner: Arc<Owner>, failover: Failover) -> Servers {
+        self.narrow(owner.filters().cloned());
+        let Self { config, has_stream, stream_before, filters, ages, slot, source, .. } = self;
+        let claim = owner.claim().cloned();
+        Servers { config, failover, owner, claim, has_stream, stream_before, filters, ages, slot, source }
+    }
+}
+
+impl<O> Servers<O> {
+    /// Leaves out the rows that do not meet the condition of their table.
+    pub(super) fn narrow(&mut self, conditions: impl IntoIterator<Item = Option<String>>) {
+        for (filter, condition) in self.filters.iter_mut().zip(conditions) {
+            *filter = condition.into_iter().chain(filter.take()).reduce(|one, other| format!("({one}) AND ({other})"));
+        }
     }
 
     /// Makes a source of what the slot holds up to a position.
@@ -79,6 +110,13 @@ impl Servers {
     /// The stream, and the subject filter of its events.
     pub(super) fn subjects(&self) -> (&str, &SubjectSpace) {
         (&self.config.stream.stream, &self.config.stream.subject_space)
+    }
+}
+
+impl Servers {
+    /// Takes the rows of the snapshot.
+    pub(super) fn take_source(&mut self) -> Result<TableSource, Fault> {
+        self.source.take().ok_or_else(|| Fault::new(CATCH_UP, "no snapshot of the tables was taken"))
     }
 }
 
@@ -144,8 +182,8 @@ impl Site for Servers {
     async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
         let rows = |((table, name), filter): ((&OutboxTable, _), &Option<String>)| {
             let known = table.columns.xid.clone().zip(stored.cloned());
-            let sequence = table.columns.sequence.clone().unwrap_or_default();
-            TableRows { table: Clone::clone(name), sequence, stored: known, filter: filter.clone() }
+            let (sequence, created_at) = (table.columns.sequence.clone(), table.columns.created_at.clone());
+            TableRows { table: Clone::clone(name), sequence, created_at, stored: known, filter: filter.clone() }
         };
         let tables = self.config.tables().zip(&self.filters).map(rows).collect();
         let (slot, wait) = if kept {

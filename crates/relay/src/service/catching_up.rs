@@ -85,6 +85,7 @@ impl Service<'_> {
             in_doubt: self.config.in_doubt,
             accepts_move: self.accepts_move(),
             has_own_broker: self.config.has_own_broker,
+            is_attended: self.goal.is_some(),
             ..self.policy().into()
         };
         let prepare = catch_up::prepare(self.config, Failover::Off, terms, &self.process);
@@ -94,6 +95,9 @@ impl Service<'_> {
             prepared = staying_alive(&views, prepare) => prepared?,
         };
         let Some(prepared) = prepared else { return Ok(Ended::Done) };
+        if let Some(uncertainty) = prepared.uncertainty() {
+            reporter.warn(&uncertainty.into());
+        }
         self.handle.show(prepared.views());
         prepared.run(shutdown, reporter.begin("catching up")).await
     }

@@ -4,6 +4,7 @@ use std::panic::resume_unwind;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tracing::field::display;
 use tracing::{info, warn};
 use waljet_fault::{Action, Fault, Finding, Hint};
@@ -14,7 +15,9 @@ use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
 use waljet_postgres::SharedControl;
+use waljet_postgres::installation::backfill;
 
+use super::repairing::ANSWER;
 use super::{Service, staying_alive};
 use crate::assemble::{Gap, Views, assemble};
 use crate::checkpoint::Store;
@@ -53,6 +56,12 @@ impl Service<'_> {
         let for_checks = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
         let checks = async {
             let checked = checked(&for_checks, control.clone()).await;
+            // The hints of all other faults would not work. The pipeline reports a database that does not answer.
+            if let Ok(Ok(Some(fault))) =
+                timeout(ANSWER, Box::pin(backfill::obstacle(&config.source, &control, None))).await
+            {
+                return Err(fault.into());
+            }
             self.other_repair(&control).await.map_or(checked, |fault| Err(fault.into()))
         };
         tokio::select! {

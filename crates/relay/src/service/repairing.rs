@@ -21,7 +21,7 @@ const LOOK: Duration = Duration::from_millis(200);
 /// The pause between two looks of a relay that stands by.
 const LOOK_FOR_LOCK: Duration = Duration::from_secs(1);
 /// How long a relay waits for such a look. Its pipeline reports a database that does not answer.
-const ANSWER: Duration = Duration::from_secs(2);
+pub(super) const ANSWER: Duration = Duration::from_secs(2);
 /// How long a repair waits at a fault, for which a relay would wait without limit.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How often it tries a refill or a catch-up.

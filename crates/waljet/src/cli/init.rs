@@ -27,6 +27,10 @@ pub(crate) struct Init {
     /// Also publish the rows that are already in the outbox table
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
+    /// With `--backfill`: publish only the rows that meet this condition of SQL, such as `published_at IS NULL`. It
+    /// applies to each outbox table. The other rows are never published, not even by a repair
+    #[arg(long = "where", value_name = "CONDITION", requires = "backfill", conflicts_with_all = ["print", "deliver", "consumer"])]
+    condition: Option<String>,
     /// Also create what these parts of `waljet run --with` need. The role in `--grant-to` then also gets the
     /// privileges of these parts. The role in `--producer` may then run workers (with `dispatch`) and manage targets
     /// (with `deliver`). So for workers in the database of the outbox, `--with dispatch --producer ROLE` is enough
@@ -77,7 +81,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         wait(async { admission::objection(&config).await.map_or(Ok(()), |refusal| Err(refusal.into())) })?;
     }
     let Init { partitioned, failover, backfill, .. } = *args;
-    if backfill && wait(first_start::publish_unsent(&config.relay, &global.terminal()))? {
+    if backfill && args.condition.is_none() && wait(first_start::publish_unsent(&config.relay, &global.terminal()))? {
         return Ok(Exit::Done);
     }
     let with = Part::all(&args.with);
@@ -86,6 +90,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         partitioned,
         failover,
         backfill,
+        condition: args.condition.clone(),
         without_stream,
         keeps_position: without_stream,
         with,

@@ -3,6 +3,7 @@
 use clap::Args;
 use waljet_config::Inputs;
 use waljet_job::{Exit, Failure};
+use waljet_ops::counted;
 use waljet_ops::repair::{Repair, Request};
 use waljet_ops::servers::Choice;
 use waljet_supervisor::repair::Run;
@@ -56,6 +57,15 @@ fn text(repair: &Repair) -> String {
     rows.extend(repair.steps.iter().map(|step| (if step.done { "done" } else { "to do" }, step.what.clone())));
     if rows.is_empty() {
         rows.push(("found", "nothing to repair".to_owned()));
+    }
+    if let Some(missing) = repair.missing {
+        let refill = if repair.awaits_refill { ", in addition to what a refill brings back" } else { "" };
+        rows.push(("to publish", format!("{} of the outbox{refill}", counted(missing.rows, "row"))));
+        if missing.rows_in_doubt > 0 {
+            let doubt = counted(missing.rows_in_doubt, "further row");
+            rows.push(("in doubt", format!("{doubt}; set postgres.in_doubt to \"publish\" or \"skip\"")));
+        }
+        rows.extend(missing.uncertainty().map(|uncertainty| ("order", uncertainty)));
     }
     rows.extend(repair.losses.iter().map(|loss| ("lost", printed(loss))));
     rows.extend(repair.copiers.iter().map(|copier| ("repeats", format!("the refill may repeat events for {copier}"))));

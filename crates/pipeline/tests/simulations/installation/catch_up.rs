@@ -8,8 +8,8 @@ use waljet_fault::Fault;
 use waljet_pipeline::journal::{Limits, Recorder};
 use waljet_pipeline::poll::Lease;
 use waljet_pipeline::recovery::{
-    KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovery, Remains, RowAge, RowId, Rows, ServerState,
-    Site, SlotPosition, Snapshot, Terms,
+    KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovery, Remains, RowAge, RowId, Rows,
+    ServerState, Site, SlotPosition, Snapshot, Terms,
 };
 use waljet_pipeline::testing::ListSource;
 use waljet_pipeline::{BrokerView, Confirmed, IdDigest, KnownRows, Visible};
@@ -110,8 +110,12 @@ impl Rows for Servers<'_> {
         TABLE.to_owned()
     }
 
-    fn check_order(&self) -> Result<(), Fault> {
-        Ok(())
+    fn has_order(&self) -> bool {
+        true
+    }
+
+    async fn count_missing(&self, _: Option<&Visible>, _: impl Fn(IdDigest) -> bool) -> Result<Missing, Fault> {
+        unreachable!("the simulated rows are numbered")
     }
 
     fn broker(&self) -> impl BrokerView {

@@ -1,0 +1,73 @@
+//! Checks the condition of `--backfill --where` before anything is changed.
+
+use waljet_config::error::{CONFIG_CONFLICT, CONFIG_VALUE};
+use waljet_fault::Remedy::StartRelay;
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
+use waljet_job::{Failure, halt};
+use waljet_postgres::error::{CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
+use waljet_postgres::installation::Installation;
+use waljet_postgres::installation::backfill::{backfill_command, check_condition, obstacle, unfinished};
+use waljet_postgres::{RepairLock, ServerError, SharedControl};
+use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, takeover};
+
+use super::backfill::has_finished_slot;
+
+/// Also refuses each `init` that would not continue an unfinished backfill.
+pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Result<(), Failure> {
+    let (source, shared) = (&relay.source, &SharedControl::default());
+    let Some(condition) = condition else {
+        return takeover::unfinished_backfill(relay).await.map_or(Ok(()), |fault| Err(fault.into()));
+    };
+    let has_tables = match relay.checkpoint.store {
+        CheckpointStore::Postgres => true,
+        CheckpointStore::Nats => relay.dead_letter_store == DeadLetterStore::Postgres,
+        CheckpointStore::None => false,
+    };
+    if !has_tables || relay.outbox.tables.is_empty() {
+        let what = "--where needs an outbox table, a checkpoint, and schema waljet for a record of the excluded rows";
+        return Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint("set checkpoint.store = \"postgres\"")]));
+    }
+    obstacle(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;
+    if unfinished(source, shared).await?.is_none() {
+        check_no_relay(relay, condition).await?;
+    }
+    for (_, table) in relay.tables() {
+        check_condition(source, table, condition).await.map_err(|fault| {
+            if fault.code == PRIVILEGE || ServerError::of(&fault).is_none() {
+                return Failure::from(fault);
+            }
+            let fault = Fault { code: CONFIG_VALUE, action: Action::Halt, ..fault };
+            Failure::usage([
+                fault.hint("nothing was changed; write one condition of SQL, such as 'published_at IS NULL'")
+            ])
+        })?;
+    }
+    Ok(())
+}
+
+/// A relay that has its position publishes each new row, whatever the condition says.
+async fn check_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fault> {
+    let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
+    if relay.has_own_broker || unsent.is_some_and(|unsent| unsent.condition.is_some()) {
+        return Err(halt(CATCH_UP, "--where cannot choose among the rows that waljet serve has left out")
+            .hint(hint!("delete those that must not be published, then: {}", backfill_command(None))));
+    }
+    if has_finished_slot(relay).await? {
+        let what =
+            format!("nothing was changed: slot {:?} exists, and sends each row since its position", relay.source.slot);
+        return Err(halt(CATCH_UP, what).hint(hint!(
+            "if the backfill has finished: {}; if it has never run, or your poller has run since: {}, then {}",
+            StartRelay,
+            command("slot drop --yes"),
+            backfill_command(Some(condition))
+        )));
+    }
+    // Before the first `init`, there is no table with a lease.
+    if let Ok(Some(process)) = RepairLock::reader(&relay.source).await {
+        return Err(
+            halt(SLOT_ACTIVE, format!("nothing was changed: a relay is running: {process}")).hint("stop it first")
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,250 @@
+//! The record of the *earlier rows*: those that an outbox had before its relay began, or that `--where` has excluded.
+//!
+//! It has a hash of each id. A highest number or time would not do: many tables have neither, and the rows that a poller
+//! has not sent lie between those that it has. An id also survives an update of its row, a rewritten table and a dump.
+
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Action, Fault, hint};
+use waljet_pipeline::{OutboxTable, Visible};
+
+use crate::connect::control::{Control, REPEATABLE_READ, flag, optional, parsed, text};
+use crate::error::{PRIVILEGE, TABLE_MISSING, hint_own_tables};
+use crate::options::{SourceOptions, TableName};
+use crate::outbox::limits::AgeColumns;
+use crate::outbox::row::{NEXT_ROW, micros, until_writers_end};
+use crate::outbox::writer::is_stored;
+use crate::setup::slot::DEFAULT_CREATE_WAIT;
+use crate::sql::{array_literal, quote_ident, quote_literal};
+
+/// The tables of the record, in schema `waljet`.
+pub(crate) const TABLES: [&str; 2] = ["takeover", "earlier_rows"];
+
+/// The bits of a hash that choose its row of `waljet.earlier_rows`. This is a part of the stored format.
+const BUCKET_MASK: u32 = 0xFFFF;
+
+const CONTEXT: &str = "record the earlier rows";
+
+/// The end of the stream before the relay's first event.
+#[derive(Clone, Debug, Default)]
+pub struct StreamBefore {
+    /// When the stream was created, as the broker writes it.
+    pub created: String,
+    /// Its last sequence.
+    pub sequence: u64,
+}
+
+/// What the record says.
+#[derive(Debug)]
+pub struct EarlierRows {
+    /// For each table, the condition that a row is an earlier one, if any is.
+    pub conditions: Vec<Option<String>>,
+    /// `None` if there is no record.
+    pub stream: Option<StreamBefore>,
+}
+
+impl EarlierRows {
+    /// Reads it. A role needs no privilege if nothing was ever recorded.
+    pub async fn read(source: &SourceOptions, tables: &[(&OutboxTable, &TableName)]) -> Result<Self, Fault> {
+        let (control, slot) = (Control::connect(&source.connect).await?, quote_literal(&source.slot));
+        let mut found = Self { conditions: vec![None; tables.len()], stream: None };
+        if !control.has_had_rows("takeover").await? {
+            return Ok(found);
+        }
+        for ((table, name), condition) in tables.iter().zip(&mut found.conditions) {
+            // The recorded columns count for as long as they exist, whatever is configured now.
+            let column = "SELECT attname FROM pg_attribute WHERE attrelid = outbox AND attname =";
+            let sql = format!(
+                "SELECT FROM waljet.earlier_rows LIMIT 0;
+                SELECT outbox::oid AS oid, ({column} id_column) AS id, ({column} time_column) AS time, newest,
+                    stream_created, stream_sequence
+                FROM waljet.takeover WHERE slot = {slot} AND outbox = {}",
+                name.oid()
+            );
+            let rows = control.rows("read which rows are from before the relay", &sql).await;
+            let Some(row) = rows.map_err(|fault| with_grant(fault, "SELECT", &control))?.pop() else { continue };
+            let hash = hash(name, &optional(&row, "id").unwrap_or_else(|| table.columns.id.clone()));
+            // This form is one look into the index for each row. For a join, the planner would need statistics.
+            let mut is_earlier = format!(
+                "{hash} = ANY ((SELECT hashes FROM waljet.earlier_rows \
+                 WHERE slot = {slot} AND outbox = {}::oid AND bucket = {hash} & {BUCKET_MASK})::bigint[])",
+                parsed::<u32>(&row, "oid")?
+            );
+            if let (Some(time), Ok(newest)) = (optional(&row, "time"), parsed::<i64>(&row, "newest")) {
+                is_earlier = format!("({} > {newest}) IS NOT TRUE AND {is_earlier}", micros(Some(&time)));
+            }
+            *condition = Some(is_earlier);
+            let (created, sequence) = (parsed(&row, "stream_created")?, parsed(&row, "stream_sequence")?);
+            found.stream = Some(StreamBefore { created, sequence });
+        }
+        Ok(found)
+    }
+
+    /// Returns whether a table that the role may read has rows, and the database has a place for their record.
+    pub async fn can_be_recorded(source: &SourceOptions, tables: &[(&OutboxTable, &TableName)]) -> Result<bool, Fault> {
+        let control = Control::connect(&source.connect).await?;
+        for ((_, name), columns) in tables.iter().zip(AgeColumns::read(&control, tables).await?) {
+            let any_row = format!("SELECT FROM {} LIMIT 1", name.quoted());
+            if columns.is_readable && !control.rows(CONTEXT, &any_row).await?.is_empty() {
+                return has_tables(&control).await;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Removes the record, so that a backfill publishes these rows. Returns `false` if it stays, because a condition has
+    /// excluded them.
+    pub async fn release(source: &SourceOptions) -> Result<bool, Fault> {
+        let (control, slot) = (Control::connect(&source.connect).await?, quote_literal(&source.slot));
+        if !control.has_had_rows("takeover").await? {
+            return Ok(true);
+        }
+        let chosen = format!("SELECT 1 FROM waljet.takeover WHERE slot = {slot} AND by_condition");
+        if as_owner(&control, &chosen).await?.is_some() {
+            return Ok(false);
+        }
+        remove(&control, &slot).await.map(|()| true)
+    }
+}
+
+/// Which rows of a table the relay has to publish. All others are earlier rows.
+#[derive(Debug)]
+pub enum OwnRows<'a> {
+    /// Those that meet a [checked](super::backfill::check_condition) condition.
+    Matching(&'a str),
+    /// Those with these ids, which the slot will send.
+    InSlot(Vec<&'a str>),
+    /// Those that the first snapshot of a polling relay does not show.
+    After(&'a Visible),
+}
+
+/// A transaction that replaces the record. It sees the rows that were committed at its start.
+#[derive(Debug)]
+pub struct Recording {
+    control: Control,
+    /// As SQL.
+    slot: String,
+}
+
+impl Recording {
+    /// Begins when the present writers of the `awaited` tables have ended.
+    pub async fn begin(source: &SourceOptions, awaited: &[&TableName]) -> Result<Self, Fault> {
+        let control = Control::connect(&source.connect).await?;
+        if !has_tables(&control).await? {
+            return Err(Fault::acting(TABLE_MISSING, Action::Halt, "table waljet.takeover does not exist")
+                .hint(hint!("let the owner of schema waljet upgrade it, with this command or {}", Init)));
+        }
+        for table in awaited {
+            until_writers_end(&control, table, DEFAULT_CREATE_WAIT).await?;
+        }
+        control.set(&[("statement_timeout", "0")]).await?;
+        // A table that is rewritten after the snapshot would seem to be empty.
+        let locks: String =
+            source.tables.iter().map(|table| format!("LOCK {} IN ACCESS SHARE MODE;", table.name.quoted())).collect();
+        control.begin_locked(CONTEXT, REPEATABLE_READ, &locks).await?;
+        let slot = quote_literal(&source.slot);
+        remove(&control, &slot).await?;
+        Ok(Self { control, slot })
+    }
+
+    /// Records the earlier rows of a table, and returns their number.
+    pub async fn add(
+        &self,
+        (table, name): (&OutboxTable, &TableName),
+        own: OwnRows<'_>,
+        stream: &StreamBefore,
+    ) -> Result<u64, Fault> {
+        let (Self { control, slot }, id, outbox) = (self, &table.columns.id, name.oid());
+        let time = AgeColumns::read(control, &[(table, name)]).await?.pop().and_then(|columns| columns.created_at);
+        let is_own = match &own {
+            // The line break ends a comment.
+            OwnRows::Matching(condition) => format!("{condition}\n"),
+            OwnRows::InSlot(ids) => {
+                format!("{} = ANY ({})", id_text(name, id), array_literal(ids.iter().copied().map(Some)))
+            }
+            OwnRows::After(first) => {
+                format!("{} IS NOT TRUE", is_stored(table.columns.xid.as_deref().unwrap_or_default(), first))
+            }
+        };
+        // The hashes pass through this process, since the owner of the record need not be allowed to read the outbox.
+        let declare = format!(
+            "DECLARE earlier NO SCROLL CURSOR FOR
+            SELECT hash & {BUCKET_MASK} AS bucket, array_agg(hash) AS hashes, count(*), max(time) AS newest
+            FROM (SELECT {} AS hash, CASE WHEN pg_typeof({}) = ANY ('{{int2,int4,int8}}') THEN {} END AS time
+                FROM {} WHERE ({is_own}) IS NOT TRUE OFFSET 0) found GROUP BY 1",
+            hash(name, id),
+            quote_ident(id),
+            micros(time.as_deref()),
+            name.quoted()
+        );
+        control.rows(CONTEXT, &declare).await?;
+        let (mut count, mut newest) = (0, None);
+        loop {
+            let buckets = control.rows_within(CONTEXT, "FETCH 512 FROM earlier", NEXT_ROW).await?;
+            if buckets.is_empty() {
+                break;
+            }
+            for bucket in &buckets {
+                count += parsed::<u64>(bucket, "count")?;
+                newest = newest.max(parsed::<i64>(bucket, "newest").ok());
+            }
+            let all = |column| array_literal(buckets.iter().map(|bucket| Some(text(bucket, column))));
+            let insert = format!(
+                "INSERT INTO waljet.earlier_rows SELECT {slot}, {outbox}, bucket, hashes::bigint[]
+                FROM unnest({}::integer[], {}::text[]) found (bucket, hashes) RETURNING NULL",
+                all("bucket"),
+                all("hashes")
+            );
+            as_owner(control, &insert).await?;
+        }
+        control.rows(CONTEXT, "CLOSE earlier").await?;
+        let insert = format!(
+            "INSERT INTO waljet.takeover VALUES ({slot}, {outbox}, {}, {}, {}, {}, {}, {}) RETURNING NULL",
+            quote_literal(id),
+            time.as_deref().map_or_else(|| "NULL".to_owned(), quote_literal),
+            newest.map_or_else(|| "NULL".to_owned(), |newest| newest.to_string()),
+            matches!(own, OwnRows::Matching(_)),
+            quote_literal(&stream.created),
+            stream.sequence
+        );
+        as_owner(control, &insert).await.map(|_| count)
+    }
+
+    /// Makes the new record count.
+    pub async fn commit(self) -> Result<(), Fault> {
+        self.control.commit(CONTEXT).await
+    }
+}
+
+async fn has_tables(control: &Control) -> Result<bool, Fault> {
+    let sql = format!("SELECT {} IS NOT NULL AS present", TableName::new("waljet", "takeover").oid());
+    Ok(flag(&control.row(CONTEXT, &sql).await?, "present"))
+}
+
+async fn remove(control: &Control, slot: &str) -> Result<(), Fault> {
+    let sql = format!(
+        "WITH hashes AS (DELETE FROM waljet.earlier_rows WHERE slot = {slot})
+        DELETE FROM waljet.takeover WHERE slot = {slot} RETURNING NULL"
+    );
+    as_owner(control, &sql).await.map(drop)
+}
+
+async fn as_owner(control: &Control, statement: &str) -> Result<Option<String>, Fault> {
+    let value = control.value_as_owner(CONTEXT, &TABLES, statement).await;
+    value.map_err(|fault| with_grant(fault, "SELECT, INSERT, DELETE", control))
+}
+
+fn with_grant(fault: Fault, privileges: &str, control: &Control) -> Fault {
+    if fault.code != PRIVILEGE {
+        return fault;
+    }
+    hint_own_tables(fault, privileges, "waljet.takeover, waljet.earlier_rows", &control.role)
+}
+
+fn hash(table: &TableName, id: &str) -> String {
+    format!("hashtextextended({}, 0)", id_text(table, id))
+}
+
+/// Returns the id as the slot sends it. A cast could run code of the table's owner.
+fn id_text(table: &TableName, id: &str) -> String {
+    format!("concat({}.{}) COLLATE \"C\"", table.quoted(), quote_ident(id))
+}

@@ -1,0 +1,78 @@
+//! The order in which a catch-up reads the rows of a table, and how certain it is.
+
+use tokio_postgres::SimpleQueryRow;
+use waljet_fault::Fault;
+use waljet_pipeline::recovery::Missing;
+use waljet_pipeline::{Columns, constant};
+
+use super::RowOptions;
+use crate::connect::control::text;
+use crate::sql::{quote_ident, quote_literal};
+
+/// Returns what follows `ORDER BY`. Rows with the same value in the column, or without one, are in their physical order.
+pub(crate) fn order_by(column: Option<&str>, is_sequence: bool) -> String {
+    match column.map(quote_ident) {
+        Some(sequence) if is_sequence => sequence,
+        Some(time) => format!("{time}, tableoid, ctid"),
+        None => "tableoid, ctid".to_owned(),
+    }
+}
+
+/// Where a row stands among those of its aggregate.
+#[derive(Default)]
+struct Place {
+    aggregate: String,
+    /// Empty if the row has none.
+    time: String,
+    /// How many transactions have begun to write since the one that wrote it.
+    age: i64,
+}
+
+impl Place {
+    /// A time is usually that of the transaction's start. It proves nothing if the earlier one has written later.
+    fn certainly_follows(&self, before: &Self) -> bool {
+        !self.time.is_empty() && self.time != before.time && self.age <= before.age
+    }
+}
+
+impl RowOptions {
+    /// Adds the rows to `missing` that pass a filter, and for whose id `is_missing` holds.
+    pub async fn count_missing(
+        &self,
+        (columns, filter): (&Columns, Option<&str>),
+        is_missing: impl Fn(&str) -> bool,
+        missing: &mut Missing,
+    ) -> Result<(), Fault> {
+        let value = |column: &str| constant(column).map_or_else(|| quote_ident(column), quote_literal);
+        let (aggregate, order) = if columns.sequence.is_some() {
+            ("NULL".to_owned(), "")
+        } else {
+            // A row without a key has no order to keep.
+            let (kind, id) = (value(&columns.aggregate_type), value(&columns.aggregate_id));
+            (format!("{kind}::text COLLATE \"C\" || '/' || nullif({id}::text COLLATE \"C\", '')"), "ORDER BY 2, 3")
+        };
+        let sql = format!(
+            "SELECT {}::text AS id, {aggregate} AS aggregate, {} AS time, age(xmin) FROM {} {order}",
+            quote_ident(&self.id),
+            self.created_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_ident),
+            self.rows_not_stored(filter)
+        );
+        let (mut before, mut is_counted) = (Place::default(), false);
+        let each = |row: &SimpleQueryRow| {
+            if !is_missing(text(row, "id")) {
+                return;
+            }
+            let [aggregate, time] = ["aggregate", "time"].map(|column| text(row, column).to_owned());
+            let place = Place { aggregate, time, age: text(row, "age").parse().unwrap_or_default() };
+            if place.aggregate.is_empty() || place.aggregate != before.aggregate {
+                is_counted = false;
+            } else if !is_counted && !place.certainly_follows(&before) {
+                is_counted = true;
+                missing.uncertain_aggregates += 1;
+            }
+            missing.rows += 1;
+            before = place;
+        };
+        self.read(&sql, each).await
+    }
+}

@@ -1,0 +1,74 @@
+//! What commands say about a catch-up before it runs.
+
+use waljet_fault::Remedy::CatchUp;
+use waljet_fault::{Check, Fault, hint};
+use waljet_job::Job;
+use waljet_pipeline::journal::Journal;
+use waljet_pipeline::recovery::{Forecast, Missing};
+use waljet_postgres::{identify, installation::row_filters};
+
+use super::site::Servers;
+use crate::{Call, RelayOptions, checkpoint, journal};
+
+/// What a repair has found out about the stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamFound {
+    /// It has lost nothing.
+    Intact,
+    /// It has lost its newest messages.
+    WentBack,
+    /// A new one will replace it.
+    Replaced,
+}
+
+/// Counts the rows that a catch-up would publish now, after a refill. It only reads.
+pub fn forecast(config: &RelayOptions, stream: StreamFound) -> Job<'_, Missing, Fault> {
+    Box::pin(async move {
+        let mut servers = Servers::read(config).await?;
+        servers.narrow(row_filters(&config.source).await?);
+        servers.has_stream = stream != StreamFound::Replaced;
+        let (stored, table) = (checkpoint::load(config).await?, journal::table(config, None));
+        let confirmed = stored.as_ref().and_then(|stored| stored.stream.as_ref()).map_or(0, |mark| mark.last_sequence);
+        let head = match &table {
+            Some(table) => journal::usable_head(table).await?.filter(|head| head.end >= confirmed),
+            None => None,
+        };
+        let forecast = Forecast {
+            history: identify(&config.source.connect).await?,
+            // Without a journal, a new stream gets all rows.
+            stored: stored.filter(|_| servers.has_stream || head.is_some()),
+            journal: table.as_ref().map(|table| table as &dyn Journal).zip(head),
+            stream_went_back: stream == StreamFound::WentBack,
+            rows_have_xid: servers.config.tables().all(|(table, _)| table.columns.xid.is_some()),
+            in_doubt: config.in_doubt,
+        };
+        Box::pin(forecast.count(&mut servers)).await
+    })
+}
+
+/// Warns of each table whose rows a catch-up may publish in another order. Other checks report a database that does not
+/// answer, and what polling needs.
+pub fn check_order(config: &RelayOptions) -> Call<'_, Vec<Check>> {
+    Box::pin(async move {
+        let (Ok(config), false) = (config.fitted().await, config.polls()) else { return Vec::new() };
+        let mut checks = Vec::new();
+        for (table, name) in config.tables() {
+            let columns = &table.columns;
+            if columns.sequence.is_some() || columns.aggregate_id == columns.id {
+                continue;
+            }
+            let by_time = columns.created_at.as_ref().map(|time| format!("by {time:?}, and then ")).unwrap_or_default();
+            let what = format!(
+                "no column numbers the rows of {name}: after a lost slot, they are published {by_time}in their \
+                 physical order"
+            );
+            let advice = hint!(
+                "if the order of an aggregate is then uncertain, only {} continues; to prevent that, add a bigserial \
+                 column, and name it in outbox.columns.sequence",
+                CatchUp
+            );
+            checks.push(Check::warning("order", what, advice));
+        }
+        checks
+    })
+}

@@ -1,0 +1,129 @@
+//! Decides which rows of an existing outbox are the relay's, and records all others as [earlier rows](EarlierRows).
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use waljet_fault::Fault;
+use waljet_jetstream::StreamOfJournal;
+use waljet_job::halt;
+use waljet_pipeline::journal::{JournaledStream, StreamState};
+use waljet_pipeline::{Checkpoint, Selection, SurveyedEvent, survey};
+use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::installation::backfill;
+use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recording, StreamBefore};
+use waljet_postgres::{ReplaySource, SharedControl, end_of_wal};
+
+use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
+
+/// How long `waljet init` reads the unread WAL of a slot.
+const READ_SLOT: Duration = Duration::from_secs(60);
+
+/// Records the rows that neither the slot nor polling will find, unless a relay has run. Returns their number.
+pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Result<u64, Fault>> {
+    Box::pin(async move {
+        let tables = Vec::from_iter(config.tables());
+        // NATS can lose a checkpoint together with all events. Only the slot then shows that a relay has run.
+        let may_be_first = is_new_slot || config.checkpoint.store == CheckpointStore::Postgres;
+        if !may_be_first || !EarlierRows::can_be_recorded(&config.source, &tables).await? {
+            return Ok(0);
+        }
+        let first_snapshot = match checkpoint::load_as_owner(config).await? {
+            None if !config.polls() => None,
+            Some(Checkpoint { stream: None, gap: None, visible: Some(first), .. }) if config.polls() => Some(first),
+            _ => return Ok(0),
+        };
+        if matches!(gap::last_stored(config).await, Ok(Some(_))) {
+            return Ok(0);
+        }
+        let stream = end_of(stream_state(config).await?);
+        // The slot is read after the snapshot is taken, so that it shows each of its own rows in that snapshot.
+        let recording = Recording::begin(&config.source, &[]).await?;
+        let in_slot = if config.polls() { Vec::new() } else { ids_in_slot(config).await? };
+        let mut rows = 0;
+        for (table, name) in tables {
+            let ids = config.outbox.event_ids(table);
+            let own = match &first_snapshot {
+                Some(first) => OwnRows::After(first),
+                None => OwnRows::InSlot(in_slot.iter().filter_map(|id| ids.row_id(id)).collect()),
+            };
+            rows += recording.add((table, name), own, &stream).await?;
+        }
+        if rows > 0 {
+            recording.commit().await?;
+        }
+        Ok(rows)
+    })
+}
+
+async fn ids_in_slot(config: &RelayOptions) -> Result<Vec<String>, Fault> {
+    let (to, mut ids) = (end_of_wal(&config.source.connect).await?, Vec::new());
+    let mut source = ReplaySource::new(config.source.clone(), None, to);
+    let each = |found: SurveyedEvent<'_>| match found {
+        SurveyedEvent::Event(message) => ids.push(message.id.to_string()),
+        SurveyedEvent::Dropped(id) => ids.push(id.to_owned()),
+        SurveyedEvent::Refused(event) => {
+            ids.extend(event.raw.id.as_deref().map(|id| String::from_utf8_lossy(id).into_owned()))
+        }
+    };
+    let everything = Selection { to, ..Selection::default() };
+    let read = Box::pin(survey(&mut source, config.message_options(), &everything, each, |_| {}));
+    let too_long = || halt(CATCH_UP, format!("slot {:?} has too much unread WAL", config.source.slot));
+    timeout(READ_SLOT, read).await.map_err(|_| too_long())??;
+    Ok(ids)
+}
+
+/// What a backfill with a condition has recorded.
+#[derive(Clone, Copy, Debug)]
+pub struct Excluded {
+    /// How many rows do not meet the condition.
+    pub rows: u64,
+    /// Whether the stream still has all events that this relay has published before.
+    pub stream_has_all: bool,
+}
+
+/// Marks a backfill as unfinished, and records the rows that do not meet its condition. The caller has checked that
+/// condition, and that no relay runs.
+///
+/// Each attempt applies the condition again: the old poller may have run in between.
+pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call<'a, Result<Excluded, Fault>> {
+    Box::pin(async move {
+        let (source, tables) = (&config.source, Vec::from_iter(config.tables()));
+        let (stored, now) = (checkpoint::load(config).await?, stream_state(config).await?);
+        let stream = if stored.is_some_and(|stored| stored.stream.is_some() || stored.gap.is_some()) {
+            EarlierRows::read(source, &tables).await?.stream.unwrap_or_default()
+        } else {
+            end_of(now.clone())
+        };
+        // The poller's last transaction may still be marking its rows.
+        let names = Vec::from_iter(source.tables.iter().map(|table| &table.name));
+        let (recording, mut rows) = (Recording::begin(source, &names).await?, 0);
+        for table in tables {
+            rows += recording.add(table, OwnRows::Matching(condition), &stream).await?;
+        }
+        if backfill::unfinished(source, &SharedControl::default()).await?.as_deref() != Some(condition) {
+            backfill::mark(source, condition).await?;
+        }
+        recording.commit().await?;
+        Ok(Excluded { rows, stream_has_all: has_all_since(&now, &stream) })
+    })
+}
+
+/// Returns the fault of a backfill with a condition that has not finished. `None` also if the database does not say.
+pub fn unfinished_backfill(config: &RelayOptions) -> Call<'_, Option<Fault>> {
+    Box::pin(async move { backfill::obstacle(&config.source, &SharedControl::default(), None).await.ok()? })
+}
+
+/// Returns whether a stream has removed only messages from before the relay.
+pub(crate) fn has_all_since(now: &StreamState, before: &StreamBefore) -> bool {
+    let others = if now.created == before.created { before.sequence } else { 0 };
+    now.last <= others || now.first <= others + 1 && now.deleted == 0
+}
+
+pub(crate) async fn stream_state(config: &RelayOptions) -> Result<StreamState, Fault> {
+    let client = Box::pin(waljet_jetstream::connect(&config.nats)).await?;
+    StreamOfJournal::on_client(&client, &config.nats, &config.stream).state().await
+}
+
+fn end_of(stream: StreamState) -> StreamBefore {
+    StreamBefore { created: stream.created, sequence: stream.last }
+}
