@@ -4,3 +4,4 @@ mod checkpoint;
 mod gap;
 mod history;
 mod reused_ids;
+mod takeover;
