@@ -3,9 +3,11 @@
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::net::TcpListener;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::field::display;
 use tracing::{error, warn};
@@ -29,16 +31,33 @@ pub(crate) struct Probes<'a> {
     /// Keeps the port from another process that starts at the same moment.
     reserved: Cell<Option<TcpListener>>,
     shown: RefCell<Option<RelayHandle>>,
+    late: RefCell<Weak<Late>>,
+    is_late: Notify,
+}
+
+/// An endpoint whose address was taken at first.
+struct Late {
+    config: Arc<Config>,
+    main: MainPart,
+    others: CompanionHandles,
+    admin: Cell<Option<Box<dyn Any>>>,
 }
 
 impl<'a> Probes<'a> {
     pub(crate) fn new(host: &'a dyn Host, reserved: Option<TcpListener>) -> Self {
-        Self { host, reserved: Cell::new(reserved), shown: RefCell::default() }
+        Self {
+            host,
+            reserved: Cell::new(reserved),
+            shown: RefCell::default(),
+            late: RefCell::default(),
+            is_late: Notify::new(),
+        }
     }
 
     /// Serves the endpoint until the result is dropped.
     fn start(&self, config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Box<dyn Any>, Fault> {
         self.reserved.set(None);
+        self.late.take();
         if let MainPart::Relay(relay) = &main {
             self.shown.replace(Some(relay.clone()));
         }
@@ -51,11 +70,30 @@ impl<'a> Probes<'a> {
         config: &Arc<Config>,
         main: MainPart,
         others: CompanionHandles,
-    ) -> Option<Box<dyn Any>> {
-        let log = |fault: &Fault| {
+    ) -> Box<dyn Any> {
+        self.start(config, main.clone(), others.clone()).unwrap_or_else(|fault| {
             log_fault!(warn, fault, "continuing without the page and the probes");
-        };
-        self.start(config, main, others).inspect_err(log).ok()
+            let late = Rc::new(Late { config: Arc::clone(config), main, others, admin: Cell::new(None) });
+            self.late.replace(Rc::downgrade(&late));
+            self.is_late.notify_one();
+            Box::new(late)
+        })
+    }
+
+    /// Starts such an endpoint when its address is free, unless it was dropped meanwhile. It never ends.
+    pub(crate) async fn keep_trying(&self) {
+        loop {
+            self.is_late.notified().await;
+            sleep(AGAIN).await;
+            let Some(late) = self.late.borrow().upgrade() else { continue };
+            match self.host.start_admin(&late.config, late.main.clone(), late.others.clone()) {
+                Ok(admin) => {
+                    late.admin.set(Some(admin));
+                    self.late.take();
+                }
+                Err(_) => self.is_late.notify_one(),
+            }
+        }
     }
 
     /// One of the two: an address that is taken ends the process, unless that waits at its faults.
@@ -66,7 +104,7 @@ impl<'a> Probes<'a> {
         others: CompanionHandles,
     ) -> Result<Option<Box<dyn Any>>, Fault> {
         match at_failure {
-            AtFailure::Wait => Ok(self.start_if_possible(config, main, others)),
+            AtFailure::Wait => Ok(Some(self.start_if_possible(config, main, others))),
             AtFailure::Exit | AtFailure::Recover => self.start(config, main, others).map(Some),
         }
     }

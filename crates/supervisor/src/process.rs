@@ -47,6 +47,7 @@ pub trait Host: StepReporter {
 }
 
 /// The part that a process was started for.
+#[derive(Clone)]
 pub enum MainPart {
     /// `waljet run`.
     Relay(RelayHandle),

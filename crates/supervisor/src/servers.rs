@@ -10,13 +10,14 @@ use waljet_ops::servers::{Access, Choice, Load};
 use crate::probes::Probes;
 use crate::process::Host;
 use crate::role::{AtFailure, Role};
+use crate::supervisor::beside;
 
 /// Makes the final choice. While a server does not answer, the probes of the process say so.
 pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a dyn Host) -> Job<'a, ()> {
     Box::pin(async move {
         let (probes, preliminary) = (Probes::new(host, None), Arc::new(choice.config.clone()));
         let step = async || choice.settle(Access::Writes, load, host).await;
-        Box::pin(probes.wait_for((&preliminary, AtFailure::Wait), role, step)).await?;
+        beside(Box::pin(probes.wait_for((&preliminary, AtFailure::Wait), role, step)), probes.keep_trying()).await?;
         let Config { relay, servers, .. } = &choice.config;
         info!(database = relay.source.connect.describe(), from = servers.database_origin, "using the database");
         Ok(())

@@ -62,7 +62,7 @@ impl<'a> Supervisor<'a> {
             self.phases.command_ended.clone().draining().await;
             self.tell(Event::CommandEnded);
         };
-        let ended = beside(Box::pin(self.take_turns(server)), requests).await;
+        let ended = beside(beside(Box::pin(self.take_turns(server)), requests), self.plan.probes.keep_trying()).await;
         // The next start continues where the checkpoint is, so only an operator of `waljet run` may have to know.
         let is_harmless = |fault: &Fault| fault.code == NOT_DRAINED && self.plan.at_failure != AtFailure::Exit;
         ended.or_else(|failure| if failure.faults.iter().all(is_harmless) { Ok(()) } else { Err(failure) })
@@ -88,7 +88,9 @@ impl<'a> Supervisor<'a> {
     }
 
     async fn take_turn(&self) -> Result<(), Failure> {
-        let set_up = self.attempt(async || self.plan.installation.set_up().await);
+        let set_up = self.attempt(async || {
+            self.plan.installation.set_up().await
+        });
         let Some(turn) = self.during(State::SettingUp, set_up).await? else { return Ok(()) };
         self.start_command();
         let ended = match self.during(State::StandingBy, self.stand_by(&*turn)).await {
@@ -212,7 +214,7 @@ impl<'a> Supervisor<'a> {
 }
 
 /// Runs `work`, and meanwhile `watcher`, whose end changes nothing.
-async fn beside<T>(work: impl Future<Output = T>, watcher: impl Future<Output = ()>) -> T {
+pub(crate) async fn beside<T>(work: impl Future<Output = T>, watcher: impl Future<Output = ()>) -> T {
     tokio::select! {
         biased;
         never = watcher.then(|()| pending()) => never,

@@ -4,6 +4,7 @@ mod commands;
 mod configuration;
 mod demo;
 mod large_configuration;
+mod late_probes;
 mod operators;
 mod process;
 mod rotation;
