@@ -160,15 +160,11 @@ async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter:
 }
 
 /// Returns whether the slot is new, and the tables with rows that a new slot does not send.
-///
-/// Its short steps share a connection. That ends here, so that it takes no place of a role with a connection limit
-/// while later steps log in.
 async fn check_and_create(
     config: &Config,
     request: &InitRequest,
     reporter: &dyn StepReporter,
 ) -> Result<(bool, Vec<ExistingRows>), Failure> {
-    let config = &Config { relay: config.relay.with_common_connection(), ..config.clone() };
     let relay = &config.relay;
     let options = &request.options_for_now(relay)?;
     Box::pin(condition::check(relay, request.condition.as_deref())).await?;

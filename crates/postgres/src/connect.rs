@@ -26,6 +26,9 @@ mod repeated_tests;
 pub(crate) mod server_error;
 mod session_cache;
 pub(crate) mod settings;
+pub(crate) mod steps;
+#[cfg(test)]
+mod steps_tests;
 mod tls;
 pub(crate) mod url_list;
 pub(crate) mod wal_functions;

@@ -96,7 +96,7 @@ impl Installation {
     pub async fn inspect(source: &SourceOptions) -> Result<Self, Fault> {
         // With this name, the session is not taken for a process that works with the database.
         let mut database = source.connect.named("waljet check");
-        database.pooled = true;
+        (database.pooled, database.takes_any_session) = (true, true);
         Box::pin(Self::open(&database, source)).await
     }
 

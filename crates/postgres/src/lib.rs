@@ -37,6 +37,7 @@ pub use connect::options::{ConnectOptions, SslMode};
 pub use connect::pinned::PinnedSession;
 pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;
+pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
 pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};

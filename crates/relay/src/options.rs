@@ -81,14 +81,6 @@ pub struct RelayOptions {
 }
 
 impl RelayOptions {
-    /// Returns options whose short requests share a new connection, which ends with these options.
-    #[must_use]
-    pub fn with_common_connection(&self) -> Self {
-        let mut options = self.clone();
-        options.source.connect.use_common_connection();
-        options
-    }
-
     /// Returns whether the tables are polled.
     pub fn polls(&self) -> bool {
         self.source.polled.is_some()

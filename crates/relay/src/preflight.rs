@@ -35,7 +35,9 @@ impl Preflight {
         Box::pin(async move {
             // Far from the database, the last of four checks on one connection would lose its patience, and log in.
             let of_process = Some(&config.source.connect).filter(|connect| connect.has_common_connection());
-            let config = &config.with_common_connection();
+            let mut config = config.clone();
+            config.source.connect.use_common_connection();
+            let config = &config;
             let postgres = waljet_postgres::check(&config.source, control);
             let nats = waljet_jetstream::check(&config.nats, &config.stream);
             let store = Store::new(config, SharedControl::default());

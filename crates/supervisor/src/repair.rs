@@ -75,6 +75,7 @@ impl Run<'_> {
                 StepKind::CreateStream => repair::create_stream(relay, self.reporter).await?,
                 StepKind::CreatePublication if !relay.has_own_broker => {
                     let request = InitRequest { keeps_position: true, ..InitRequest::default() };
+                    let _steps = waljet_postgres::Steps::begin();
                     init::init(config, &request, &Changes(self.reporter)).await?;
                 }
                 StepKind::CatchUp if relay.has_own_broker => {

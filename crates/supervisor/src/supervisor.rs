@@ -11,6 +11,7 @@ use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Job, Shutdown, Trigger};
 use waljet_ops::error::MAY_BE_COPY;
 use waljet_pipeline::error::NOT_DRAINED;
+use waljet_postgres::Steps;
 
 use crate::machine::command::Phases;
 use crate::nats::{Nats, Server};
@@ -89,6 +90,7 @@ impl<'a> Supervisor<'a> {
 
     async fn take_turn(&self) -> Result<(), Failure> {
         let set_up = self.attempt(async || {
+            let _steps = Steps::begin();
             self.plan.installation.set_up().await
         });
         let Some(turn) = self.during(State::SettingUp, set_up).await? else { return Ok(()) };

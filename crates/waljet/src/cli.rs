@@ -480,7 +480,8 @@ fn caller() -> Caller {
 
 /// Runs an operation to its end.
 fn wait<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    runtime()?.block_on(operation)
+    let (runtime, _steps) = (runtime()?, waljet_postgres::Steps::begin());
+    runtime.block_on(operation)
 }
 
 /// Runs work that a signal can stop.

@@ -2,6 +2,7 @@
 
 mod impostors;
 mod login;
+mod login_counts;
 mod pooler;
 mod publication;
 mod renames;
@@ -10,6 +11,7 @@ mod slot;
 mod slot_changes;
 mod streaming;
 mod table_changes;
+mod time_zone;
 mod transactions;
 mod unread_slots;
 mod values;

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::future::{pending, poll_fn};
 use std::str::FromStr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -25,6 +25,7 @@ use crate::connect::primary::{self, Access, IS_READ_ONLY, Primary};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::session_cache::SessionCache;
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
+use crate::connect::steps::Steps;
 use crate::connect::wal_functions::{PROBE, WalFunctions};
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY, UNREACHABLE};
@@ -36,15 +37,27 @@ const READ_ONLY: &str = "25006";
 /// How long to wait for an answer. Longer than the server's own limit, so that the server's error arrives first.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
+const HAS_CLIENT: &str = "only the end of a session takes its client";
+
 /// The usual isolation level.
 pub(crate) const READ_COMMITTED: &str = "READ COMMITTED";
 /// The isolation level with one snapshot for the whole transaction.
 pub(crate) const REPEATABLE_READ: &str = "REPEATABLE READ";
 
-/// A session for SQL. Closed when dropped.
+/// A session for SQL. When dropped, it is closed or left to the next of the [`Steps`]. So a caller that leaves a
+/// setting, a lock or a transaction in it has to use [`set`](Self::set) or [`begin`](Self::begin).
 #[derive(Debug)]
 pub(crate) struct Control {
-    client: Client,
+    /// `None` when the session has been given away.
+    client: Option<Client>,
+    /// The options of its login, without their common connection, which must not keep itself alive.
+    login: Arc<ConnectOptions>,
+    /// A pooler may have dropped the settings of the login.
+    has_settings: bool,
+    /// Who gets the session next, if `unfinished` is zero.
+    pub(super) steps: Weak<Steps>,
+    /// Counts the requests and transactions that are not known to have ended, and the changes of settings.
+    unfinished: AtomicUsize,
     /// The role.
     pub(crate) role: String,
     /// Whether it belongs to a command that only reads.
@@ -107,7 +120,7 @@ impl SharedControl {
     pub(crate) async fn connect(&self, options: &ConnectOptions) -> Result<Control, Fault> {
         match self.take_checked() {
             Some(control) => Ok(control),
-            None => Control::connect(options).await,
+            None => Control::log_in(options).await,
         }
     }
 
@@ -139,9 +152,22 @@ impl SharedControl {
 }
 
 impl Control {
-    /// Connects to the first address that answers and is the wanted kind of server. A read-only primary is taken only
-    /// if no later address has a writable one.
+    /// Takes the session of the last step if it fits, or else logs in.
     pub(crate) fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
+        Box::pin(async move {
+            let fits = |idle: &Self| !idle.is_closed() && options.accepts(&idle.login, idle.has_settings);
+            let mut control = match Steps::take_idle().filter(fits) {
+                Some(idle) => idle,
+                None => Self::log_in(options).await?,
+            };
+            (control.steps, control.only_reads) = (Steps::current(), options.only_reads);
+            Ok(control)
+        })
+    }
+
+    /// Connects to the first address that answers and is the wanted kind of server. A read-only primary is taken only
+    /// if no later address has a writable one. No other step gets this session.
+    pub(crate) fn log_in(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let wanted = options.target;
             let (mut last, mut read_only) = (None, None);
@@ -240,25 +266,9 @@ impl Control {
                 tracing::debug!(error = %error, "control connection ended");
             }
         });
-        let mut control = Self {
-            client,
-            role: login.user,
-            only_reads: options.only_reads,
-            is_outdated: AtomicBool::new(false),
-            endpoint,
-            version: 0,
-            version_text: String::new(),
-            standby: false,
-            started: String::new(),
-            encoding: "UTF8",
-            wal: WalFunctions::Allowed,
-            local: None,
-            request: Box::default(),
-            cache: Mutex::default(),
-            uses: Mutex::default(),
-            primary: None,
-            connection: task,
-        };
+        let mut control = Self::unconnected(endpoint, Arc::new(options.named(options.application_name())));
+        (control.client, control.connection) = (Some(client), task);
+        (control.role, control.only_reads) = (login.user, options.only_reads);
         let first_row = control.prepare_session(options).await?;
         if let Some(primary) = control.primary.clone() {
             // Only a caller that names this very server gets such a session. It must not trip the fence.
@@ -279,13 +289,52 @@ impl Control {
         Ok(control)
     }
 
+    fn unconnected(endpoint: Endpoint, login: Arc<ConnectOptions>) -> Self {
+        Self {
+            client: None,
+            login,
+            has_settings: false,
+            steps: Weak::new(),
+            unfinished: AtomicUsize::new(0),
+            role: String::new(),
+            only_reads: false,
+            is_outdated: AtomicBool::new(false),
+            endpoint,
+            version: 0,
+            version_text: String::new(),
+            standby: false,
+            started: String::new(),
+            encoding: "UTF8",
+            wal: WalFunctions::Allowed,
+            local: None,
+            request: Box::default(),
+            cache: Mutex::default(),
+            uses: Mutex::default(),
+            primary: None,
+            connection: JoinSet::new(),
+        }
+    }
+
+    fn client(&self) -> &Client {
+        self.client.as_ref().expect(HAS_CLIENT)
+    }
+
+    /// Keeps the session from the next step until [`note_ended`](Self::note_ended) is called as often.
+    fn note_begun(&self) {
+        self.unfinished.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_ended(&self) {
+        self.unfinished.fetch_sub(1, Ordering::Relaxed);
+    }
+
     /// Looks for a writable server while this one is read-only, and closes the connection when there is one.
     fn follow(&mut self, primary: Primary, options: &ConnectOptions) {
         let (mut connection, mut options) = (std::mem::take(&mut self.connection), options.clone());
         // A search must not start the parts again, and the common connection must not keep itself alive.
         (options.fence, options.common) = (None, None);
         self.connection.spawn(async move {
-            let log_in = || async { drop(Self::connect(&options).await) };
+            let log_in = || async { drop(Self::log_in(&options).await) };
             tokio::select! {
                 biased;
                 _ = connection.join_next() => {}
@@ -323,6 +372,7 @@ impl Control {
         if !self.standby && options.target != TargetSessionAttrs::ReadOnly {
             self.primary = Primary::at_login(options, &self.started, Access::parse(text(&row, "read_only_by")));
         }
+        self.has_settings = options.pooled || flag(&row, "has_settings");
         if flag(&row, "is_ascii") {
             self.encoding = "SQL_ASCII";
         }
@@ -373,6 +423,7 @@ impl Control {
 
     /// Changes settings for all later transactions. A plain `SET` would stay in a session of a pooler.
     pub(crate) async fn set(&self, settings: &[(&'static str, &str)]) -> Result<(), Fault> {
+        self.note_begun();
         if let Some(mut local) = self.local() {
             local.set(settings);
             return Ok(());
@@ -380,6 +431,11 @@ impl Control {
         let sql: String =
             settings.iter().map(|(name, value)| format!("SET {name} = {};", quote_literal(value))).collect();
         self.rows("change the settings of the session", &sql).await.map(drop)
+    }
+
+    /// Undoes one call of [`set`](Self::set), so that neither call keeps the session from the next step.
+    pub(crate) async fn set_back(&self, usual: &[(&'static str, &str)]) -> Result<(), Fault> {
+        self.set(usual).await.map(|()| _ = self.unfinished.fetch_sub(2, Ordering::Relaxed))
     }
 
     /// Lets all later transactions only read.
@@ -397,6 +453,7 @@ impl Control {
 
     /// Like [`begin`](Self::begin), and runs `LOCK` statements before the transaction takes its snapshot.
     pub(crate) async fn begin_locked(&self, context: &str, isolation: &str, locks: &str) -> Result<(), Fault> {
+        self.note_begun();
         let first = self.local().map_or_else(|| locks.to_owned(), |local| local.statements(isolation, locks));
         let sql = format!("BEGIN ISOLATION LEVEL {isolation};{first}");
         if let Some(mut local) = self.local() {
@@ -410,7 +467,7 @@ impl Control {
         if let Some(mut local) = self.local() {
             local.in_transaction = false;
         }
-        self.alone(context, "COMMIT", ANSWER_TIMEOUT).await.map(drop)
+        self.alone(context, "COMMIT", ANSWER_TIMEOUT).await.map(|_| self.note_ended())
     }
 
     /// Begins a transaction for statements with parameters.
@@ -419,7 +476,8 @@ impl Control {
     /// session.
     pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, tokio_postgres::Error> {
         let settings = self.with_settings(READ_COMMITTED, "");
-        let transaction = self.client.transaction().await?;
+        self.note_begun();
+        let transaction = self.client.as_mut().expect(HAS_CLIENT).transaction().await?;
         if !settings.is_empty() {
             transaction.batch_execute(&settings).await?;
         }
@@ -428,14 +486,14 @@ impl Control {
 
     /// Runs statements, without a time limit of the client.
     pub(crate) async fn execute(&self, sql: &str) -> Result<(), tokio_postgres::Error> {
-        self.client.batch_execute(&self.with_settings(READ_COMMITTED, sql)).await
+        self.note_begun();
+        self.client().batch_execute(&self.with_settings(READ_COMMITTED, sql)).await
     }
 
     /// Returns the client, whose end then ends the connection.
-    pub(crate) fn into_client(self) -> Client {
-        let Self { client, mut connection, .. } = self;
-        connection.detach_all();
-        client
+    pub(crate) fn into_client(mut self) -> Client {
+        self.connection.detach_all();
+        self.client.take().expect(HAS_CLIENT)
     }
 
     /// Returns `true` once for each name. A part asks this if it has to prepare each connection, since another part may
@@ -451,7 +509,7 @@ impl Control {
 
     /// Whether the connection is closed or should be replaced.
     pub(crate) fn is_closed(&self) -> bool {
-        self.is_outdated.load(Ordering::Relaxed) || self.client.is_closed()
+        self.is_outdated.load(Ordering::Relaxed) || self.client.as_ref().is_none_or(Client::is_closed)
     }
 
     /// Returns the fault for a failed statement. The state of this session makes some faults more precise.
@@ -505,15 +563,21 @@ impl Control {
     ) -> BoxFuture<'a, Result<Vec<SimpleQueryRow>, Fault>> {
         Box::pin(async move {
             let _alone = if self.local.is_some() { Some(self.request.lock().await) } else { None };
-            let messages = timeout(limit, self.client.simple_query(sql))
+            self.note_begun();
+            let messages = timeout(limit, self.client().simple_query(sql))
                 .await
                 .map_err(|_| error::timed_out(context, limit))?
-                .map_err(|error| self.failed(context, error))?;
+                .map_err(|error| self.failed(context, error));
+            // A missing object or privilege says nothing against the session, unless it has aborted a transaction.
+            if messages.as_ref().err().is_none_or(|fault| ServerError::is_behind(fault, "42") && !sql.contains("BEGIN"))
+            {
+                self.note_ended();
+            }
             let row = |message| match message {
                 SimpleQueryMessage::Row(row) => Some(row),
                 _ => None,
             };
-            Ok(messages.into_iter().filter_map(row).collect())
+            Ok(messages?.into_iter().filter_map(row).collect())
         })
     }
 
@@ -521,13 +585,24 @@ impl Control {
     /// large.
     pub(crate) async fn stream(&self, context: &str, sql: &str) -> Result<SimpleQueryStream, Fault> {
         let sql = self.with_settings(READ_COMMITTED, sql);
-        self.client.simple_query_raw(&sql).await.map_err(|error| self.failed(context, error))
+        self.note_begun();
+        self.client().simple_query_raw(&sql).await.map_err(|error| self.failed(context, error))
     }
 
     /// Runs statements that return at least one row, and returns the first.
     pub(crate) async fn row(&self, context: &str, sql: &str) -> Result<SimpleQueryRow, Fault> {
         let first = self.rows(context, sql).await?.into_iter().next();
         first.ok_or_else(|| error::protocol(format_args!("it sent no row for the request to {context}")))
+    }
+}
+
+impl Drop for Control {
+    fn drop(&mut self) {
+        let is_reusable = *self.unfinished.get_mut() == 0 && !self.is_closed();
+        if is_reusable && let Some(steps) = std::mem::take(&mut self.steps).upgrade() {
+            let empty = Self::unconnected(self.endpoint.clone(), Arc::clone(&self.login));
+            steps.leave(std::mem::replace(self, empty));
+        }
     }
 }
 
@@ -542,17 +617,29 @@ fn hint_connect(fault: Fault, database: &str, role: &str) -> Fault {
 
 /// Returns a column's text, empty for NULL.
 pub(crate) fn text<'a>(row: &'a SimpleQueryRow, column: &str) -> &'a str {
-    row.try_get(column).ok().flatten().unwrap_or_default()
+    value(row, column).unwrap_or_default()
 }
 
-/// Returns a column's text, or `None` if it is NULL or does not exist.
+/// Returns a column's text, or `None` for NULL.
 pub(crate) fn optional(row: &SimpleQueryRow, column: &str) -> Option<String> {
+    value(row, column).map(str::to_owned)
+}
+
+/// A misspelt name would look like NULL, so it fails the tests.
+fn value<'a>(row: &'a SimpleQueryRow, column: &str) -> Option<&'a str> {
+    debug_assert!(row.columns().iter().any(|found| found.name() == column), "the query has no column {column:?}");
+    row.try_get(column).ok().flatten()
+}
+
+/// Like [`optional`], for a column that the row may lack.
+pub(crate) fn if_present(row: &SimpleQueryRow, column: &str) -> Option<String> {
     row.try_get(column).ok().flatten().map(str::to_owned)
 }
 
 /// Returns a column's value. It is a fault if the column does not exist.
 pub(crate) fn parsed<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<T, Fault> {
-    let found = row.try_get(column).map_err(error::protocol)?.unwrap_or_default();
+    let found = text(row, column);
+    row.try_get(column).map_err(error::protocol)?;
     found.parse().map_err(|_| error::protocol(format_args!("it sent {found:?} for {column}")))
 }
 

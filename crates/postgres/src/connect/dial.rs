@@ -20,6 +20,7 @@ use crate::connect::channel_binding::server_end_point;
 use crate::connect::frames::send;
 use crate::connect::options::{ConnectOptions, Endpoint, SslMode, SslNegotiation};
 use crate::connect::server_error::ServerError;
+use crate::connect::steps::Steps;
 use crate::connect::tls;
 use crate::connect::wire::Wire;
 use crate::error;
@@ -60,6 +61,8 @@ pub(crate) async fn open_session<T, F>(
 where
     F: Future<Output = Result<T, Fault>>,
 {
+    // It would take a place of a role with a connection limit.
+    drop(Steps::take_idle());
     let mut rejected = None;
     for encryption in options.ssl_mode.encryptions() {
         let (used_tls, result) = match dial(options, endpoint, *encryption).await {

@@ -74,6 +74,10 @@ pub struct ConnectOptions {
     /// The connection that all clones of these options use for short requests; `None` if each part has its own.
     /// Only the module `reopening` knows its type, since connections depend on these options and not the reverse.
     pub(super) common: Option<Arc<dyn Any + Send + Sync>>,
+    /// Is the same in all clones, which therefore have the same hosts, credentials and encryption.
+    origin: Arc<()>,
+    /// Whether a session of an earlier step will do whatever its name is, and also if it is direct.
+    pub(crate) takes_any_session: bool,
 }
 
 /// When the kernel checks an idle connection with probes.
@@ -216,6 +220,8 @@ impl ConnectOptions {
             is_known_direct: false,
             fence: None,
             common: None,
+            origin: Arc::default(),
+            takes_any_session: false,
             // The purpose of a list of hosts is to find the primary. A standby has no slot and accepts no writes.
             target: if several { TargetSessionAttrs::ReadWrite } else { TargetSessionAttrs::Any },
             password_file: None,
@@ -370,6 +376,14 @@ impl ConnectOptions {
     pub fn addresses(&self) -> String {
         let hosts: Vec<String> = self.hosts.iter().map(ToString::to_string).collect();
         hosts.join(",")
+    }
+
+    /// Returns whether a session that has logged in with `earlier` can stand in for a login with these options.
+    pub(super) fn accepts(&self, earlier: &Self, has_settings: bool) -> bool {
+        let manner = |of: &Self| (of.application_name.clone(), of.pooled, of.is_known_direct);
+        Arc::ptr_eq(&self.origin, &earlier.origin)
+            && (self.dbname(), self.fence.is_some()) == (earlier.dbname(), earlier.fence.is_some())
+            && (manner(self) == manner(earlier) || self.takes_any_session && has_settings)
     }
 
     /// Settings of the session in the form of the server's command line: `-c name=value`.

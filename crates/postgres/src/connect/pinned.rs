@@ -94,7 +94,10 @@ impl PinnedSession {
             transaction.commit().await.and(found)
         };
         let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
-        found.map_err(|error| control.failed(context, error)).inspect(|_| locked.keep())
+        found
+            .inspect(|_| control.note_ended())
+            .map_err(|error| control.failed(context, error))
+            .inspect(|_| locked.keep())
     }
 
     /// Like [`query`](Self::query), for a query without side effects. The server does not send a result that stays the

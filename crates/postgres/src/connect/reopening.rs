@@ -1,7 +1,7 @@
 //! A connection that is opened when it is needed, and again after a fault.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
@@ -12,6 +12,7 @@ use crate::connect::common::{Common, Place};
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
+use crate::connect::steps::Steps;
 
 /// A connection for one request at a time.
 #[derive(Debug)]
@@ -24,15 +25,19 @@ pub(crate) struct Reopening {
 #[derive(Debug)]
 enum Kept {
     Own(Place<Control>),
+    /// The session of the [`Steps`] while there are any, and otherwise an own one.
+    OfSteps(Place<Control>),
     Common(Arc<Common<Control>>),
 }
 
-/// The connection during one request. It is closed unless the request ends with [`keep`](Self::keep): after a fault or
+/// The connection during one request. It is dropped unless the request ends with [`keep`](Self::keep): after a fault or
 /// a cancelled call, a transaction may still be open, or the server may have been replaced.
 #[derive(Debug)]
 pub(crate) struct Turn<'a> {
     control: Control,
     place: OwnedMutexGuard<Option<Control>>,
+    /// Its turn among the [`Steps`]. It ends after `control` has gone back to them.
+    queue: Option<OwnedMutexGuard<Option<()>>>,
     _order: Option<MutexGuard<'a, ()>>,
 }
 
@@ -61,12 +66,12 @@ impl ConnectOptions {
         self.common.is_some()
     }
 
-    /// Waits for the common connection. If these options have none, it opens a connection for this request alone.
+    /// Waits for the common connection. If these options have none, it uses that of the [`Steps`], or logs in.
     pub(crate) fn turn(&self) -> BoxFuture<'_, Result<Turn<'static>, Fault>> {
         Box::pin(async move {
             let connection = Reopening::common(self);
-            let Turn { control, place, .. } = connection.turn(Control::connect(self)).await?;
-            Ok(Turn { control, place, _order: None })
+            let Turn { control, place, queue, .. } = connection.turn(Control::connect(self)).await?;
+            Ok(Turn { control, place, queue, _order: None })
         })
     }
 
@@ -86,7 +91,7 @@ impl Reopening {
     /// Uses the [common connection](ConnectOptions::use_common_connection) of the options, if they have one.
     pub(crate) fn common(options: &ConnectOptions) -> Self {
         let Some(common) = options.common.clone().and_then(|common| common.downcast().ok()) else {
-            return Self::default();
+            return Self { order: Mutex::default(), kept: Kept::OfSteps(Place::default()) };
         };
         Self { order: Mutex::default(), kept: Kept::Common(common) }
     }
@@ -99,24 +104,28 @@ impl Reopening {
     /// Waits until no other request uses the connection. `open` runs only if there is none, or it is closed.
     pub(crate) async fn turn(&self, open: impl Future<Output = Result<Control, Fault>>) -> Result<Turn<'_>, Fault> {
         let order = self.order.lock().await;
+        let steps = Steps::current().upgrade().filter(|_| matches!(self.kept, Kept::OfSteps(_)));
+        let queue = if let Some(steps) = steps { Some(steps.queue.lock().await) } else { None };
         let mut place = self.place().await;
         let control = match (place.take().filter(|control| !control.is_closed()), &self.kept) {
             (Some(control), _) => control,
-            (None, Kept::Own(_)) => open.await?,
+            (None, Kept::Own(_) | Kept::OfSteps(_)) => open.await?,
             (None, Kept::Common(common)) => common.open(open).await?,
         };
-        Ok(Turn { control, place, _order: Some(order) })
+        Ok(Turn { control, place, queue, _order: Some(order) })
     }
 
     /// Lets the next request open a new connection.
     pub(crate) async fn close(&self) {
         let _order = self.order.lock().await;
-        *self.place().await = None;
+        if let Some(mut control) = self.place().await.take() {
+            control.steps = Weak::new();
+        }
     }
 
     async fn place(&self) -> OwnedMutexGuard<Option<Control>> {
         match &self.kept {
-            Kept::Own(place) => Arc::clone(place).lock_owned().await,
+            Kept::Own(place) | Kept::OfSteps(place) => Arc::clone(place).lock_owned().await,
             Kept::Common(common) => common.lock().await,
         }
     }
@@ -140,7 +149,7 @@ impl Turn<'_> {
 
     /// Leaves the connection open for the next request.
     pub(crate) fn keep(mut self) {
-        *self.place = Some(self.control);
+        *self.place = self.queue.is_none().then_some(self.control);
     }
 }
 

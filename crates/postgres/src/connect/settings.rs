@@ -15,7 +15,8 @@ pub(crate) const PINNED: &[(&str, &str)] = &[
     // The text form of values.
     ("DateStyle", "ISO"),
     ("IntervalStyle", "postgres"),
-    ("TimeZone", "UTC"),
+    // The same as UTC, which a server without the files of tzdata may not know.
+    ("TimeZone", "GMT"),
     ("extra_float_digits", "3"),
     ("bytea_output", "hex"),
     ("quote_all_identifiers", "off"),
@@ -79,7 +80,7 @@ pub(crate) fn first_query() -> String {
          extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, \
          pg_catalog.getdatabaseencoding() = 'SQL_ASCII' AS is_ascii, \
          pg_catalog.pg_is_in_recovery() AS standby, EXISTS (SELECT FROM pg_catalog.pg_policy) AS policies, {}, \
-         {READ_ONLY_BY}, {ALLOW_WRITES}, \
+         pg_catalog.current_setting('row_security') = 'off' AS has_settings, {READ_ONLY_BY}, {ALLOW_WRITES}, \
          CASE WHEN 'pg_catalog' = ANY (pg_catalog.current_schemas(false)) THEN pg_catalog.set_config('search_path', \
            (SELECT coalesce(pg_catalog.string_agg(pg_catalog.quote_ident(s), ', '), '') \
              FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog'), false) END",

@@ -14,6 +14,7 @@ pub use self::state::SlotState;
 pub(crate) use self::state::{named, packed, select};
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
+use crate::connect::reopening::Reopening;
 use crate::connect::server_error::ServerError;
 use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error;
@@ -50,7 +51,11 @@ pub fn validate_name(name: &str) -> Result<(), Fault> {
 
 /// Reads one slot.
 pub fn show<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<Option<SlotState>, Fault>> {
-    Box::pin(async move { read(&Control::connect(options).await?, name).await })
+    Box::pin(async move {
+        let connection = Reopening::common_for_reading(options);
+        let control = connection.turn(Control::connect(options)).await?;
+        read(&control, name).await.inspect(|_| control.keep())
+    })
 }
 
 /// Returns whether a transaction was ever decoded from a slot. The server forgets this when it crashes.
@@ -139,7 +144,7 @@ pub(crate) async fn create_with(
         () = sleep(wait / 2) => tokio::join!(find_blocker(options, &pid), &mut creating),
     };
     let usual = STATEMENT_TIMEOUT.as_millis().to_string();
-    control.set(&[("statement_timeout", &usual), ("lock_timeout", &usual)]).await?;
+    control.set_back(&[("statement_timeout", &usual), ("lock_timeout", &usual)]).await?;
     if let Err(fault) = created {
         return Err(match blocker {
             Some((who, end)) => Fault::acting(

@@ -38,7 +38,7 @@ impl CatchUpLock {
     pub fn take(options: &SourceOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let SourceOptions { connect, slot, .. } = options;
-            let control = Control::connect(connect).await?;
+            let control = Control::log_in(connect).await?;
             control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
             let sql = format!("SELECT pg_try_advisory_lock({}) AS taken", catch_up_key(slot));
             if !flag(&control.row("lock the catch-up", &sql).await?, "taken") {

@@ -334,7 +334,7 @@ async fn confirm(
         session.close(lsn).await;
     }
     let failed = |fault: Fault| unconfirmed(&options.slot, lsn).cause(fault);
-    let control = Control::connect(&options.connect).await.map_err(failed)?;
+    let control = Control::log_in(&options.connect).await.map_err(failed)?;
     let slot = slot::released(&control, &options.slot, Instant::now() + RELEASE_TIMEOUT).await.map_err(failed)?;
     if slot.confirmed_flush.is_some_and(|confirmed| confirmed >= lsn) {
         return Ok(());

@@ -14,7 +14,7 @@ use waljet_pipeline::{
     Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back, store_check,
 };
 
-use crate::connect::control::{Control, SharedControl, flag, optional, text};
+use crate::connect::control::{Control, SharedControl, flag, if_present, optional, text};
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::error;
@@ -303,7 +303,8 @@ pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
     let timeline = text(row, "timeline").parse().map_err(error::protocol)?;
     let history = History { system_id: parse("system_id")?, timeline };
     let lsn = text(row, "confirmed_lsn").parse().map_err(error::protocol)?;
-    let event = optional(row, "stream_event").and_then(|event| event.parse().ok());
+    // The table of an older release lacks this column.
+    let event = if_present(row, "stream_event").and_then(|event| event.parse().ok());
     let stream = match (optional(row, "stream"), optional(row, "stream_created")) {
         (Some(stream), Some(created)) => {
             Some(StreamMark { stream, created, last_sequence: parse("stream_sequence").unwrap_or(0), event })

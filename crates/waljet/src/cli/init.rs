@@ -129,13 +129,12 @@ fn inputs(global: &Global, args: &Init) -> Inputs {
 
 /// Needs no configuration, if it only prints or if the database is named.
 fn consumer(global: &Global, args: &Init, roles: &Roles) -> Result<(), Failure> {
-    let mut database = match &args.database {
+    let database = match &args.database {
         _ if args.print => return verbatim(&init::consumer_sql(roles)),
         Some(url) => typed_database(url).map_err(|fault| Failure::usage([fault]))?,
         None => global.load_quietly()?.relay.source.connect,
     };
     wait(async {
-        database.use_common_connection();
         init::warn_of_subscribers(&database, None, &global.terminal()).await?;
         init::consumer(&database, roles, &global.terminal()).await
     })

@@ -14,7 +14,7 @@ pub(crate) async fn shares_sessions(first: &Control, connect: &ConnectOptions) -
         let row = control.row("look for a pooler", &format!("{begin}SELECT pg_backend_pid() AS pid")).await?;
         Ok::<_, Fault>(text(&row, "pid").to_owned())
     };
-    let second = Control::connect(connect).await?;
+    let second = Control::log_in(connect).await?;
     let before = process(first, "").await?;
     let of_second = process(&second, "BEGIN; ").await?;
     let is_shared = of_second == before || process(first, "").await? != before;

@@ -14,7 +14,7 @@ use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
 
 use super::database::PolledDatabase;
 use super::replaced::warn_of_left;
-use crate::connect::control::{Control, flag, parsed, text};
+use crate::connect::control::{Control, flag, if_present, parsed, text};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
 use crate::setup::polling::explain_own_tables;
@@ -154,7 +154,7 @@ impl Lease for PolledDatabase {
         let rows = self.own_rows("take the lease", &sql).await?;
         let (row, rounds) = match rows.as_slice() {
             [] => return Err(never_started(&self.options.slot)),
-            [updated, _locked, row, rounds @ ..] if !text(updated, "slot").is_empty() => (row, rounds),
+            [updated, _locked, row, rounds @ ..] if if_present(updated, "slot").is_some() => (row, rounds),
             _ => return Err(self.taken()),
         };
         // Behind a pooler, this may already run in another server process. Then the end of the first one must not end

@@ -14,7 +14,7 @@ use waljet_pipeline::error::OUTBOX_RENAMED;
 use waljet_pipeline::{ColumnLayout, Moves, TableLayout};
 
 pub(crate) use self::columns::Attribute;
-use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::control::{Control, flag, if_present, text};
 use crate::error;
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
@@ -69,7 +69,7 @@ impl Relations {
         );
         let mut at = Lsn::ZERO;
         for row in control.rows("look for the outbox tables", &sql).await? {
-            if let Some(lsn) = optional(&row, "at") {
+            if let Some(lsn) = if_present(&row, "at") {
                 at = lsn.parse().map_err(error::protocol)?;
                 continue;
             }
@@ -77,7 +77,7 @@ impl Relations {
                 continue;
             };
             let oid = |column| text(&row, column).parse().ok().map(Oid);
-            if let Some(partition) = oid("partition") {
+            if let Some(partition) = if_present(&row, "partition").and_then(|_| oid("partition")) {
                 table.partitions.push(partition);
                 continue;
             }
