@@ -61,6 +61,28 @@ def test_the_login_in_a_url_is_decoded(
         server.kill()
 
 
+@pytest.mark.parametrize(("scheme", "warnings"), [("nats", 0), ("tls", 1)])
+def test_plain_text_in_spite_of_the_url_is_logged(
+    scheme: str, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = Nats(tmp_path, program("WALJET_NATS_SERVER"))
+
+    async def connect() -> None:
+        broker = Broker("w", server.url.replace("nats", scheme, 1), ignore)
+        connecting = asyncio.create_task(broker.stay_connected())
+        async with asyncio.timeout(PATIENCE):
+            while not broker.connected:
+                assert not connecting.done()
+                await asyncio.sleep(0.01)
+        await broker.close()
+
+    try:
+        asyncio.run(connect())
+    finally:
+        server.kill()
+    assert caplog.text.count("is not encrypted") == warnings
+
+
 def test_the_log_says_when_the_server_is_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     nats = Nats(tmp_path, program("WALJET_NATS_SERVER"))
 

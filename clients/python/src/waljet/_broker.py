@@ -34,9 +34,10 @@ class Broker:
             given |= _common_login(urls)
         # Only a single URL may leave out its port.
         servers = urls[0] if isinstance(servers, str) and len(urls) == 1 else urls
-        callbacks = {"error_cb": self._log, "reconnected_cb": self._log_recovery}
+        callbacks = {"error_cb": self._log, "reconnected_cb": self._log_connection}
         self._options: dict[str, Any] = {**DEFAULTS, "name": name, **callbacks, **given, "servers": servers}
         self._name, self._receive = name, receive
+        self._expects_tls = not given.get("tls_handshake_first") and (bool(given.get("tls")) or "tls://" in str(urls))
         self._client = Client()
         self._inbox = ""
         self._last_error = ""
@@ -55,7 +56,7 @@ class Broker:
             except (nats.errors.Error, OSError, TypeError, ValueError) as error:
                 # The client repeats what can succeed later.
                 raise WorkerError(f"the options for NATS do not work: {describe(error)}") from error
-            await self._log_recovery()
+            await self._log_connection()
             inbox = self._client.new_inbox()
             await self._client.subscribe(inbox, cb=self._receive)
             self._inbox = inbox
@@ -91,11 +92,25 @@ class Broker:
             self._last_error = text
             log(logging.WARNING, self._name, f"NATS: {text}; trying again")
 
-    async def _log_recovery(self) -> None:
+    async def _log_connection(self) -> None:
         """It has the level of the errors, because Python prints no lower level by default."""
         if self._last_error:
             self._last_error = ""
             log(logging.WARNING, self._name, "NATS: connected again")
+        if self._expects_tls and _is_plain_text(self._client):
+            # One warning is enough.
+            self._expects_tls = False
+            log(
+                logging.WARNING,
+                self._name,
+                "NATS: the connection is not encrypted, although TLS is configured; let the server require TLS",
+            )
+
+
+def _is_plain_text(client: Client) -> bool:
+    """Whatever its options say, the client starts TLS only if the greeting demands it. That has no public name."""
+    is_websocket = client.connected_url is not None and client.connected_url.scheme == "wss"
+    return not is_websocket and not getattr(client, "_server_info", {}).get("tls_required")
 
 
 def _local_server(consumer: str) -> str:
