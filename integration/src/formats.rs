@@ -22,7 +22,7 @@ use waljet_testbed::Rig;
 
 use crate::run_cli;
 
-pub use answers::{Members, answers, lacking};
+pub use answers::{Members, add as add_members, answers, lacking};
 pub use configuration::{keys, shown};
 pub use history::{CONFIRMED, STORED, WAITING, commit, configure, restore};
 pub use messages::{has_all, published};

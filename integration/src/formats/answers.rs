@@ -31,7 +31,7 @@ pub fn lacking<'a>(recorded: &'a str, found: &Members) -> Vec<&'a str> {
 }
 
 /// Adds the members of a value with their types. Where members are names of things, such as keys of the configuration, one stands for all.
-pub(super) fn add(found: &mut Members, path: &str, value: &Value) {
+pub fn add(found: &mut Members, path: &str, value: &Value) {
     let kind = match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",

@@ -11,4 +11,5 @@ mod configuration;
 mod shop;
 mod states;
 mod stored;
+mod supplement;
 mod unusual_values;
