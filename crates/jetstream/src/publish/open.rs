@@ -117,7 +117,7 @@ impl JetStreamSink {
             self.disconnect();
             let connection = Connection::open(&self.nats, &self.known_servers, Reconnect::Once).await?;
             let info = connection.client.server_info();
-            self.remember_servers(&info.connect_urls);
+            self.remember_servers(&connection.announced());
             self.watch.send_modify(|watch| {
                 watch.connected = true;
                 watch.server = Some(info.server_name);
