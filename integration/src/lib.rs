@@ -30,7 +30,7 @@ pub use database::{
     CONFIRMED, END, as_printed, confirmed_at_most, confirmed_lsn, insert, load, position, sql_on, until_true, wal_end,
 };
 pub use earlier::{copy, keep_crashed_database, keep_database, keep_streams, take_database_back, take_streams_back};
-pub use pace::{nap, not_ready_for, pause, progress, seed, stored};
+pub use pace::{nap, next_phase, not_ready_for, pause, progress, seed, stored};
 pub use readers::Readers;
 pub use scrape::{Families, add_scrape, all_metrics, family, label_names};
 pub use standby::make_standby;
@@ -109,6 +109,18 @@ pub async fn walsender(client: &Client) -> Result<u32> {
     let sql = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1";
     let pid: Option<i32> = client.query_one(sql, &[&SLOT]).await.context("read the slot")?.try_get(0)?;
     Ok(pid.context("nobody reads the slot")?.try_into()?)
+}
+
+/// Ends the walsender that serves the slot, if there is one.
+///
+/// With a full socket, a walsender survives the first signal: it waits until it can send its last error, and ignores
+/// `wal_sender_timeout` meanwhile.
+pub async fn end_walsender(rig: &Rig) -> Result<()> {
+    let client = connect(&rig.postgres.url()).await?;
+    let sql = "SELECT max(active_pid) FROM pg_replication_slots WHERE slot_name = $1";
+    let pid: Option<i32> = client.query_one(sql, &[&SLOT]).await.context("read the slot")?.try_get(0)?;
+    let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = $1";
+    wait_for("the walsender to end", LIMIT, async || anyhow::Ok(client.execute(sql, &[&pid]).await? == 0)).await
 }
 
 /// Waits until nobody reads the slot. The walsender lives for a moment after its relay has ended, and the server neither moves nor drops a

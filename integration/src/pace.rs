@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_testbed::{Rig, wait_for};
+use waljet_testbed::{Rig, Workload, wait_for};
 
 use crate::LIMIT;
 
@@ -28,6 +28,18 @@ pub async fn progress(rig: &Rig) -> Result<()> {
     })
     .await
     .with_context(|| rig.log())?;
+    Ok(())
+}
+
+/// Waits as [`progress`] does, and then gives the load this many transactions, which have to span the next fault.
+pub async fn next_phase(rig: &Rig, workload: &Workload, transactions: u64) -> Result<()> {
+    // A stream without a leader does not answer.
+    let before = wait_for("the stream to answer", LIMIT, async || rig.stored().await.map(Some)).await?;
+    // These have about 170 events. So no backlog grows while a slow machine recovers from the last fault.
+    workload.allow(50);
+    let continues = async || anyhow::Ok(rig.stored().await? > before + 50);
+    wait_for("the relay to continue", LIMIT, continues).await.with_context(|| rig.log())?;
+    workload.allow(transactions);
     Ok(())
 }
 

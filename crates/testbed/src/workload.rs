@@ -14,6 +14,9 @@ use tokio_postgres::{Client, NoTls, Statement};
 /// How long a worker waits before it reconnects.
 const RECONNECT: Duration = Duration::from_millis(100);
 
+/// How often a worker looks whether the next phase has begun.
+const BETWEEN_PHASES: Duration = Duration::from_millis(10);
+
 /// The options of the service.
 #[derive(Debug, Clone)]
 pub struct WorkloadOptions {
@@ -79,6 +82,8 @@ struct Shared {
     options: WorkloadOptions,
     stop: AtomicBool,
     started: AtomicU64,
+    /// How many more transactions may begin in this phase.
+    allowed: AtomicU64,
 }
 
 impl Workload {
@@ -87,7 +92,12 @@ impl Workload {
         let client = connect(&options.url).await?;
         client.batch_execute(&orders_sql(options.keys)).await.context("create the table of orders")?;
         let counters = Arc::new(Counters::default());
-        let shared = Arc::new(Shared { options, stop: AtomicBool::new(false), started: AtomicU64::new(0) });
+        let shared = Arc::new(Shared {
+            options,
+            stop: AtomicBool::new(false),
+            started: AtomicU64::new(0),
+            allowed: AtomicU64::new(u64::MAX),
+        });
         let mut workers = JoinSet::new();
         for number in 0..shared.options.workers {
             let (shared, counters) = (Arc::clone(&shared), Arc::clone(&counters));
@@ -100,6 +110,13 @@ impl Workload {
     #[must_use]
     pub fn counters(&self) -> &Arc<Counters> {
         &self.counters
+    }
+
+    /// Begins a phase: the workers do this many transactions, and then wait for the next call.
+    ///
+    /// Without phases, a slow machine gets more work, because its faults last longer.
+    pub fn allow(&self, transactions: u64) {
+        self.shared.allowed.store(transactions, Ordering::Relaxed);
     }
 
     /// Waits until all transactions are finished. If their number is not limited, only [`stop`](Self::stop) ends them.
@@ -172,7 +189,7 @@ impl Shared {
                 tokio::time::sleep(RECONNECT).await;
                 continue;
             };
-            while !self.done() && self.begin_next() {
+            while self.may_continue().await && self.begin_next() {
                 let next = pause.map(|pause| tokio::time::Instant::now() + pause);
                 if self.transaction(&client, &change, &mut random, counters).await.is_err() {
                     Counters::add(&counters.failed, 1);
@@ -195,6 +212,17 @@ impl Shared {
     fn done(&self) -> bool {
         let all = self.options.transactions.is_some_and(|all| self.started.load(Ordering::Relaxed) >= all);
         all || self.stop.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the phase allows another transaction. Returns false if the work has ended.
+    async fn may_continue(&self) -> bool {
+        while !self.done() {
+            if self.allowed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
+                return true;
+            }
+            tokio::time::sleep(BETWEEN_PHASES).await;
+        }
+        false
     }
 
     fn begin_next(&self) -> bool {

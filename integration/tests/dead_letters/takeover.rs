@@ -1,7 +1,7 @@
 //! Dead letters with two relays, of which one has lost the slot to the other.
 
 use anyhow::{Context, Result};
-use waljet_integration::{LIMIT, insert, newest, sql_on};
+use waljet_integration::{LIMIT, end_walsender, insert, newest, sql_on};
 use waljet_testbed::wait_for;
 
 use super::{REFUSED, does, stored, wait_for_dead_letters};
@@ -27,7 +27,7 @@ async fn discard_after_a_takeover(store: &str) -> Result<()> {
 
     let second = rig.second_relay()?;
     rig.relay()?.signal(libc::SIGSTOP)?;
-    sql_on(&rig, "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots").await?;
+    end_walsender(&rig).await?;
     wait_for("the second relay to take over", LIMIT, async || second.log().contains("stream open")).await?;
 
     // The first relay sees the decision first.

@@ -4,10 +4,15 @@ use std::sync::atomic::Ordering;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
-use waljet_integration::{LIMIT, edit_stream, leader_first, load, nap, newest, options, progress, step_down};
+use waljet_integration::{
+    LIMIT, edit_stream, leader_first, load, nap, newest, next_phase, options, progress, step_down,
+};
 use waljet_testbed::{Direction, Mode, NatsCluster, NatsOptions, Pair, Proxy, Rig, Workload, connect, wait_for};
 
 use crate::common::atomic::{RATE, Watcher, atomic, transactions};
+
+/// The transactions around one fault.
+const PHASE: u64 = 2 * RATE as u64;
 
 /// A relay with a short timeout for acknowledgements, and a broker with an equally short duplicate window.
 async fn hasty(mut rig: Rig) -> Result<Rig> {
@@ -41,29 +46,31 @@ async fn in_atomic_mode_every_transaction_is_whole_whatever_breaks() -> Result<(
     let watcher = Watcher::start(rig.nats.url());
     let workload = load(&rig, RATE).await?;
     for _ in 0..2 {
-        progress(&rig).await?;
+        next_phase(&rig, &workload, PHASE).await?;
         rig.nats.kill().await?;
         rig.nats.start_again().await?;
-        progress(&rig).await?;
+        next_phase(&rig, &workload, PHASE).await?;
         rig.relay()?.start_again()?;
-        progress(&rig).await?;
+        next_phase(&rig, &workload, PHASE).await?;
         proxy.reset_connections()?;
     }
-    progress(&rig).await?;
+    next_phase(&rig, &workload, PHASE).await?;
     proxy.set(Mode::Cut { direction: Direction::ToServer, after: 20_000 })?;
     nap(500).await;
     // Lost acknowledgements: the relay reads the batches back, because the broker has forgotten their ids by then.
     proxy.set(Mode::Pass)?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, PHASE).await?;
     proxy.set(Mode::Stall(Direction::ToClient))?;
     nap(1_500).await;
     proxy.reset_connections()?;
     proxy.set(Mode::Pass)?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, PHASE).await?;
     let client = connect(&rig.postgres.url()).await?;
     let committed: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.get(0);
     let full = |config: &mut Config| (config.max_messages, config.discard) = (committed + 300, DiscardPolicy::New);
     edit_stream(&rig.nats.url(), full).await?;
+    // The stream has to fill up, and the watcher needs new messages until the end.
+    workload.allow(u64::MAX);
     let full =
         wait_for("the stream to be full", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains("stream-full")));
     full.await.with_context(|| rig.log())?;

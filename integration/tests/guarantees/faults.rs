@@ -6,11 +6,16 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, newest, not_ready_for, oldest, options, pause, seed, sql_on, status};
+use waljet_integration::{
+    LIMIT, end_walsender, newest, next_phase, not_ready_for, oldest, options, pause, seed, status,
+};
 use waljet_testbed::{Durability, Pair, Rig, Workload, WorkloadOptions, wait_for};
 
 /// Kills in each of the tests that kill one thing again and again.
 const KILLS: usize = 20;
+
+/// The transactions around one kill. They last for at least 250 ms.
+const PHASE: u64 = 100;
 
 fn printed_seed() -> Result<u64> {
     let seed = seed()?;
@@ -37,10 +42,23 @@ async fn kill_the_relay(mut rig: Rig) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(printed_seed()?);
     rig.up().await?;
     let workload = seeded_load(&rig, random.u64(..)).await?;
-    for _ in 0..KILLS {
-        pause(&mut random, 500).await;
+    let (mut kills_at_work, mut earlier_log) = (0, 0);
+    for kill in 1..=KILLS {
+        workload.allow(PHASE);
+        // Every fifth kill does not wait for the relay, so that it can hit the start.
+        if kill % 5 != 0 {
+            rig.ready().await?;
+            next_phase(&rig, &workload, PHASE).await?;
+        }
+        pause(&mut random, 200).await;
+        rig.relay()?.kill()?;
+        let log = rig.log();
+        kills_at_work += usize::from(log[earlier_log..].contains("stream open"));
+        earlier_log = log.len();
         rig.relay()?.start_again()?;
     }
+    println!("{kills_at_work} of {KILLS} kills hit a working relay");
+    ensure!(kills_at_work >= KILLS - KILLS / 5, "too few kills hit a working relay");
     compare(&rig, workload).await
 }
 
@@ -53,8 +71,13 @@ async fn kill_the_broker(mut rig: Rig) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(printed_seed()?);
     rig.up().await?;
     let workload = seeded_load(&rig, random.u64(..)).await?;
-    for _ in 0..KILLS {
-        pause(&mut random, 500).await;
+    for kill in 1..=KILLS {
+        workload.allow(PHASE);
+        // Every fifth kill does not wait for the relay, so that it can hit the recovery from the last one.
+        if kill % 5 != 0 {
+            next_phase(&rig, &workload, PHASE).await?;
+        }
+        pause(&mut random, 200).await;
         rig.nats.kill().await?;
         pause(&mut random, 200).await;
         rig.nats.start_again().await?;
@@ -76,7 +99,12 @@ async fn kill_postgres(pair: &Pair) -> Result<()> {
     rig.up().await?;
     let workload = seeded_load(&rig, random.u64(..)).await?;
     for round in 0..8 {
-        pause(&mut random, 800).await;
+        workload.allow(PHASE);
+        // Some crashes do not wait for the relay, so that they can hit the recovery from the last one.
+        if round % 3 != 2 {
+            next_phase(&rig, &workload, 2 * PHASE).await?;
+        }
+        pause(&mut random, 400).await;
         if round % 2 == 0 {
             rig.postgres.kill().await?;
         } else {
@@ -103,6 +131,7 @@ async fn a_stream_that_is_full_holds_all_back_and_continues_when_room_is_made() 
     config.discard = async_nats::jetstream::stream::DiscardPolicy::New;
     context.update_stream(&config).await?;
     let workload = seeded_load(&rig, printed_seed()?).await?;
+    workload.allow(4 * PHASE);
     not_ready_for(&rig, "stream-full").await?;
     let client = waljet_testbed::connect(&rig.postgres.url()).await?;
     let confirmed = if rig.polls() {
@@ -124,6 +153,7 @@ async fn a_stream_that_is_full_holds_all_back_and_continues_when_room_is_made() 
     not_ready_for(&rig, "stream-full").await?;
     let process = rig.relay()?.pid();
     config.max_messages = -1;
+    workload.allow(2 * PHASE);
     context.update_stream(&config).await?;
     let continues = async || Ok::<_, anyhow::Error>(rig.stored().await? > 200);
     wait_for("events to be stored again", LIMIT, continues).await?;
@@ -139,24 +169,20 @@ async fn a_frozen_relay_that_wakes_up_after_a_takeover_duplicates_and_reorders_n
     rig.set("nats.duplicate_window", "100ms")?;
     rig.up().await?;
     let workload = seeded_load(&rig, printed_seed()?).await?;
-    let progress = async |rig: &Rig| {
-        let before = rig.stored().await?;
-        wait_for("more events", LIMIT, async || anyhow::Ok(rig.stored().await? > before + 100)).await
-    };
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 10 * PHASE).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
     // Meanwhile, the frozen relay's socket fills with events that the second one will publish.
     let mut second = rig.second_relay()?;
     wait_for("the second relay to stand by", LIMIT, async || second.log().contains("slot-active")).await?;
-    sql_on(&rig, "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots").await?;
+    end_walsender(&rig).await?;
     wait_for("the second relay to take over", LIMIT, async || second.log().contains("stream open")).await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 4 * PHASE).await?;
     // NATS does not show when it has forgotten their ids.
     tokio::time::sleep(Duration::from_millis(500)).await;
 
     rig.relay()?.signal(libc::SIGCONT)?;
     not_ready_for(&rig, "slot-active").await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, PHASE).await?;
     second.kill()?;
     rig.ready().await?;
     compare(&rig, workload).await
@@ -168,7 +194,7 @@ async fn a_frozen_relay_that_wakes_up_neither_duplicates_nor_confirms() -> Resul
     rig.postgres.set(&[("wal_sender_timeout", "2s")]).await?;
     rig.up().await?;
     let workload = seeded_load(&rig, printed_seed()?).await?;
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    next_phase(&rig, &workload, 10 * PHASE).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
     tokio::time::sleep(Duration::from_secs(4)).await;
     rig.relay()?.signal(libc::SIGCONT)?;
@@ -183,6 +209,7 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     let mut first = rig.second_relay()?;
     wait_for("the first relay to stream", LIMIT, async || first.log().contains("stream open")).await?;
     let workload = seeded_load(&rig, printed_seed()?).await?;
+    workload.allow(PHASE);
     rig.start_relay()?;
     not_ready_for(&rig, "slot-active").await?;
     // The machine may be busy, so no time is measured. The test checks the longest pause that the relay plans before a retry.
@@ -195,6 +222,7 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     .await?;
     ensure!(longest > 0.0 && longest < 2.0, "it waits for up to {longest} s");
     assert!(rig.relay()?.ended()?.is_none(), "{}", rig.log());
+    next_phase(&rig, &workload, 4 * PHASE).await?;
     first.kill()?;
     rig.ready().await?;
     compare(&rig, workload).await

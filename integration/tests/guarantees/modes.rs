@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use async_nats::jetstream;
-use waljet_integration::{LIMIT, edit_stream, newest};
+use waljet_integration::{LIMIT, edit_stream, newest, next_phase};
 use waljet_testbed::{Comparison, wait_for};
 
 use crate::common::modes::{mode, moderate_load};
@@ -24,6 +24,7 @@ async fn fast_mode_keeps_its_order_beside_another_publisher() -> Result<()> {
         let taken = async || Ok::<_, anyhow::Error>(other.publish(subject, "".into()).await?.await?.sequence > 0);
         wait_for("another publisher's message to be taken", LIMIT, taken).await?;
         if n % 100 == 0 {
+            next_phase(&rig, &workload, 200).await?;
             rig.nats.kill().await?;
             rig.nats.start_again().await?;
         }

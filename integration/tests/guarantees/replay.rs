@@ -1,7 +1,7 @@
 //! A replay from an LSN has exactly the events that were committed after it.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, load, newest, oldest, progress};
+use waljet_integration::{LIMIT, load, newest, next_phase, oldest};
 use waljet_testbed::{Rig, STREAM, committed_ids, wait_for};
 
 use crate::common::replay::{BEFORE, copied, ids, now, run_cli, start, with_window};
@@ -11,7 +11,7 @@ async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
     let (mut rig, client) = with_window(rig).await?;
     let noted = now(&client).await?;
     let workload = load(&rig, 300.0).await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 300).await?;
     let shown = rig.waljet(&["replay", "--from-lsn", &noted]).await?;
     println!("{}{}", String::from_utf8_lossy(&shown.stdout), run_cli(&shown));
     ensure!(
@@ -25,6 +25,7 @@ async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
     // Slow enough for the relay to be killed in the middle of it.
     let mut replay = start(&rig, &["replay", "--from-lsn", &noted, "--rate", "500", "--yes", "--json"])?;
     wait_for("the first copies", LIMIT, async || Ok::<_, anyhow::Error>(!copied(&rig).await?.is_empty())).await?;
+    workload.allow(600);
     rig.relay()?.kill()?;
     rig.start_relay()?;
     rig.ready().await?;
@@ -32,7 +33,7 @@ async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
     let status = ended.await.with_context(|| replay.log())?;
     println!("{}", replay.log());
     ensure!(status.success(), "{}", replay.log());
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 0).await?;
     workload.stop().await;
     wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.compare().await?.lost == 0))
         .await?;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
 use waljet_integration::{
-    CONFIRMED, END, LIMIT, found_warning, good, insert, load, newest, position, rig, settings, status, stored,
-    walsender,
+    CONFIRMED, END, LIMIT, found_warning, good, insert, load, newest, next_phase, position, rig, settings, status,
+    stored, walsender,
 };
 use waljet_testbed::{Program, Rig, connect, wait_for};
 
@@ -20,9 +20,7 @@ async fn a_stop_under_load_drains_and_a_second_signal_ends_it_at_once() -> Resul
     rig.up().await?;
     let workload = load(&rig, 400.0).await?;
     for _ in 0..5 {
-        let before = rig.stored().await?;
-        wait_for("the relay to work", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 50))
-            .await?;
+        next_phase(&rig, &workload, 200).await?;
         let exit = rig.relay()?.terminate(LIMIT)?.0;
         ensure!(exit.code() == Some(0), "{exit}: {}", rig.log());
         rig.relay()?.start_again()?;

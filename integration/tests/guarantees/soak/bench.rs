@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{edit_stream, options, status};
+use waljet_integration::{edit_stream, next_phase, options, status};
 use waljet_testbed::{Comparison, Durability, Pair, Program, Proxy, Rig, Workload, WorkloadOptions, connect, wait_for};
 
 use super::LIMIT;
@@ -119,6 +119,11 @@ impl Bench {
         let options = WorkloadOptions { rate: Some(rate), seed, ..WorkloadOptions::new(self.rig.postgres.url()) };
         self.workload = Some(Workload::start(options).await?);
         Ok(())
+    }
+
+    /// Waits until the relay stores events, and limits the load to what spans two long faults.
+    pub(super) async fn next_phase(&self) -> Result<()> {
+        next_phase(&self.rig, self.workload.as_ref().context("there is no load")?, 3_000).await
     }
 
     /// Ends the load.

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{leader_first, options, pause, status, step_down};
+use waljet_integration::{leader_first, options, pause, progress, status, step_down};
 use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOptions, wait_for};
 
 use super::schedule::Schedule;
@@ -83,7 +83,11 @@ async fn members_die(mode: &str) -> Result<()> {
     let mut schedule = Schedule::new(&[], all);
     let mut led = leader_first(&cluster).await?[0].name().to_owned();
     let end = Instant::now() + length;
-    while Instant::now() < end {
+    for round in (0_u64..).take_while(|_| Instant::now() < end) {
+        // Every third fault does not wait for the relay, so that it can hit the recovery from the last one.
+        if round % 3 != 2 {
+            progress(&rig).await?;
+        }
         pause(&mut random, 1_500).await;
         let Some(fault) = schedule.next(&mut random) else { break };
         tally.count(match fault {

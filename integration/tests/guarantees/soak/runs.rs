@@ -42,7 +42,11 @@ async fn run(name: &str, pair: &Pair, mode: &str) -> Result<Comparison> {
     let first: &[Fault] = if mode == "fast" && !soak { &[Fault::Outage(outage)] } else { &[] };
     let mut schedule = Schedule::new(first, all(soak, outage));
     let end = Instant::now() + length;
-    while Instant::now() < end {
+    for round in (0_u64..).take_while(|_| Instant::now() < end) {
+        // Every third fault does not wait for the relay, so that it can hit the recovery from the last one.
+        if round % 3 != 2 {
+            bench.next_phase().await?;
+        }
         pause(&mut random, 1_500).await;
         let Some(fault) = schedule.next(&mut random) else { break };
         fault.happen(&mut bench, &mut random).await.map_err(|error| error.context(format!("{fault:?}")))?;
@@ -60,11 +64,7 @@ async fn in_fast_mode_each_event_is_stored_once_whatever_happens() -> Result<()>
 async fn outage(mode: &str) -> Result<Comparison> {
     let mut bench = Bench::start(&Pair::newest()?, mode, Duration::from_secs(1), printed_seed(mode)?).await?;
     for _ in 0..2 {
-        let before = bench.rig.stored().await?;
-        wait_for("events to be stored", LIMIT, async || {
-            Ok::<_, anyhow::Error>(bench.rig.stored().await? > before + 50)
-        })
-        .await?;
+        bench.next_phase().await?;
         // The time is the condition: the broker does not show its window.
         Fault::Outage(Duration::from_millis(1_500)).happen(&mut bench, &mut fastrand::Rng::new()).await?;
     }
