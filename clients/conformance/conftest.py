@@ -13,6 +13,13 @@ def service() -> Iterator[Service]:
         yield service
 
 
+@pytest.fixture(scope="session")
+def node() -> None:
+    """Skips the test if Node is missing or too old."""
+    if obstacle := registered()["pg"].obstacle():
+        pytest.skip(obstacle)
+
+
 def marks_of(program: Program) -> list[pytest.MarkDecorator]:
     return [pytest.mark.long] if program.is_long else []
 

@@ -1,7 +1,6 @@
 """The README's way to the first invoice, with the packages of a release. They have the program of this run."""
 
 import re
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -21,9 +20,9 @@ ROOT = CLIENTS.parent
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if not shutil.which("npm") or subprocess.run([CLIENTS / "go/run", "path"]).returncode == UNAVAILABLE:
-        pytest.skip("the packages need npm and Go")
+def release(tmp_path_factory: pytest.TempPathFactory, node: None) -> Path:
+    if subprocess.run([CLIENTS / "go/run", "path"]).returncode == UNAVAILABLE:
+        pytest.skip("the packages need Go")
     folder = tmp_path_factory.mktemp("release")
     subprocess.run([ROOT / "deploy/binaries", folder, program("WALJET_PROGRAM")], env=environment(), check=True)
     for language in "python", "typescript":

@@ -101,7 +101,7 @@ def test_one_command_installs_the_library_for_python(installer: str, source: str
 
 @pytest.mark.long
 @each_source
-@pytest.mark.skipif(not shutil.which("npm"), reason="there is no npm")
+@pytest.mark.usefixtures("node")
 def test_one_command_installs_the_library_for_node(source: str, variables: dict[str, str], tmp_path: Path) -> None:
     # A teammate has only the lock file.
     run(tmp_path, "npm init --yes", f"{command_of('npm', source)} pg", "npm ci", "node --require waljet/testing -e ''")

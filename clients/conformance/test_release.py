@@ -4,7 +4,6 @@ import json
 import os
 import re
 import runpy
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -22,8 +21,6 @@ LICENCES = {
     "LICENSES-nats-server-THIRD-PARTY.txt",
 }
 
-needs_npm = pytest.mark.skipif(not shutil.which("npm"), reason="there is no npm")
-
 
 @pytest.fixture
 def go() -> None:
@@ -40,8 +37,7 @@ def check_contents(nats_server: Path, documents: Path) -> None:
 
 
 @pytest.mark.long
-@needs_npm
-@pytest.mark.usefixtures("go")
+@pytest.mark.usefixtures("go", "node")
 def test_the_archive_for_servers_has_nats_server_and_all_licences(tmp_path: Path) -> None:
     subprocess.run([ROOT / "deploy/release", tmp_path, program("WALJET_PROGRAM")], env=environment(), check=True)
     [archive] = tmp_path.glob("waljet-[0-9]*-linux-*.tar.gz")
@@ -95,7 +91,7 @@ def test_a_program_with_glibc_is_not_released(option: str, reason: str, tmp_path
     assert reason in checked.stderr
 
 
-@needs_npm
+@pytest.mark.usefixtures("node")
 def test_a_lock_file_from_a_mac_works_on_linux(tmp_path: Path) -> None:
     pages = [ROOT / "README.md", *ROOT.glob("docs/*/*.md")]
     commands = {
